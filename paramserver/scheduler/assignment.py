@@ -176,7 +176,9 @@ def _next_bsp_task(run: Run, worker: Worker, now: float) -> Work | None:
     interval = MIN_CALIBRATION_INTERVAL * 2 ** min(worker.calibrations, 30)
     worker.calibrations += 1
     worker.calibrate_at = now + min(interval, MAX_CALIBRATION_INTERVAL)
-    return Calibrate(run.step.assignments[-1].window)
+    # Not the window's own first step, which may be the short one at the end of an epoch.
+    window = run.step.assignments[-1].window
+    return Calibrate(window._replace(start=0, stop=min(window.stride, run.spec.examples)))
 
 
 def _task_timeout(run: Run) -> float:

@@ -198,7 +198,7 @@ def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | TrainRange
         return Ack(lease_revoked=bool(report.ranges) and worker.lease is None)
     workers.raise_if_evicted(peer)
     run.idle[peer] = None
-    if run.in_bsp and run.phase is Phase.TRAIN and not any(a.ranges for a in run.step.assignments):
+    if run.phase is Phase.TRAIN and not all(item.ranges for item in run.step.assignments):
         run.step.cover(workers)  # the open steps had no worker left
         run.needs_scheduling = True
     if not run.needs_scheduling:  # otherwise `handle` schedules all idle workers
@@ -302,12 +302,14 @@ def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
 
     Raises:
         NotReady: Training has not started.
+        BadMessage: A step that is said to be committed was never assigned.
     """
     if run.phase is Phase.INITIALIZE:
         raise NotReady(f"run {run.spec.name} has not started training")
     if run.phase is Phase.TRAIN and run.final_step is not None and run.workers.active:
         return SnapshotAt(step=run.request_snapshot(request.ahead), state=None)
-    while run.step.assignments and run.step.number < (request.committed or 0):
+    run.step.record_committed(request.committed or 0)
+    while run.step.number < (request.committed or 0):
         run.close_step(now)
     state = run.progress(now)
     return SnapshotAt(

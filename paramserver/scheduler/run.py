@@ -440,8 +440,6 @@ class Run:
         vars(statistics).update(_totals(saved))
         step.number = step.committed = step.first = saved.step
         step.epoch, step.position = saved.epoch, saved.position
-        if self.spec.elastic_microbatches:
-            step.microbatches = min(saved.microbatches, MAX_TABLE_MICROBATCHES)
         step.epoch_sums, self.leases.queue = saved.epoch_sums, saved.queue
         self.batch_size = saved.batch_size
         self.kinds.update(saved.kinds)
@@ -452,6 +450,8 @@ class Run:
         statistics.repeated_examples = max(saved.repeated_examples, uncounted)
         if self.spec.resumed:  # the user may change the batch size between attempts
             self.batch_size = self.spec.batch_size
+        if self.spec.elastic_microbatches:
+            step.microbatches = min(saved.microbatches, self.batch_size, MAX_TABLE_MICROBATCHES)
         statistics.start(now, elapsed=saved.seconds)
         for worker in self.workers.active.values():
             worker.seconds_at_join = saved.seconds  # its throughput excludes earlier attempts

@@ -125,11 +125,11 @@ class BspSteps:
         current, ahead = self.committed, 0
         if pace is not None:
             current = max(current, min(pace.step, self.committed + 1))
+        # A stop or a checkpoint waits for all assigned steps, so their duration must be known.
+        if pace is not None and pace.speed is not None and pace.speed.step > 0:
             seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
-            # Doubling from the start limits the steps that are assigned before speeds are known.
-            ahead = min(current - self.first, MAX_LOOKAHEAD)
-            if pace.speed is not None and pace.speed.step * ahead > seconds:
-                ahead = int(seconds / pace.speed.step)
+            # Doubling from the start limits the steps that are assigned by the first estimates.
+            ahead = int(min(current - self.first, MAX_LOOKAHEAD, seconds / pace.speed.step))
         needed = self.number + 1 if self.spec.uses_solver else current + 2
         if self.horizon >= needed + 2 * ahead // 3 or (self.spec.uses_solver and self.assignments):
             return False
@@ -189,7 +189,8 @@ class BspSteps:
         more = min(1 << (HINT_MICROBATCHES_PER_WORKER * len(live) - 1).bit_length(), limit)
         finer = _shares(live, more, stride / more).seconds
         fastest = min(w.speed.example for w in live if w.speed is not None) * stride / count
-        if fastest >= MIN_HINT_SECONDS and finer <= (1 - MIN_HINT_GAIN) * current.seconds:
+        gains = more > count and finer <= (1 - MIN_HINT_GAIN) * current.seconds
+        if gains and fastest >= MIN_HINT_SECONDS:
             self.hinted = True
             message = (
                 f"the workers' speeds differ: train.microbatches = {more} would shorten a step by "
@@ -243,7 +244,7 @@ class BspSteps:
             other
             for other in workers.active.values()
             if other.assigned_at is None and other.speed is not None and other.straggling is None
-            if other.step >= worker.step or other.id not in item.ranges
+            if not other.is_doubtful and (other.step >= worker.step or other.id not in item.ranges)
         ]
         if not count or not waiting:
             return False

@@ -117,6 +117,22 @@ def metrics_of(plan: StepPlan, step: int, sums: dict[str, float] = SUMS) -> list
     ]
 
 
+def waits_at(plan: StepPlan, step: int, committed: int | None = None) -> dict[str, Any]:
+    """Return the report fields of a worker that has pushed all its microbatches through `step`.
+
+    By default it waits for the others; `committed` says that the steps before that one are done.
+    """
+    done = [result for at in range(plan.first, step + 1) for result in metrics_of(plan, at)]
+    committed = step if committed is None else committed
+    progress = StepProgress(max(step, committed), committed, plan.revision)
+    return {"microbatches": done, "progress": progress, "speed": SPEED}
+
+
+def plan_of(run: Run, who: PeerId) -> StepPlan:
+    """Return a worker's part of the open steps, even if it has reported to be following it."""
+    return run.step.plan_for(run.workers.active[who], run.workers)
+
+
 def results_for(work: Work | None, loss: float = 1.0, accuracy: float = 1) -> dict[str, Any]:
     """Return the report fields for completing a task, or one step or minibatch of it.
 

@@ -36,7 +36,7 @@ class Progress:
 
 
 class EventLines:
-    """An event sink that writes one line per epoch and per change in a worker's state.
+    """An event sink that writes one line per epoch and per change in the workers or their shares.
 
     An epoch's line waits for its validation. Epoch lines are rate-limited: older epochs are
     skipped, but the final epoch is always written.
@@ -64,7 +64,7 @@ class EventLines:
                 pending.append(event)
             case "validation":
                 pending[-1:] = [with_validation(epoch, event) for epoch in pending[-1:]]
-            case "preparing" | "left" | "evicted" | "straggling" | "recovered":
+            case "preparing" | "left" | "evicted" | "straggling" | "recovered" | "microbatches":
                 self._write(event["message"])
             case "progress" if pending:
                 validating = event["run"]["phase"] == "validate"

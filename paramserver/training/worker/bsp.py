@@ -306,7 +306,8 @@ class BspTrainer:
         self._meter.start_microbatch(len(span), self._to_compute, self._now())
         weights = self._prefetcher.weights()
         result = await self._thread.train(weights, window.epoch, span, batches, step, out, info)
-        return result, self._meter.end_microbatch(self._now(), typical=examples == window.stride)
+        typical = examples == min(window.stride, self._spec.examples)
+        return result, self._meter.end_microbatch(self._now(), typical=typical)
 
     async def _push(self, window: Window, step: int, sums: list[PartialSum]) -> None:
         """Push a step's sums, and wait for the next step's weights.

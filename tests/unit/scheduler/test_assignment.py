@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
 from paramserver.base.identity import PeerId
@@ -10,18 +12,28 @@ from paramserver.scheduler.commands.events import Tick
 from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
 from paramserver.spec.table import Combine, TableSpec
-from paramserver.wire.messages.scheduler import Evaluate, InitWeights, Microbatches, TrainRange
+from paramserver.wire.messages.scheduler import (
+    Calibrate,
+    Evaluate,
+    InitWeights,
+    Speed,
+    StepProgress,
+    TrainRange,
+)
 from tests.harness.runs import (
     SUMS,
     A,
     B,
     apply_event,
+    microbatches_in,
+    plan_of,
     report,
     request_pull,
     request_work,
     results_for,
     spec,
     start_run,
+    waits_at,
 )
 
 TIMEOUT = 10.0
@@ -33,26 +45,36 @@ def complete_task(run: Run, who: PeerId, now: float) -> None:
     request_work(run, who, now)
 
 
-def microbatches_of(run: Run, who: PeerId, now: float) -> list[int]:
-    work = request_work(run, who, now)
-    return (
-        [microbatch for microbatch, _, _ in work.microbatches]
-        if isinstance(work, Microbatches)
-        else []
-    )
+def microbatches_of(run: Run, who: PeerId) -> list[int]:
+    """Return a worker's microbatches in the first open step."""
+    return microbatches_in(plan_of(run, who), run.step.number)
+
+
+def run_that_waits_for_b(pushed_at: float = 1.0) -> Run:
+    """Return a BSP run in which A has pushed its part of step 0, and B has not."""
+    run = Run(spec(timeout=TIMEOUT), 0.0)
+    start_run(run, A, B)
+    for who in (A, B):
+        request_work(run, who, 0.0)
+    apply_event(run, report(A, **waits_at(plan_of(run, A), 0)), pushed_at)
+    return run
+
+
+def computes(run: Run, who: PeerId, remaining: float, now: float) -> None:
+    """Report that a worker needs `remaining` more seconds for step 0."""
+    progress = StepProgress(0, 0, plan_of(run, who).revision, remaining)
+    apply_event(run, report(who, progress=progress), now)
 
 
 def test_overdue_microbatches_are_reassigned_to_an_idle_worker() -> None:
-    run = Run(spec(timeout=TIMEOUT), 0.0)
-    start_run(run, A, B)
-    assert microbatches_of(run, B, 0.0) == [2, 3]
-    complete_task(run, A, 1.0)
+    run = run_that_waits_for_b()
+    assert microbatches_of(run, B) == [2, 3]
     assert reassign(run, TIMEOUT) == {}
     assert reassign(run, TIMEOUT + 0.1) == {B: "no progress for 10.1 s"}
     assert stragglers(run, TIMEOUT + 0.1) == {"b": "no progress for 10.1 s"}
     assert reassign(run, TIMEOUT + 0.2) == {}, "a straggler is reported once"
     assert B in run.workers.active, "BSP tolerates duplicates, so nobody is evicted"
-    assert microbatches_of(run, A, TIMEOUT + 0.2) == [2, 3]
+    assert (microbatches_of(run, A), microbatches_of(run, B)) == ([0, 1, 2, 3], [])
     complete_task(run, A, TIMEOUT + 0.3)
     assert run.step.number == 1
 
@@ -67,54 +89,97 @@ def test_lease_size_follows_worker_speed(seconds: float, pushes: int) -> None:
     assert work.stop - work.start == 16 * pushes
 
 
-@pytest.mark.parametrize(("combine", "helps"), [("solver", [3]), ("update", [])])
-def test_late_joiner_gets_a_backup_task_only_in_solver_runs(
-    combine: Combine, helps: list[int]
-) -> None:
+@pytest.mark.parametrize("combine", ["solver", "update"])
+def test_late_joiner_is_measured_before_it_gets_work(combine: Combine) -> None:
     table = TableSpec(size=10, consistency="bsp", microbatches=4, combine=combine)
     run = Run(spec(table=table), 0.0)
     start_run(run, A)
-    assert microbatches_of(run, A, 0.0) == [0, 1, 2, 3]
-    apply_event(run, report(B), 0.5)
-    assert microbatches_of(run, B, 0.5) == helps
+    calibration = request_work(run, B, 0.5)
+    assert isinstance(calibration, Calibrate)
+    computes(run, A, 60.0, 0.6)
+    assert microbatches_of(run, A) == [0, 1, 2, 3]
+    apply_event(run, report(B, wants_work=True, **results_for(calibration)), 0.7)
+    computes(run, A, 60.0, 0.8)
+    assert (microbatches_of(run, A), microbatches_of(run, B)) == ([], [0, 1, 2, 3])
 
 
-def test_straggler_gets_backup_tasks_until_it_recovers() -> None:
-    run = Run(spec(timeout=TIMEOUT), 0.0)
-    start_run(run, A, B)
-    request_work(run, B, 0.0)
-    complete_task(run, A, 1.0)
+@pytest.mark.parametrize(
+    ("example", "remaining", "taken"),
+    [(0.001, 0.6, True), (0.001, 0.4, False), (1.0, 12.1, True), (1.0, 11.9, False)],
+)
+def test_waiting_worker_takes_over_only_for_a_large_gain(
+    example: float, remaining: float, taken: bool
+) -> None:
+    run = run_that_waits_for_b()
+    apply_event(run, report(A, speed=Speed(example)), 1.0)  # B's part has 8 examples
+    computes(run, B, remaining, 1.0)
+    assert microbatches_of(run, B) == ([] if taken else [2, 3])
+    assert microbatches_of(run, A) == ([0, 1, 2, 3] if taken else [0, 1])
+    assert stragglers(run, 1.0) == {}, "being slow is not a fault"
+
+
+def test_busy_worker_takes_nothing_over() -> None:
+    run = run_that_waits_for_b()
+    computes(run, A, 0.1, 1.0)
+    computes(run, B, 60.0, 1.0)
+    assert microbatches_of(run, B) == [2, 3]
+
+
+def test_disconnected_worker_takes_nothing_over() -> None:
+    run = run_that_waits_for_b()
+    run.workers.connection_lost(A, 1.0)
+    computes(run, B, 60.0, 1.0)
+    assert microbatches_of(run, B) == [2, 3]
+
+
+def test_straggler_is_calibrated_until_it_recovers() -> None:
+    run = run_that_waits_for_b()
     reassign(run, 11.0)
     complete_task(run, A, 11.0)
-    assert microbatches_of(run, A, 11.0) == [0, 1, 2, 3], "the others do not wait for it again"
-    apply_event(run, report(B, microbatches=[(0, 2, 4, SUMS), (0, 3, 4, SUMS)]), 60.0)
-    assert microbatches_of(run, B, 60.0) == [3], "still a straggler"
-    complete_task(run, B, 61.0)
+    assert not run.step.has_work(B), "the others do not wait for it again"
+    apply_event(
+        run, report(B, microbatches=[(0, 2, 4, SUMS)], progress=StepProgress(0, 0, 1)), 60.0
+    )
+    assert "b" in stragglers(run, 60.0), "its result was late"
+    calibration = request_work(run, B, 60.0)
+    assert isinstance(calibration, Calibrate)
+    apply_event(run, report(B, **results_for(calibration)), 61.0)
     assert stragglers(run, 61.0) == {}
-    complete_task(run, A, 61.0)
-    assert run.step.number == 2
-    assert microbatches_of(run, A, 61.0) == [0, 1]
-    assert microbatches_of(run, B, 61.0) == [2, 3]
+    for _ in range(2):
+        complete_task(run, A, 61.0)
+    assert run.step.number == 3
+    assert (microbatches_of(run, A), microbatches_of(run, B)) == ([0, 1], [2, 3])
 
 
-def test_straggler_retries_failed_backup_tasks() -> None:
-    run = Run(spec(timeout=TIMEOUT), 0.0)
+def test_calibrations_of_a_worker_that_is_left_out_back_off() -> None:
+    run = Run(spec(microbatches=1, timeout=1e6), 0.0)
     start_run(run, A, B)
-    request_work(run, B, 0.0)
-    complete_task(run, A, 1.0)
-    reassign(run, 11.0)
-    assert microbatches_of(run, A, 11.0) == [2, 3]
-    assert [microbatches_of(run, B, 11.0) for _ in range(3)] == [[3], [2], []]
-    (assigned,) = [one for one in apply_event(run, Tick(), 11.25) if isinstance(one, Assign)]
-    assert assigned.worker == B
+    assert isinstance(request_work(run, B, 0.0), Calibrate)
+    times, due = [0], True
+    for now in range(1, 250):
+        if due:
+            apply_event(run, report(B, wants_work=True, speed=Speed(1.0)), now - 1)
+        assigned = [one for one in apply_event(run, Tick(), now) if isinstance(one, Assign)]
+        if due := bool(assigned):
+            assert [(one.worker, type(one.work)) for one in assigned] == [(B, Calibrate)]
+            times.append(now)
+    assert [b - a for a, b in pairwise(times)] == [1, 2, 4, 8, 16, 32, 60, 60, 60]
+
+
+def test_calibration_uses_a_full_microbatch() -> None:
+    run = Run(spec(examples=33, epochs=1), 0.0)
+    start_run(run, A)
+    complete_task(run, A, 0.0)
+    assert len(run.step.assignments[-1].window.microbatch(2, 0)) == 0
+    work = request_work(run, B, 0.0)
+    assert isinstance(work, Calibrate)
+    assert len(work.window.microbatch(work.window.step, 0)) == 4
 
 
 def test_straggler_reason_includes_its_transient_error() -> None:
-    run = Run(spec(timeout=TIMEOUT), 0.0)
-    start_run(run, A, B)
-    request_work(run, B, 0.0)
-    complete_task(run, A, 1.0)
-    apply_event(run, report(B, transient_error="no answer from shard-1"), 6.0)
+    run = run_that_waits_for_b()
+    failed = {"transient_error": "no answer from shard-1", "progress": StepProgress(0, 0, None)}
+    apply_event(run, report(B, **failed), 6.0)
     request_work(run, B, 6.0)
     assert stragglers(run, 6.0) == {}, "it is still retrying"
     (why,) = reassign(run, 10.5).values()
@@ -131,12 +196,7 @@ def test_no_stragglers_unless_a_worker_is_idle() -> None:
 
 
 def test_task_timeout_scales_with_task_duration() -> None:
-    run = Run(spec(timeout=TIMEOUT), 0.0)
-    start_run(run, A, B)
-    request_work(run, A, 0.0)
-    request_work(run, B, 0.0)
-    apply_event(run, report(A, microbatches=[(0, 0, 4, SUMS), (0, 1, 4, SUMS)]), 40.0)
-    assert request_work(run, A, 40.0) is None
+    run = run_that_waits_for_b(pushed_at=40.0)
     assert reassign(run, 119.0) == {}
     assert set(reassign(run, 121.0)) == {B}
 
@@ -233,8 +293,8 @@ def test_tasks_longer_than_the_timeout_eventually_finish() -> None:
 def test_first_evaluation_result_wins() -> None:
     run = Run(spec(timeout=TIMEOUT, epochs=1, examples=16, test_examples=30), 0.0)
     start_run(run, A, B)
-    complete_task(run, A, 0.0)
     complete_task(run, B, 0.0)
+    complete_task(run, A, 0.0)
     first = request_work(run, A, 0.0)
     assert isinstance(first, Evaluate)
     assert request_work(run, B, 0.0) is None

@@ -11,7 +11,7 @@ from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import PretrainedLayer
 from paramserver.training.events.progress import format_epoch_end
-from paramserver.wire.messages.scheduler import TrainRange
+from paramserver.wire.messages.scheduler import StepPlan, TrainRange
 from tests.harness.runs import A, B, apply_event, report, request_work, results_for, spec, start_run
 from tests.unit.scheduler.test_early_stopping import ME, create_run, play, send_report
 
@@ -25,15 +25,15 @@ def play_until(run: Run, epochs: int, loss: float, **sums: float) -> None:
     """Train until `epochs` epochs are done, reporting `loss` per example."""
     while run.statistics.epochs_done < epochs and not run.finished:
         work = request_work(run, ME, 0.0)
-        microbatches = getattr(work, "microbatches", None)
-        if microbatches is None:
-            play(run, loss, 0.0)
-        else:
-            message = [
-                (run.step.number, p, b - a, {"loss": loss * (b - a), **sums})
-                for p, a, b in microbatches
+        if isinstance(work, StepPlan):
+            fields = results_for(work)
+            fields["microbatches"] = [
+                done._replace(sums={"loss": loss * done.examples, **sums})
+                for done in fields["microbatches"]
             ]
-            send_report(run, 0.0, microbatches=message)
+            send_report(run, 0.0, **fields)
+        else:
+            play(run, loss, 0.0)
         if run.evaluations.pending_best is not None:
             run.best_model_saved(run.evaluations.pending_best, 0.0)
 

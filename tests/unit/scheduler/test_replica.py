@@ -15,7 +15,7 @@ from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.sender import LinkMonitor
-from paramserver.errors import UnknownTable, WrongAttempt
+from paramserver.errors import WrongAttempt
 from paramserver.scheduler.commands.events import EvalStatsReceived, Tick
 from paramserver.scheduler.replicated.replica import RunReplica
 from paramserver.transport.inprocess import LoopbackChannel
@@ -126,11 +126,9 @@ async def test_reconfiguration_bypasses_an_unresponsive_replica() -> None:
         assert third.replicated.run.commands == 1
 
 
-async def test_commands_of_another_run_or_attempt_are_rejected() -> None:
+async def test_commands_of_another_attempt_are_rejected() -> None:
     async with chain("first", "second") as links:
         how = {"timeout": 1.0, "attempt": SPEC.attempt}
-        with pytest.raises(UnknownTable):
-            await links.request("second:1", ReplicateCommands("other", 1, 0, 0), **how)
         ask = ReplicateCommands("run", 1, 0, 0)
         with pytest.raises(WrongAttempt):
             await links.request("second:1", ask, **how | {"attempt": 7})

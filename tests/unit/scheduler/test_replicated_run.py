@@ -10,8 +10,8 @@ from paramserver.errors import BadMessage, Moved
 from paramserver.scheduler.commands.events import Event, Tick
 from paramserver.scheduler.commands.instructions import Assign, Instruction
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
-from paramserver.wire.messages.scheduler import Microbatches, Work
-from tests.harness.runs import SUMS, A, B, report, spec
+from paramserver.wire.messages.scheduler import StepPlan, Work
+from tests.harness.runs import A, B, report, spec, waits_at
 
 SPEC = spec("bsp", microbatches=2, timeout=10.0)
 SECOND, THIRD = PeerId("second", 1), PeerId("third", 1)
@@ -61,7 +61,7 @@ def test_instructions_wait_for_commit() -> None:
     start_training(first, 1001.0)
     assert not committed_instructions(first)
     replicate(first, second)
-    assert isinstance(work_of(B, committed_instructions(first)), Microbatches)
+    assert isinstance(work_of(B, committed_instructions(first)), StepPlan)
     assert not committed_instructions(first), "instructions are yielded once"
     assert not committed_instructions(second), "a backup yields no instructions"
     with pytest.raises(Moved):
@@ -73,20 +73,21 @@ def test_new_primary_keeps_assignments_and_deduplicates_reports() -> None:
     start_training(first, 1001.0)
     replicate(first, second)
     mine = work_of(A, committed_instructions(first))
-    assert isinstance(mine, Microbatches)
-    (microbatch, start, stop) = mine.microbatches[0]
-    done = report(A, microbatches=[(mine.step, microbatch, stop - start, SUMS)], wants_work=True)
+    assert isinstance(mine, StepPlan)
+    done = report(A, pushes=(0, 1, 0), **waits_at(mine, 0))
     first.handle(done, 1002.0)
     replicate(first, second)  # then the primary dies before replying
 
     second.reconfigure(Position(2, ReplicaRole.PRIMARY), 50.0)
     second.handle(done, 50.0)
-    assert second.run.workers.active[A].examples == stop - start, "the report counts once"
+    assert second.run.workers.active[A].examples == 8
+    assert second.run.statistics.pushes[1] == 1, "the report counts once"
     second.handle(report(B, wants_work=True, number=0), 50.0)
     theirs = work_of(B, committed_instructions(second))
-    assert isinstance(theirs, Microbatches)
-    assert theirs.step == mine.step
-    assert theirs.microbatches != mine.microbatches
+    assert isinstance(theirs, StepPlan)
+    window = mine.windows[0].window
+    assert {*mine.windows[0].ranges, *theirs.windows[0].ranges} == {(0, 1), (1, 2)}
+    assert theirs.windows[0].window == window
 
 
 def test_failover_time_does_not_count_against_heartbeats() -> None:

@@ -12,18 +12,21 @@ from hypothesis import strategies as st
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted
-from paramserver.scheduler.commands.events import PrimaryLost
-from paramserver.scheduler.commands.instructions import PermitPull
+from paramserver.scheduler.commands.instructions import PermitPull, Respond
 from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import Phase
+from paramserver.spec.window import Window
 from paramserver.wire.messages.scheduler import (
+    Ack,
+    Calibrate,
     Finished,
     Heartbeat,
     InitWeights,
-    Microbatches,
     RequestPull,
     SnapshotAt,
+    StepPlan,
+    StepProgress,
     TrainRange,
 )
 from tests.harness.runs import (
@@ -31,6 +34,7 @@ from tests.harness.runs import (
     A,
     B,
     apply_event,
+    plan_of,
     report,
     request_pull,
     request_work,
@@ -38,6 +42,7 @@ from tests.harness.runs import (
     spec,
     start_run,
     tick,
+    waits_at,
 )
 
 
@@ -55,22 +60,19 @@ def test_weight_initialization_is_reassigned_after_eviction() -> None:
 def test_microbatches_are_shared_and_reassigned_after_eviction() -> None:
     run = Run(spec(), 0.0)
     start_run(run, A, B)
-    first = request_work(run, A, 0.0)
-    second = request_work(run, B, 0.0)
-    assert first == Microbatches(step=0, epoch=0, microbatches=[(0, 0, 4), (1, 4, 8)], examples=16)
-    assert second == Microbatches(
-        step=0, epoch=0, microbatches=[(2, 8, 12), (3, 12, 16)], examples=16
-    )
-    apply_event(run, report(A, microbatches=[(0, 0, 4, SUMS), (0, 1, 4, SUMS)]), 0.0)
-    assert request_work(run, A, 0.0) is None
-    apply_event(run, report(B, microbatches=[(0, 2, 4, SUMS)]), 0.0)
+    window = Window(step=0, epoch=0, start=0, stop=32, stride=16, microbatches=4)
+    first, second = request_work(run, A, 0.0), request_work(run, B, 0.0)
+    assert isinstance(first, StepPlan)
+    assert isinstance(second, StepPlan)
+    assert (first.windows, second.windows) == ([(window, [(0, 2)])], [(window, [(2, 4)])])
+    assert Respond(Ack()) in apply_event(run, report(A, **waits_at(first, 0)), 0.0)
     run.evict(B, "gone", 0.0)
-    assert request_work(run, A, 0.0) == Microbatches(
-        step=0, epoch=0, microbatches=[(3, 12, 16)], examples=16
-    )
-    apply_event(run, report(A, microbatches=[(0, 3, 4, SUMS)]), 0.0)
+    both = plan_of(run, A)
+    assert both.windows == [(window, [(0, 2), (2, 4)])]
+    assert Respond(both) in apply_event(run, report(A, **waits_at(first, 0)), 0.0)
+    apply_event(run, report(A, **waits_at(both, 0, committed=1)), 0.0)
     assert run.step.number == 1
-    assert run.statistics.examples == 16
+    assert run.statistics.examples == run.step.epoch_sums.examples == 16
     with pytest.raises(Evicted, match="gone"):
         apply_event(run, report(B), 0.0)
 
@@ -78,10 +80,11 @@ def test_microbatches_are_shared_and_reassigned_after_eviction() -> None:
 def test_superseded_snapshot_is_unavailable() -> None:
     run = Run(spec(microbatches=1), 0.0)
     start_run(run, A)
-    step = run.request_snapshot(1)
-    later = run.request_snapshot(2)
-    assert run.snapshot_at(step) is None
-    apply_event(run, report(A, **results_for(request_work(run, A, 0.0))), 0.0)
+    step = run.request_snapshot(2)
+    later = run.request_snapshot(3)
+    for _ in range(2):
+        assert run.snapshot_at(step) is None
+        apply_event(run, report(A, **results_for(request_work(run, A, 0.0))), 0.0)
     assert run.snapshot_at(step) == SnapshotAt(step=step, state=None, unavailable=True)
     assert run.snapshot_at(later) is None
 
@@ -89,24 +92,13 @@ def test_superseded_snapshot_is_unavailable() -> None:
 def test_joining_worker_does_not_take_the_only_microbatch() -> None:
     run = Run(spec(microbatches=1), 0.0)
     start_run(run, B)
-    work = request_work(run, B, 0.0)
-    assert isinstance(work, Microbatches)
-    apply_event(run, report(A), 0.0)
-    apply_event(run, report(B, **results_for(work)), 0.0)
-    assert request_work(run, A, 0.0) is None
-    assert isinstance(request_work(run, B, 0.0), Microbatches)
-
-
-def test_last_step_of_an_epoch_has_fewer_local_steps() -> None:
-    run = Run(spec(local_steps=5, microbatches=2), 0.0)
-    start_run(run, A)
-    seen = []
+    calibration = request_work(run, A, 0.0)
+    assert isinstance(calibration, Calibrate)
+    apply_event(run, report(A, **results_for(calibration)), 0.0)
     for _ in range(4):
-        work = request_work(run, A, 0.0)
-        assert isinstance(work, Microbatches)
-        seen.append((work.examples, work.local_steps))
-        apply_event(run, report(A, **results_for(work)), 0.0)
-    assert seen == [(80, 5), (20, 2)] * 2
+        apply_event(run, report(B, **results_for(request_work(run, B, 0.0))), 0.0)
+        assert request_work(run, A, 0.0) is None
+    assert run.step.number == 4
 
 
 def test_lease_is_reassigned_only_after_fencing() -> None:
@@ -280,6 +272,7 @@ def test_every_example_is_counted_once_despite_failures(
     alive: list[PeerId] = []
     held: dict[PeerId, Any] = {}
     trained: set[tuple[int, int]] = set()
+    pushed: set[tuple[int, int]] = set()
     incarnations = 0
     for _ in range(5000):
         if run.finished:
@@ -297,7 +290,7 @@ def test_every_example_is_counted_once_despite_failures(
             if state is not None:  # everything crashes; resume from the last snapshot
                 run = Run(run.spec, 0.0)
                 run.restore(json.loads(json.dumps(state)), state["steps"], 0.0)
-                alive, held = [], {}
+                alive, held, pushed = [], {}, set()
                 continue
         if run.evaluations.pending_best is not None and rng.random() < 0.5:
             run.best_model_saved(run.evaluations.pending_best, 0.0)
@@ -311,11 +304,14 @@ def test_every_example_is_counted_once_despite_failures(
         work = held.get(who) or request_work(run, who, 0.0)
         held.pop(who, None)
         fields = results_for(work)
-        if isinstance(work, Microbatches):
-            some = rng.sample(work.microbatches, rng.randint(1, len(work.microbatches)))
-            fields["microbatches"] = [
-                (work.step, microbatch, b - a, SUMS) for microbatch, a, b in some
-            ]
+        if isinstance(work, StepPlan):
+            some = rng.sample(fields["microbatches"], rng.randint(1, len(fields["microbatches"])))
+            pushed.update((done.step, done.microbatch) for done in some)
+            committed = run.step.number
+            while all((committed, index) in pushed for index in range(4)):
+                committed += 1
+            progress = StepProgress(committed, committed, None)
+            fields |= {"microbatches": some, "progress": progress}
         elif isinstance(work, TrainRange):
             stop = min(work.start + work.batch_size, work.stop)
             trained.update((work.epoch, position) for position in range(work.start, stop))
@@ -356,19 +352,15 @@ def test_failed_run_stays_failed_when_its_workers_leave() -> None:
     assert (run.status, run.error) == ("failed", "no shard is left")
 
 
-def test_microbatch_pushed_before_a_failover_is_recomputed() -> None:
+def test_step_stays_open_until_it_is_committed() -> None:
     run = Run(spec(), 0.0)
     start_run(run, A)
-    mine = request_work(run, A, 0.0)
-    assert isinstance(mine, Microbatches)
-    apply_event(run, PrimaryLost(7), 0.0)
-    microbatches = [
-        (0, microbatch, stop - start, SUMS) for microbatch, start, stop in mine.microbatches
-    ]
-    apply_event(run, report(A, microbatches=microbatches, chain_version=6), 0.0)
-    assert request_work(run, A, 0.0) == mine
-    apply_event(run, report(A, microbatches=microbatches, chain_version=7), 0.0)
+    mine = plan_of(run, A)
+    apply_event(run, report(A, **waits_at(mine, 1, committed=0)), 0.0)
+    assert run.step.number == 0, "a failover may yet undo both steps"
+    apply_event(run, report(A, **waits_at(mine, 1, committed=1)), 0.0)
     assert run.step.number == 1
+    assert run.workers.active[A].examples == 32, "recomputed microbatches count once"
 
 
 def test_pull_permit_carries_the_newest_chain_version() -> None:
@@ -385,6 +377,6 @@ def test_epoch_ends_by_position_even_without_results() -> None:
     run = Run(spec(), 0.0)  # 100 examples in minibatches of 16
     step, statistics = run.step, run.statistics
     for _ in range(7):
-        step.open(16, run.workers)
+        step.extend(16, run.workers, 1.0)
         step.close(statistics, run.journal, 1.0)
     assert (statistics.epochs_done, step.epoch, step.position) == (1, 1, 0)

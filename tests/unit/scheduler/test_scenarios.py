@@ -2,8 +2,9 @@
 
 A scenario starts with a "run" line: the consistency model or "solver", then spec fields. Each event
 line has a time in seconds and an action; indented lines are instructions. "a reports" completes a's
-task (one minibatch of a range) and requests more. To add a scenario, write its events and copy the
-instructions from the test's failure output.
+task (one minibatch of a range) and requests more. In BSP, "a waits in step 3" has pushed that step,
+and "a completes step 3" knows that it is committed. To add a scenario, write its events and copy
+the instructions from the test's failure output.
 """
 
 from __future__ import annotations
@@ -22,7 +23,6 @@ from paramserver.scheduler.commands.events import (
     Disconnected,
     Event,
     EvictionConfirmed,
-    PrimaryLost,
     Suspected,
     Tick,
 )
@@ -40,25 +40,27 @@ from paramserver.scheduler.serialization import dumps
 from paramserver.wire.frames import PROTOCOL
 from paramserver.wire.messages.scheduler import (
     BestModelSaved,
+    Calibrate,
     Evaluate,
     Finished,
     Heartbeat,
     InitWeights,
     Leave,
-    Microbatches,
     RequestPull,
     SolverStepDone,
+    StepPlan,
+    StepProgress,
     StopRun,
     TrainRange,
     Work,
 )
 from tests.harness import runs
-from tests.harness.runs import report, results_for, spec
+from tests.harness.runs import report, results_for, spec, waits_at
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "a7acfcb4af562db22b8ff0bc8166a567a56e28d55bfac98e61f352c95f14a714"
+STATES = 10, "25c728c18c54554838cd86f26c4fcf636a168f1e93f804c5d3f562266962b069"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
@@ -80,19 +82,26 @@ def play(text: str) -> tuple[str, Run]:
             at, *words = line.split()
             instructions = handle(run, event(run, held, words), float(at))
             lines += [f"    {message}" for message in describe(instructions)]
-            held |= {one.worker: one.work for one in instructions if isinstance(one, Assign)}
+            for one in instructions:
+                if isinstance(one, Assign):
+                    held[one.worker] = one.work
+                elif isinstance(one, Respond) and isinstance(one.message, StepPlan):
+                    held[peer(words[0])] = one.message
         elif not line:
             lines.append(line)
     assert run is not None
     return "\n".join(lines) + "\n", run
 
 
+def peer(name: str) -> PeerId:
+    base, _, incarnation = name.partition("#")
+    return PeerId(base, int(incarnation or 1))
+
+
 def event(run: Run, held: dict[PeerId, Work | None], words: list[str]) -> Event:
     match words:
         case ["time", "passes"]:
             return Tick()
-        case ["a", "shard", "fails", "over"]:
-            return PrimaryLost(0)
         case ["the", "driver", "saves", "the", "best", "model"]:
             return BestModelSaved("run", run.evaluations.pending_best or 0)
         case ["the", "solver", *words]:
@@ -104,8 +113,17 @@ def event(run: Run, held: dict[PeerId, Work | None], words: list[str]) -> Event:
         case ["the", "run", "is", "stopped"]:
             return StopRun("run", "Ctrl-C")
     name, did, *more = words
-    base, _, incarnation = name.partition("#")
-    who = PeerId(base, int(incarnation or 1))
+    who = peer(name)
+    if isinstance(plan := held.get(who), StepPlan):
+        match did, more:
+            case "waits", ["in", "step", step]:
+                return report(who, **waits_at(plan, int(step)))
+            case "completes", ["step", step]:
+                last = all(window.end <= int(step) + 1 for window, _ in plan.windows)
+                return report(who, wants_work=last, **waits_at(plan, int(step), int(step) + 1))
+            case "needs", [seconds, "s", "for", "step", step]:
+                at = StepProgress(int(step), int(step), plan.revision, float(seconds))
+                return report(who, progress=at)
     match did, more:
         case "joins", []:
             return report(who, wants_work=True)
@@ -142,6 +160,8 @@ def describe(instructions: Iterable[Instruction]) -> Iterable[str]:
                 yield f"evict {one.worker.name}: {one.error}"
             case Reject():
                 yield f"reject: {one.error}"
+            case Respond(StepPlan() as plan):
+                yield f"it now {_work(plan)}"
             case Respond():
                 pass
 
@@ -150,9 +170,15 @@ def _work(work: Work) -> str:
     match work:
         case InitWeights():
             return "initializes the weights"
-        case Microbatches():
-            spans = ", ".join(f"{start}-{stop}" for _, start, stop in work.microbatches)
-            return f"trains {spans} in step {work.step}"
+        case StepPlan():
+            parts = [
+                f"{', '.join(f'{start}-{stop}' for start, stop in ranges)} of {window.microbatches} "
+                f"in steps {max(window.step, work.first)}-{window.end}"
+                for window, ranges in work.windows
+            ]
+            return f"trains {'; '.join(parts) or 'nothing'}"
+        case Calibrate():
+            return "measures its speed"
         case TrainRange():
             return f"trains {work.start}-{work.stop} of epoch {work.epoch} from step {work.step} on"
         case Evaluate():
@@ -182,6 +208,4 @@ def test_state_changes_require_a_new_protocol_version(
 
 def sort_sets(fields: dict[str, Any]) -> dict[str, Any]:
     """Sort the fields that are sets, whose serialized order depends on the hash seed."""
-    return fields | {
-        key: sorted(fields[key]) for key in {"kinds", "banned", "replaying"} & {*fields}
-    }
+    return fields | {key: sorted(fields[key]) for key in {"kinds", "banned"} & {*fields}}

@@ -14,6 +14,7 @@ from paramserver.scheduler.commands.events import EvalStatsReceived
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.serialization import dumps, loads
 from paramserver.wire import registry
+from paramserver.wire.messages.scheduler import StepProgress
 from tests.harness.runs import A, apply_event, report, spec, start_run
 
 
@@ -23,7 +24,8 @@ def test_snapshot_preserves_bytes_infinities_and_peer_ids() -> None:
     apply_event(run, EvalStatsReceived(1, bytes(range(256))), 0.1)
     run.request_snapshot(1)
     sums = {"loss": math.inf, "bleu": -math.inf, "tiny": 5e-324}
-    apply_event(run, report(A, microbatches=[(0, index, 4, sums) for index in range(4)]), 0.3)
+    done = [(step, index, 4, sums) for step in (0, 1) for index in range(4)]
+    apply_event(run, report(A, microbatches=done, progress=StepProgress(2, 2, None)), 0.3)
     assert run.snapshot is not None
     assert loads(Run, dumps(run), run.spec) == run
 
@@ -32,7 +34,8 @@ def test_checkpoint_omits_non_finite_metrics_and_rejects_a_non_finite_loss() -> 
     run = Run(spec(), 0.0)
     start_run(run, A)
     sums = {"loss": 1.0, "bleu": math.nan}
-    apply_event(run, report(A, microbatches=[(0, index, 4, sums) for index in range(4)]), 0.0)
+    done = [(0, index, 4, sums) for index in range(4)]
+    apply_event(run, report(A, microbatches=done, progress=StepProgress(1, 1, None)), 0.0)
     state = json.loads(json.dumps(run.progress(0.0), allow_nan=False))
     resumed = Run(run.spec, 0.0)
     resumed.restore(state, 1, 0.0)
@@ -68,7 +71,19 @@ def test_invalid_checkpoint_leaves_the_run_unchanged(change: dict[str, Any]) -> 
     assert run == Run(spec(), 0.0)
 
 
-@pytest.mark.parametrize("fields", [{"pushes": (-1, 0, 0)}, {"repeated": 1 << 60}])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"pushes": (-1, 0, 0)},
+        {"repeated": 1 << 60},
+        {"progress": (-1, 0, None, None)},
+        {"progress": (0, 1 << 60, None, None)},
+        {"progress": (0, 0, None, math.nan)},
+        {"speed": (math.inf, 0.0, 0.0)},
+        {"speed": (0.0, -1.0, 0.0)},
+        {"speed": (0.0, 0.0, math.nan)},
+    ],
+)
 def test_report_cannot_make_the_state_unserializable(fields: dict[str, Any]) -> None:
     with pytest.raises(BadMessage):
         registry.decode(*registry.encode(report(A, **fields)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -11,35 +10,28 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.cluster.chain import Position, ReplicaRole
-from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import Evicted, NotReady
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.serving.long_poll import LongPolls
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.spec.run import Phase, RunSpec
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import TableSpec
 from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.scheduler import Ack, Leave, Microbatches, Report, WatchRun
-from tests.harness.runs import SUMS, A, B, report, spec, start_run
+from paramserver.wire.messages.scheduler import Ack, Leave, Report, StepPlan, StepProgress, WatchRun
+from tests.harness.runs import A, B, report, results_for, spec, start_run, waits_at
 from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 
 ME = Identity("cluster", "scheduler", 1)
 TIMEOUT = 10.0
 
 
-def scheduler(
-    run: RunSpec, placed: ClusterMap | None = None, successor: PeerId | None = None
-) -> SchedulerService:
+def scheduler(run: RunSpec, successor: PeerId | None = None) -> SchedulerService:
     pool, view = ConnectionPool(TcpNetwork(ME, b"secret")), MapView()
-    if placed is not None:
-        view.update(placed)
     clock = virtual_loop().time
     replicated = ReplicatedRun(
         run, Position(1, ReplicaRole.PRIMARY, successor), clock(), lambda: None
@@ -59,8 +51,8 @@ async def stall_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
     loop.suspend(60.0)
     await elapse(0.5)
     assert set(run.workers.active) == {A, B}, "its own stall is not the workers' fault"
-    service.handle(report(A))
-    service.handle(report(B, microbatches=[(0, microbatch, 4, SUMS) for microbatch in range(4)]))
+    service.handle(report(A, progress=StepProgress(1, 1, None)))
+    service.handle(report(B, progress=StepProgress(1, 1, None)))
     assert run.statistics.longest_pause > 60.0, "the stall counts as a pause"
     await elapse(8.5)
     assert not run.workers.active, "real heartbeat timeouts still evict"
@@ -108,7 +100,7 @@ def test_disconnect_after_the_service_stopped_is_ignored(
 
 
 async def long_poll_for_work() -> None:
-    service = scheduler(spec(timeout=TIMEOUT))
+    service = scheduler(spec(timeout=TIMEOUT, examples=32, validation_examples=2000))
     channel = channel_to(service)
 
     def ask(who: PeerId, **done: Any) -> asyncio.Task[Any]:
@@ -117,22 +109,21 @@ async def long_poll_for_work() -> None:
 
     start_run(service.run, A, B)
     first, second = await ask(A), await ask(B)
-    assert isinstance(first, Microbatches)
-    assert isinstance(second, Microbatches)
-    done = [(0, microbatch, 4, SUMS) for microbatch in (0, 1)]
-    waiting = ask(A, microbatches=done)
+    assert isinstance(first, StepPlan)
+    assert isinstance(second, StepPlan)
+    waiting = ask(A, **waits_at(first, 1, committed=2))
     await elapse(TIMEOUT / 5)
-    assert not waiting.done(), "the others have yet to do their microbatches"
+    assert not waiting.done(), "the others have yet to report the epoch"
     await elapse(TIMEOUT / 5)
     assert await waiting == Ack(), "the long poll timed out"
     assert not service.run.idle
 
     before, waiting = ask(A), ask(A)
     assert await before == Ack(), "a newer request replaces it"
-    last = ask(B, microbatches=[(0, microbatch, 4, SUMS) for microbatch in (2, 3)])
-    assert (await last).step == (await waiting).step == 1
+    last = ask(B, **waits_at(second, 1, committed=2))
+    assert (await last).step == (await waiting).step == 2, "both validate"
 
-    waiting = ask(A, microbatches=[(1, microbatch, 4, SUMS) for microbatch in (0, 1)])
+    waiting = ask(A, **results_for(await waiting))
     await elapse(0.1)
     await channel.request(Leave("run", *A), timeout=TIMEOUT, attempt=1)
     with pytest.raises(Evicted, match="graceful shutdown"):
@@ -173,39 +164,6 @@ async def watch_during_replication() -> None:
 def test_status_has_only_committed_events() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(watch_during_replication())
-
-
-async def fail_over_some_slices() -> None:
-    run = spec(
-        table=TableSpec(
-            size=6144, consistency="bsp", microbatches=2, min_slice_bytes=MIN_SLICE_BYTES
-        )
-    )
-    a, b, c = (Member(name=name, incarnation=1, address=f"{name}:1") for name in "abc")
-    placed = ClusterMap().with_run(run, [a, b, c], replicas=2)
-
-    def without(member: Member) -> Callable[[Chain], Chain]:
-        """Remove a member from every chain in which it is not the only replica."""
-        return lambda chain: chain._replace(
-            members=tuple(one for one in chain.members if one != member) or chain.members
-        )
-
-    one_died = placed.with_chains(without(c))
-    service = scheduler(run, one_died)
-    start_run(service.run, A, B)
-    another_is_silent = one_died.with_chains(without(a))
-    serving = {chain.members[0] for chain in another_is_silent.chains_of(run.table_name)}
-    assert serving == {a, b}, "`a` is the only replica of one slice"
-    service.update_map(another_is_silent)
-    chain_version = another_is_silent.tables[run.table_name].chain_version
-    assert service.run.step.failover_version == chain_version, (
-        "`a` may have had microbatches of its other slices"
-    )
-
-
-def test_partial_failover_recomputes_microbatches() -> None:
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(fail_over_some_slices())
 
 
 async def test_long_poll_ignores_results_of_earlier_commands() -> None:

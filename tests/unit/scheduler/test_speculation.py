@@ -1,59 +1,39 @@
-"""The cost of a straggler to a solver's pass, in simulated time."""
+"""The cost of a straggler to a solver's pass or a step, in virtual time."""
 
 from __future__ import annotations
 
-from heapq import heappop, heappush
-from itertools import count, pairwise
+import asyncio
+from collections.abc import Callable
+from itertools import pairwise
 from statistics import median
+from typing import Any
 
 import pytest
 
 from nodes.driver.task import SOLVER_MICROBATCHES_PER_WORKER
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import LIVENESS_CHECKS_PER_TIMEOUT
-from paramserver.scheduler.commands.events import Event, Tick
-from paramserver.scheduler.commands.instructions import Assign
-from paramserver.scheduler.run import Run
-from paramserver.spec.run import Phase
-from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.scheduler import Heartbeat, Microbatches, SolverStepDone
-from tests.harness.runs import apply_event, report, results_for, spec
+from paramserver.spec.table import Combine, TableSpec
+from tests.harness.paced_run import PacedRun
+from tests.harness.runs import spec
 
-TIMEOUT = 10.0
+EXAMPLES, PASSES = 960, 8
 
 
-def pass_durations(*workers: float, microbatches: int) -> list[float]:
-    """Return the durations of 12 passes; `workers` are the seconds each needs for a whole pass."""
-    table = TableSpec(size=10, consistency="bsp", microbatches=microbatches, combine="solver")
-    whole = {"examples": 960, "batch_size": 960, "test_examples": 0, "epochs": 99}
-    run = Run(spec(table=table, timeout=TIMEOUT, **whole), 0.0)
-    speeds = {PeerId(f"worker-{number}", 1): each for number, each in enumerate(workers)}
-    order, ends = count(), [0.0]
-    events: list[tuple[float, int, Event]] = [(0.0, next(order), Tick())]
-    for who in speeds:
-        heappush(events, (0.0, next(order), report(who, wants_work=True)))
-    while len(ends) < 14:
-        now, _, event = heappop(events)
-        instructions = apply_event(run, event, now)
-        if isinstance(event, Tick):
-            heappush(events, (now + TIMEOUT / LIVENESS_CHECKS_PER_TIMEOUT, next(order), event))
-            for who in speeds:
-                apply_event(run, Heartbeat(run="run", worker=who.name, incarnation=1), now)
-        if run.phase is Phase.SOLVE:
-            ends.append(now)
-            instructions += apply_event(
-                run, SolverStepDone("run", run.step.number, False, False), now
-            )
-        for one in instructions:
-            if isinstance(one, Assign):
-                share = (
-                    len(one.work.microbatches) / microbatches
-                    if isinstance(one.work, Microbatches)
-                    else 0.0
-                )
-                brings = report(one.worker, wants_work=True, **results_for(one.work))
-                heappush(events, (now + speeds[one.worker] * share, next(order), brings))
-    return [end - begin for begin, end in pairwise(ends)][1:]
+def play(
+    *workers: float,
+    microbatches: int,
+    combine: Combine = "solver",
+    script: Callable[[PacedRun], Any] | None = None,
+) -> PacedRun:
+    """Train `PASSES` passes; `workers` are the seconds that each needs for a whole pass."""
+    table = TableSpec(size=10, consistency="bsp", microbatches=microbatches, combine=combine)
+    whole = {"examples": EXAMPLES, "batch_size": EXAMPLES, "test_examples": 0, "epochs": PASSES}
+    paced = PacedRun.play(spec(table=table, **whole), [each / EXAMPLES for each in workers], script)
+    assert (paced.run.status, len(paced.shards.ends)) == ("done", PASSES)
+    return paced
+
+
+def durations(paced: PacedRun) -> list[float]:
+    return [end - begin for begin, end in pairwise([0.0, *paced.shards.ends])]
 
 
 @pytest.mark.parametrize("workers", [2, 3, 4, 5, 9, 17])
@@ -62,11 +42,32 @@ def test_tenfold_straggler_slows_a_pass_by_at_most_a_quarter(workers: int, place
     seconds = [10.0 + number / 100 for number in range(workers - 1)]
     alone = 10.0 / len(seconds)
     seconds.insert(place % workers, 100.0)
-    assert (
-        median(pass_durations(*seconds, microbatches=SOLVER_MICROBATCHES_PER_WORKER * workers))
-        < 1.26 * alone
-    )
+    paced = play(*seconds, microbatches=SOLVER_MICROBATCHES_PER_WORKER * workers)
+    assert median(durations(paced)) < 1.26 * alone
 
 
 def test_slightly_slower_worker_gets_no_backup_task() -> None:
-    assert median(pass_durations(6.0, 6.0, 6.0, 7.0, microbatches=12)) == pytest.approx(7.0 / 4)
+    paced = play(6.0, 6.0, 6.0, 7.0, microbatches=12)
+    assert median(durations(paced)) == pytest.approx(7.0 / 4)
+    assert sum(len(device.batches) for device in paced.devices) == 12 * PASSES
+
+
+@pytest.mark.parametrize("combine", ["solver", "update"])
+def test_worker_that_turns_slow_is_taken_over_within_the_step(combine: Combine) -> None:
+    async def slow_down(paced: PacedRun) -> None:
+        await asyncio.sleep(4.1)
+        paced.devices[1].seconds *= 100
+
+    seconds = durations(play(4.0, 4.0, microbatches=8, combine=combine, script=slow_down))
+    assert seconds[1] == pytest.approx(2.0)
+    assert max(seconds) < 6.0, "the slow worker would need 200 s"
+    assert seconds[-1] == pytest.approx(4.0)
+
+
+def test_worker_that_turns_fast_gets_work_again() -> None:
+    async def speed_up(paced: PacedRun) -> None:
+        await asyncio.sleep(6.0)
+        paced.devices[1].seconds = paced.devices[0].seconds
+
+    seconds = durations(play(4.0, 40.0, microbatches=8, script=speed_up))
+    assert seconds[-1] == pytest.approx(2.0)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass
+from itertools import pairwise
 
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -32,20 +34,23 @@ from paramserver.scheduler.serialization import dumps, loads
 from paramserver.wire.messages.scheduler import (
     Ack,
     BestModelSaved,
+    Calibrate,
     Evaluate,
     Finished,
     Heartbeat,
     InitWeights,
     Leave,
-    Microbatches,
     Report,
     RequestPull,
+    Speed,
+    StepPlan,
+    StepProgress,
     StopRun,
     TakeSnapshot,
     TrainRange,
     Work,
 )
-from tests.harness.runs import spec
+from tests.harness.runs import metrics_of, spec
 
 EXAMPLES, VALIDATION, EPOCHS, STALENESS = 100, 1500, 2, 1
 names = st.sampled_from(["a", "b", "c", "d"])
@@ -67,6 +72,7 @@ class SimulatedWorker:
     may_pull: int = -1
     step: int = 0
     reports: int = 0
+    speed: Speed | None = None
 
 
 class Cluster(RuleBasedStateMachine):
@@ -77,16 +83,21 @@ class Cluster(RuleBasedStateMachine):
         self.now = 0.0
         self.members: dict[str, SimulatedWorker] = {}
         self.incarnations = 0
+        # The shards of a BSP run: the microbatches that they hold by step, and their step.
+        self.pushed: defaultdict[int, set[int]] = defaultdict(set)
+        self.committed = 0
         self.history: list[tuple[Command, list[Instruction]]] = []
 
     @initialize(
         consistency=st.sampled_from(["bsp", "ssp", "asp"]),
         validation=st.sampled_from([0, VALIDATION]),
+        elastic=st.booleans(),
     )
-    def start(self, consistency: str, validation: int) -> None:
+    def start(self, consistency: str, validation: int, elastic: bool) -> None:
         self.spec = spec(
             consistency,
-            microbatches=3 if consistency == "bsp" else 1,
+            microbatches=3 if consistency == "bsp" and not elastic else 1,
+            elastic_microbatches=elastic and consistency == "bsp",
             examples=EXAMPLES,
             validation_examples=validation,
             epochs=EPOCHS,
@@ -101,7 +112,7 @@ class Cluster(RuleBasedStateMachine):
         """Apply an event and deliver the resulting instructions to the workers."""
         step = self.run.step.number
         instructions = handle(self.run, event, self.now)
-        assert self.run.step.number - step in (0, 1), "each step is closed once"
+        assert step <= self.run.step.number <= self.committed, "only committed steps are closed"
         self.history.append((Command(self.run.commands, self.now, event), instructions))
         for one in instructions:
             if isinstance(one, Assign | PermitPull | EvictWorker):
@@ -113,6 +124,8 @@ class Cluster(RuleBasedStateMachine):
                     member.waiting, member.work = False, one.work
                     if isinstance(one.work, TrainRange):
                         member.step = one.work.step
+                    elif isinstance(one.work, Evaluate) and one.work.step is not None:
+                        assert one.work.step == self.committed, "the weights stand still"
                 elif isinstance(one, PermitPull):
                     assert member.pulls is not None, f"{one} is for a worker that does not wait"
                     self.check_bound(member.pulls)
@@ -136,31 +149,29 @@ class Cluster(RuleBasedStateMachine):
         worker = {"worker": member.who.name, "incarnation": member.who.incarnation}
         return self.handle(Report(wants_work=wants_work, **worker, **values))  # type: ignore[arg-type]
 
-    @rule(name=names)
-    def join(self, name: str) -> None:
+    @rule(name=names, seconds=st.sampled_from([0.01, 0.011, 0.1]))
+    def join(self, name: str, seconds: float = 0.01) -> None:
         """A worker joins, or restarts as a new incarnation."""
         self.incarnations += 1
         earlier = self.members.pop(name, None)
         member = self.members[name] = SimulatedWorker(PeerId(name, self.incarnations))
+        member.speed = Speed(seconds, 0.001, 16 * seconds)
         dropped = [one for one in self.report(member) if isinstance(one, EvictWorker)]
         assert earlier is None or [one.worker for one in dropped] == [earlier.who]
 
     @rule(name=names, complete=st.booleans())
     def work(self, name: str, complete: bool) -> None:
-        """A worker completes its task, or just one microbatch of it."""
+        """A worker completes its task, or in BSP just one microbatch of it."""
         member = self.members.get(name)
         if member is None or member.waiting or member.pulls is not None:
             return
         work = member.work
         if isinstance(work, InitWeights):
             self.report(member, initialized=True)
-        elif isinstance(work, Microbatches):
-            microbatches = work.microbatches if complete else work.microbatches[:1]
-            done = [
-                (work.step, microbatch, b - a, {"loss": loss(a, b)})
-                for microbatch, a, b in microbatches
-            ]
-            self.report(member, microbatches=done)
+        elif isinstance(work, StepPlan):
+            self.do_step(member, work, complete=complete)
+        elif isinstance(work, Calibrate):
+            self.report(member, speed=member.speed)
         elif isinstance(work, Evaluate):
             size = work.stop - work.start
             self.report(
@@ -170,6 +181,28 @@ class Cluster(RuleBasedStateMachine):
             self.do_minibatch(member, work)
         elif work is None:
             self.report(member)
+
+    def do_step(self, member: SimulatedWorker, plan: StepPlan, *, complete: bool) -> None:
+        """Push microbatches of the shards' step, and report them at once, so that none are lost."""
+        step, done, remaining = self.committed, [], None
+        for window, _ in plan.windows:
+            if not window.step <= step < window.end:
+                continue
+            own = [one for one in metrics_of(plan, step) if one.microbatch not in self.pushed[step]]
+            for one in own if complete else own[:1]:
+                span = window.microbatch(step, one.microbatch)
+                done.append(one._replace(sums={"loss": loss(span.start, span.stop)}))
+                self.pushed[step].add(one.microbatch)
+            remaining = 30.0 if len(done) < len(own) else None  # invites a takeover
+            self.committed += len(self.pushed[step]) == window.microbatches
+        ended = all(window.end <= self.committed for window, _ in plan.windows)
+        progress = StepProgress(self.committed, self.committed, plan.revision, remaining)
+        speed = member.speed if done else None
+        fields = {"microbatches": done, "progress": progress, "speed": speed}
+        for one in self.report(member, wants_work=ended, **fields):
+            assert not isinstance(one, Reject)
+            if isinstance(one, Respond) and isinstance(one.message, StepPlan):
+                member.work = one.message
 
     def do_minibatch(self, member: SimulatedWorker, work: TrainRange) -> None:
         if self.spec.table.consistency == "ssp" and member.may_pull < member.step:
@@ -248,6 +281,19 @@ class Cluster(RuleBasedStateMachine):
                 again = Report("run", *member.who, "", "", wants_work=True, number=0)
                 self.handle(again)
                 assert member.waiting, f"{member} waited, though there was work for it"
+
+    @invariant()
+    def open_steps_are_contiguous_and_each_microbatch_has_one_worker(self) -> None:
+        if not hasattr(self, "run"):
+            return
+        steps, active = self.run.step, self.run.workers.active
+        for before, after in pairwise(item.window for item in steps.assignments):
+            assert before.end == after.step
+        for item in steps.assignments:
+            assert item.ranges.keys() <= active.keys()
+            owned = [i for own in item.ranges.values() for s in own for i in range(s.start, s.stop)]
+            assert sorted(owned) == list(range(item.window.microbatches if active else 0))
+        assert all(steps.number <= step < steps.horizon for step in steps.results)
 
     @invariant()
     def each_example_of_an_epoch_is_counted_once(self) -> None:

@@ -1,0 +1,31 @@
+"""The run specification of a recipe."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.harness.cluster import plan_of, recipe_of
+
+RBM = {"model__layers": [{"units": 16, "activation": "sigmoid"}, {}], "pretrain__method": "rbm"}
+
+
+@pytest.mark.parametrize(
+    ("changes", "grows"),
+    [
+        ({}, True),
+        ({"train__microbatches": 2}, False),
+        ({"model__layers": [{"units": 16}, {"type": "batch_norm"}, {"units": 10}]}, False),
+        ({"mode": "delta", "train__local_steps": 2}, False),
+        ({"mode": "average", "train__local_steps": 2}, False),
+        ({"consistency": "asp"}, False),
+        ({"train": {"solver": "lbfgs"}}, False),
+        (RBM, True),
+        ({**RBM, "pretrain__persistent": True}, False),
+    ],
+)
+def test_microbatches_may_grow_only_if_that_changes_nothing_but_rounding(
+    changes: dict[str, Any], grows: bool
+) -> None:
+    assert plan_of(recipe_of(**changes)).task.spec("run", 2, None).elastic_microbatches is grows
