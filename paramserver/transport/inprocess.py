@@ -30,7 +30,6 @@ A = TypeVar("A")
 class _Pending:
     future: asyncio.Future[Any]
     into: Sequence[memoryview]
-    on_interim: Callable[[object], None] | None
     on_progress: Callable[[int], None] | None
     timeout: float
     limit: asyncio.Timeout | None = None
@@ -66,7 +65,6 @@ class LoopbackChannel:
         timeout: float,
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
-        on_interim: Callable[[object], None] | None = None,
         on_progress: Callable[[int], None] | None = None,
     ) -> A:
         """Call the handler; see `paramserver.transport.network.Channel.request`."""
@@ -84,7 +82,7 @@ class LoopbackChannel:
         self._number = number = self._number + 1
         future: asyncio.Future[A] = loop.create_future()
         views = [*map(byte_view, into or ())]
-        self._pending[number] = _Pending(future, views, on_interim, on_progress, timeout)
+        self._pending[number] = _Pending(future, views, on_progress, timeout)
         try:
             self._incoming.dispatch(Request(self, message, buffer, number, attempt))
             if not future.done():
@@ -147,18 +145,15 @@ class LoopbackChannel:
             if response.on_sent is not None:
                 response.on_sent()
 
-    def send_interim(self, message: object, number: int) -> None:
-        """Deliver an interim reply to request ``number``."""
+    def send_progress(self, progress: Progress, number: int) -> None:
+        """Report progress to request ``number``."""
         pending = self._pending.get(number)
         if pending is None:
             return
-        if isinstance(message, Progress):
-            if pending.limit is not None and not pending.limit.expired():
-                pending.limit.reschedule(asyncio.get_running_loop().time() + pending.timeout)
-            if pending.on_progress is not None:
-                pending.on_progress(message.size)
-        elif pending.on_interim is not None:
-            pending.on_interim(message)
+        if pending.limit is not None and not pending.limit.expired():
+            pending.limit.reschedule(asyncio.get_running_loop().time() + pending.timeout)
+        if pending.on_progress is not None:
+            pending.on_progress(progress.size)
 
     def add_close_callback(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` when the channel closes; at once if it has closed already."""

@@ -51,7 +51,6 @@ class Channel(Protocol):
         timeout: float,
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
-        on_interim: Callable[[object], None] | None = None,
         on_progress: Callable[[int], None] | None = None,
     ) -> A:
         """Send a request and wait for its reply.
@@ -66,7 +65,6 @@ class Channel(Protocol):
                 replicating, at `paramserver.base.timing.MIN_TRANSFER_RATE` or faster.
             into: Buffers that receive the reply's body, if it has one. Their total size must match.
             attempt: The attempt of the run or table that the request belongs to.
-            on_interim: Called with each interim reply.
             on_progress: Called with a byte count about every tenth of `cluster.timeout` while a
                 slow transfer makes progress. Fast requests rarely trigger it.
 

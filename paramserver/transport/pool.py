@@ -100,7 +100,6 @@ class ConnectionPool:
         timeout: float,
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
-        on_interim: Callable[[object], None] | None = None,
         on_progress: Callable[[int], None] | None = None,
     ) -> A:
         """Send a request to ``address`` and return its reply; ``timeout`` includes connecting.
@@ -125,7 +124,6 @@ class ConnectionPool:
                     timeout=timeout,
                     into=into,
                     attempt=attempt,
-                    on_interim=on_interim,
                     on_progress=on_progress,
                 )
             except Unreachable:

@@ -32,8 +32,8 @@ class Requester(Protocol):
     def remote(self) -> Identity:
         """The identity of the process that sent the request."""
 
-    def send_interim(self, message: object, number: int) -> None:
-        """Send an interim reply, without a body, to request ``number``."""
+    def send_progress(self, progress: Progress, number: int) -> None:
+        """Report progress to request ``number``."""
 
     def add_close_callback(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` when the connection closes; at once if it has closed already."""
@@ -87,10 +87,6 @@ class Request(Generic[M_co]):
         name = type(self.message).__name__
         return f"<Request {name} + {len(self.body)} bytes from {self.connection.remote.name}>"
 
-    def interim(self, message: object) -> None:
-        """Send an interim reply ahead of the final response."""
-        self.connection.send_interim(message, self.number)
-
     async def wait_until(
         self,
         predicate: Callable[[], bool],
@@ -117,7 +113,7 @@ class Request(Generic[M_co]):
         while await changes.until(changed, timeout):
             if predicate():
                 return True
-            self.interim(Progress(transferred() - seen))
+            self.connection.send_progress(Progress(transferred() - seen), self.number)
             seen = transferred()
         return False
 

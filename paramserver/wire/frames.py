@@ -39,7 +39,7 @@ class Flags(IntFlag):
     """Frame flags. A frame without ``REPLY`` is a request or a transport-level message.
 
     Attributes:
-        INTERIM: The reply is not the final one.
+        INTERIM: The reply only reports progress; the final one follows.
         CHECKED_BODY: The checksum covers the body.
         SHARED_BODY: The frame's body is a reference to the actual body in shared memory.
     """

@@ -15,7 +15,6 @@ from typing import (
     Annotated,
     Any,
     Generic,
-    NamedTuple,
     TypeVar,
     Union,
     dataclass_transform,
@@ -51,17 +50,10 @@ class RequestMessage(Generic[A_co]):
     """True if requests of this class use the control connection even when they have a body."""
 
 
-class ReplyKinds(NamedTuple):
-    """The message kinds that are valid as a request's final and interim replies."""
-
-    final: tuple[int, ...]
-    interim: tuple[int, ...]
-
-
 class _MessageKind:
     """A registry entry: a message class, its valid replies, and a lazily built validator."""
 
-    def __init__(self, cls: type, replies: ReplyKinds) -> None:
+    def __init__(self, cls: type, replies: tuple[int, ...]) -> None:
         self.cls = cls
         self.replies = replies
 
@@ -94,7 +86,7 @@ def _repr(self: object) -> str:
 
 
 @dataclass_transform(frozen_default=True)
-def message(kind: int, *, interim: tuple[type, ...] = ()) -> Callable[[type[T]], type[T]]:
+def message(kind: int) -> Callable[[type[T]], type[T]]:
     """Turn an annotated class into a dataclass and register it as a message.
 
     Messages are frozen for the type checker only, and share ``__eq__`` and ``__repr__``: generating
@@ -102,7 +94,6 @@ def message(kind: int, *, interim: tuple[type, ...] = ()) -> Callable[[type[T]],
 
     Args:
         kind: The message's number on the wire, from 1 to 255.
-        interim: For a request, the message classes allowed as interim replies.
 
     Raises:
         ValueError: ``kind`` is already registered, or out of range.
@@ -125,7 +116,7 @@ def message(kind: int, *, interim: tuple[type, ...] = ()) -> Callable[[type[T]],
         message_class.__repr__ = _repr  # type: ignore[method-assign]
         _KINDS[kind] = _MessageKind(
             message_class,
-            ReplyKinds((*_kinds(_reply_classes(cls)), FAILURE), (*_kinds(interim), PROGRESS)),
+            (*_kinds(_reply_classes(cls)), FAILURE),
         )
         _NUMBERS[message_class] = kind
         return message_class
@@ -177,7 +168,7 @@ def encode(value: object) -> tuple[int, bytes]:
     return _NUMBERS[type(value)], pack([*value.__dict__.values()])
 
 
-def reply_kinds(cls: type) -> ReplyKinds:
+def reply_kinds(cls: type) -> tuple[int, ...]:
     """Return the valid reply kinds of a request class.
 
     Raises:

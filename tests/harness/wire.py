@@ -94,7 +94,7 @@ class Reply:
     size: int = 0
 
 
-@message(240, interim=(Reply,))
+@message(240)
 class Query(RequestMessage[Reply]):
     """A request message for tests."""
 

@@ -4,7 +4,6 @@ import asyncio
 import itertools
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -124,37 +123,6 @@ async def test_many_requests_share_a_connection() -> None:
         assert [reply.word for reply in replies] == words
         assert len(server.connections) == 1
     assert most <= MAX_IN_FLIGHT
-
-
-@both_loops
-async def test_interim_replies_arrive_in_order() -> None:
-    async def handler(request: Request) -> Response:
-        for word in ("one", "two"):
-            request.interim(Reply(word))
-            await asyncio.sleep(0)
-        return Response(Reply("three"))
-
-    heard: list[Any] = []
-    async with serving(handler) as server, connected(server.address) as connection:
-        reply = await connection.request(Query("x"), timeout=5, on_interim=heard.append)
-        assert [one.word for one in [*heard, reply]] == ["one", "two", "three"]
-        await connection.request(Query("x"), timeout=5)
-
-
-@both_loops
-async def test_interim_callback_error_fails_only_its_request() -> None:
-    async def handler(request: Request) -> Response:
-        request.interim(Reply("first"))
-        await asyncio.sleep(0)
-        return reply_with_size(request)
-
-    def bug(_: Any) -> None:
-        raise LookupError("mine")
-
-    async with serving(handler) as server, connected(server.address) as connection:
-        with pytest.raises(LookupError, match="mine"):
-            await connection.request(Query("x"), timeout=5, on_interim=bug)
-        assert (await connection.request(Query("x"), timeout=5)) == Reply("x")
 
 
 # Errors

@@ -13,6 +13,7 @@ from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.frames import HEADER_SIZE
+from paramserver.wire.messages.handshake import Progress
 from paramserver.wire.registry import encode
 from tests.harness.faults.frame_proxy import BitFlip, FrameProxy, Part
 from tests.harness.wire import SECRET, YOU, Query, Reply, both_loops, serving
@@ -29,7 +30,7 @@ async def damaged() -> AsyncIterator[tuple[str, FrameProxy, list[Any]]]:
     def handler(request: Request) -> Response:
         asked.append(request.message)
         if request.message.word == "wait":
-            request.interim(Reply("soon"))
+            request.connection.send_progress(Progress(7), request.number)
         return Response(Reply(request.message.word))
 
     async with serving(handler) as server:
@@ -42,7 +43,7 @@ async def damaged() -> AsyncIterator[tuple[str, FrameProxy, list[Any]]]:
 
 @pytest.mark.parametrize(
     ("asks", "hit"),
-    [(PLAIN, PLAIN), (PLAIN, Reply("x")), (Query("wait"), Reply("soon"))],
+    [(PLAIN, PLAIN), (PLAIN, Reply("x")), (Query("wait"), Progress(7))],
     ids=["request", "reply", "interim reply"],
 )
 @pytest.mark.parametrize("part", ["header", "meta"])
@@ -55,7 +56,7 @@ async def test_any_bit_flip_closes_connection(part: Part, asks: Query, hit: Any)
         for bit in range(0, size * 8, 3):
             proxy.bit_flips.append(BitFlip(part, bit, reply=hit is not asks))
             with pytest.raises(ConnectionLost):
-                await pool.request(address, asks, [BODY], timeout=5, on_interim=heard.append)
+                await pool.request(address, asks, [BODY], timeout=5, on_progress=heard.append)
             assert not proxy.bit_flips
         assert heard == []
         reply = await pool.request(address, asks, [BODY], timeout=5)

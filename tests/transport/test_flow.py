@@ -12,7 +12,7 @@ from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.connection import MAX_IN_FLIGHT, MAX_UNSENT
 from paramserver.wire.frames import HEADER_SIZE
-from paramserver.wire.messages.handshake import Failure
+from paramserver.wire.messages.handshake import Failure, Progress
 from tests.harness.wire import (
     SECONDS,
     Query,
@@ -211,7 +211,7 @@ async def test_close_fails_requests_with_interim_replies() -> None:
     cancelled = asyncio.Event()
 
     async def serve(request: Request) -> Response:
-        request.interim(Reply("held"))
+        request.connection.send_progress(Progress(7), request.number)
         try:
             await asyncio.Event().wait()
         finally:
@@ -221,9 +221,9 @@ async def test_close_fails_requests_with_interim_replies() -> None:
     heard: list[Any] = []
     async with serving(serve) as server, connected(server.address) as connection:
         asked = asyncio.create_task(
-            connection.request(Query("x"), timeout=SECONDS, on_interim=heard.append)
+            connection.request(Query("x"), timeout=SECONDS, on_progress=heard.append)
         )
-        await until(lambda: heard == [Reply("held")])
+        await until(lambda: heard == [7])
         async with asyncio.timeout(2.0):
             await server.close(1.0)
             with pytest.raises(ConnectionLost, match="shard-1"):

@@ -24,7 +24,7 @@ from paramserver.transport.tcp.dial import connect
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.frames import PROTOCOL, Flags, Header
 from paramserver.wire.handshake import ClientHandshake, Identity
-from paramserver.wire.messages.handshake import Failure, Hello, Pong, Proof, Welcome
+from paramserver.wire.messages.handshake import Failure, Hello, Pong, Progress, Proof, Welcome
 from paramserver.wire.registry import encode
 from tests.harness.wire import (
     SECRET,
@@ -361,10 +361,10 @@ INVALID_REPLIES = {
     "a damaged failure": lambda number: frame(
         Failure("Evicted", "x", {}), number, Flags.REPLY, damage=1
     ),
-    "an interim reply of another kind": lambda number: frame(Query("x"), number, INTERIM),
+    "an interim reply of another kind": lambda number: frame(Reply("x"), number, INTERIM),
     "an interim failure": lambda number: frame(Failure("Evicted", "x", {}), number, INTERIM),
-    "a damaged interim reply": lambda number: frame(Reply("x"), number, INTERIM, damage=1),
-    "an interim reply with a body": lambda number: frame(Reply("x"), number, INTERIM, b"body"),
+    "a damaged interim reply": lambda number: frame(Progress(7), number, INTERIM, damage=1),
+    "an interim reply with a body": lambda number: frame(Progress(7), number, INTERIM, b"body"),
     "a request of its own": lambda number: frame(Query("x"), 5),
     "a request with a body": lambda number: frame(Query("x"), 5, body=bytes(100_000)),
 }
@@ -377,7 +377,7 @@ async def test_malformed_reply_closes_connection(name: str) -> None:
     async with raw_server(replies(INVALID_REPLIES[name])) as address, connected(address) as one:
         with pytest.raises(ConnectionLost, match="the connection to shard-1 at .* ended before"):
             await one.request(
-                Query("x"), timeout=5, into=[memoryview(bytearray(4))], on_interim=heard.append
+                Query("x"), timeout=5, into=[memoryview(bytearray(4))], on_progress=heard.append
             )
         assert one.closed
     assert heard == []

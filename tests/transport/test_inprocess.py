@@ -70,19 +70,6 @@ async def test_errors_match_those_of_remote_requests() -> None:
 
 
 @both_loops
-async def test_interim_reply_arrives_first() -> None:
-    async def answer(request: Request[Query]) -> Response:
-        request.interim(Reply("one"))
-        await asyncio.sleep(0)
-        return Response(Reply("two"))
-
-    heard: list[object] = []
-    channel, _ = channel_to(answer)
-    heard.append(await channel.request(Query("x"), timeout=5, on_interim=heard.append))
-    assert heard == [Reply("one"), Reply("two")]
-
-
-@both_loops
 async def test_timeout_is_reported_and_releases_memory() -> None:
     async def never(request: Request[Query]) -> Response:
         await asyncio.get_running_loop().create_future()

@@ -252,7 +252,7 @@ class Connection(FrameStream):
         if header.flags & _REPLY:
             self._pending.extend_for_download(header.request, size)
         else:
-            self.send_interim(Progress(size, upload=True), header.request)
+            self.send_progress(Progress(size, upload=True), header.request)
 
     def _wake(self) -> None:
         """Retry acquiring memory for the stalled body in the next event loop iteration."""
@@ -311,9 +311,9 @@ class Connection(FrameStream):
     def _respond(self, number: int, reply: Response) -> None:
         self._send(reply.message, _REPLY, number, reply.body, on_sent=reply.on_sent)
 
-    def send_interim(self, message: object, number: int) -> None:
-        """Send an interim reply, without a body, to request ``number``."""
-        self._send(message, _REPLY | _INTERIM, number)
+    def send_progress(self, progress: Progress, number: int) -> None:
+        """Report progress to request ``number``."""
+        self._send(progress, _REPLY | _INTERIM, number)
 
     def _on_handler_done(self) -> None:
         if not self._reading:
@@ -329,7 +329,6 @@ class Connection(FrameStream):
         timeout: float,
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
-        on_interim: Callable[[object], None] | None = None,
         on_progress: Callable[[int], None] | None = None,
     ) -> A:
         """Send a request; see `paramserver.transport.network.Channel.request`.
@@ -343,7 +342,7 @@ class Connection(FrameStream):
         if self._idle:
             self._leave_idle()
         views = None if into is None else [*map(byte_view, into)]
-        number, future = self._pending.add(type(message), timeout, views, on_interim, on_progress)
+        number, future = self._pending.add(type(message), timeout, views, on_progress)
         unsent: list[Sequence[Buffer]] = []
         try:
             if body:

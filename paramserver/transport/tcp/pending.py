@@ -13,7 +13,7 @@ from paramserver.errors import BadMessage, ParamserverError
 from paramserver.wire.frames import Flags, Header
 from paramserver.wire.messages.handshake import Progress
 from paramserver.wire.receiver import BodySink, Discard, Frame
-from paramserver.wire.registry import PROGRESS, ReplyKinds, decode, reply_kinds
+from paramserver.wire.registry import PROGRESS, decode, reply_kinds
 
 MAX_REQUEST_ID = 0xFFFFFFFF
 
@@ -44,10 +44,9 @@ class PendingRequest:
 
     future: asyncio.Future[Any]
     into: Sequence[memoryview] | None
-    on_interim: Callable[[object], None] | None
     on_progress: Callable[[int], None] | None
     name: str
-    reply_kinds: ReplyKinds
+    reply_kinds: tuple[int, ...]
     timeout: float
     started: float
     deadline: float
@@ -94,7 +93,6 @@ class PendingRequests:
         message: type,
         timeout: float,
         into: Sequence[memoryview] | None,
-        on_interim: Callable[[object], None] | None,
         on_progress: Callable[[int], None] | None,
     ) -> tuple[int, asyncio.Future[Any]]:
         """Register a request of class ``message``; return its unique nonzero number and its future.
@@ -111,7 +109,7 @@ class PendingRequests:
         now, name = self._loop.time(), message.__name__
         deadline = now + timeout
         self._pending[number] = PendingRequest(
-            future, into, on_interim, on_progress, name, kinds, timeout, now, deadline, deadline
+            future, into, on_progress, name, kinds, timeout, now, deadline, deadline
         )
         if deadline < self._timer_at:
             self._set_timer(deadline)
@@ -153,22 +151,11 @@ class PendingRequests:
             return
         if isinstance(frame.sink, Discard):
             return  # it started arriving before the request, so its checksum was not verified
-        interim = header.flags & _INTERIM
-        if header.kind not in (
-            pending.reply_kinds.interim if interim else pending.reply_kinds.final
-        ):
+        if header.flags & _INTERIM or header.kind not in pending.reply_kinds:
             raise BadMessage(
                 f"{remote} replied to {pending.name} with unexpected kind {header.kind}"
             )
-        message = decode(header.kind, frame.meta)
-        if not interim:
-            pending.future.set_result(message)
-        elif pending.on_interim is not None:
-            try:
-                pending.on_interim(message)
-            except (Exception, asyncio.CancelledError) as error:
-                # An error in the callback fails only this request, not the connection.
-                pending.future.set_exception(error)
+        pending.future.set_result(decode(header.kind, frame.meta))
 
     def _extend(self, number: int, progress: Progress) -> None:
         """Extend request ``number`` and, while it is uploading, the requests queued behind it."""

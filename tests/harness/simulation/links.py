@@ -225,7 +225,6 @@ class Link:
 class _Pending:
     future: asyncio.Future[Any]
     into: list[memoryview]
-    on_interim: Callable[[object], None] | None
     kinds: tuple[int, ...]
     extend: Callable[[int], None]
     arrives: float = 0.0
@@ -257,7 +256,6 @@ class ClientEnd(End):
         timeout: float,
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
-        on_interim: Callable[[object], None] | None = None,
         on_progress: Callable[[int], None] | None = None,
     ) -> A:
         """Send a request; see `paramserver.transport.network.Channel.request`."""
@@ -279,8 +277,7 @@ class ClientEnd(End):
         pending = self._pending[number] = _Pending(
             future,
             [*map(byte_view, into or ())],
-            on_interim,
-            reply_kinds(type(message)).final,
+            reply_kinds(type(message)),
             extend,
         )
         kind, meta = encode(message)
@@ -319,7 +316,7 @@ class ClientEnd(End):
                 )
             )
 
-    def receive(self, number: int, kind: int, meta: bytes, body: bytes, interim: bool) -> None:
+    def receive(self, number: int, kind: int, meta: bytes, body: bytes) -> None:
         """Handle a reply."""
         pending = self._pending.get(number)
         if pending is None or pending.future.done():
@@ -327,9 +324,6 @@ class ClientEnd(End):
         message = decode(kind, meta)
         if isinstance(message, Progress):
             pending.extend(message.size)
-        elif interim:
-            if pending.on_interim is not None:
-                pending.on_interim(message)
         elif isinstance(message, Failure):
             pending.future.set_exception(from_failure(message))
         elif kind not in pending.kinds or (body and len(body) != sum(map(len, pending.into))):
@@ -413,19 +407,19 @@ class ServerEnd(End):
         if not self.closed:
             kind, meta = encode(message)
             self.count(request, len(meta) + len(body))
-            self.send(self._client.receive, number, kind, meta, body, False)
+            self.send(self._client.receive, number, kind, meta, body)
 
     @property
     def _client(self) -> ClientEnd:
         assert isinstance(self.other, ClientEnd)
         return self.other
 
-    def send_interim(self, message: object, number: int) -> None:
-        """Send an interim reply to request ``number``."""
+    def send_progress(self, progress: Progress, number: int) -> None:
+        """Report progress to request ``number``."""
         if not self.closed:
-            kind, meta = encode(message)
+            kind, meta = encode(progress)
             self.count(self._requests.get(number), len(meta))
-            self.send(self._client.receive, number, kind, meta, b"", True)
+            self.send(self._client.receive, number, kind, meta, b"")
 
     def abort_requests(self) -> None:
         """Cancel all running request handlers."""

@@ -139,6 +139,8 @@ def generate_scenario(seed: int) -> Scenario:
         return _with_microbatches(scenario, 1, elastic=True)
     if kind == 2 and consistency == "bsp":
         return _with_microbatches(scenario, 4 + rest % 4, elastic=False)
+    if kind == 2 and consistency == "bsp":
+        return _with_clipping(scenario)
     if kind == 1 and consistency == "asp":
         return _with_local_steps(scenario, 1 + rest % 2, 1 + rest % 5)
     return scenario
@@ -155,6 +157,13 @@ def _with_microbatches(scenario: Scenario, count: int, *, elastic: bool) -> Scen
     table = scenario.spec.table.model_copy(update={"microbatches": count})
     update = {"table": table, "elastic_microbatches": elastic}
     return replace(scenario, spec=scenario.spec.model_copy(update=update))
+
+
+def _with_clipping(scenario: Scenario) -> Scenario:
+    """Make a BSP run exchange its norm. The limit is never reached, so the sums stay exact."""
+    optimizer = scenario.spec.table.optimizer.model_copy(update={"clip_norm": 1e6})
+    table = scenario.spec.table.model_copy(update={"optimizer": optimizer})
+    return replace(scenario, spec=scenario.spec.model_copy(update={"table": table}))
 
 
 def _with_local_steps(scenario: Scenario, local_steps: int, pull_every: int) -> Scenario:

@@ -254,7 +254,7 @@ def test_promoted_backup_does_not_reuse_shared_memory() -> None:
     buffers = BufferPool()
     buffers.capacity = 4
     slice_ = Slice("t/0", 0, 8, 1, buffers, StepSums(8, buffers, "update"), has_steps=True)
-    one.promote(slice_, DedupLog())
+    one.promote(slice_, DedupLog(), retained_steps=2)
     one.commit()
     assert slice_.pin(1).array is sent[0]
     for weights in range(3, 7):

@@ -16,7 +16,7 @@ from paramserver.wire import registry
 from paramserver.wire.codec import pack
 from paramserver.wire.messages.handshake import Failure, Hello, Welcome
 from paramserver.wire.messages.shard import Pull, PullReply
-from paramserver.wire.registry import FAILURE, PROGRESS, decode, encode, message
+from paramserver.wire.registry import FAILURE, decode, encode, message
 
 for module in pkgutil.iter_modules(paramserver.wire.messages.__path__):
     importlib.import_module(f"paramserver.wire.messages.{module.name}")
@@ -107,9 +107,9 @@ def test_every_message_is_a_reply_or_declares_its_replies() -> None:
     }
     answers = {FAILURE}
     for known in ours.values():
-        answers |= {*known.replies.final, *known.replies.interim}
-    assert answers - {FAILURE, PROGRESS} <= ours.keys()
-    requests = {kind for kind, known in ours.items() if known.replies.final != (FAILURE,)}
+        answers |= {*known.replies}
+    assert answers - {FAILURE} <= ours.keys()
+    requests = {kind for kind, known in ours.items() if known.replies != (FAILURE,)}
     missing = ours.keys() - answers - requests
     assert not missing, f"{[ours[kind].cls.__name__ for kind in missing]} declare no replies"
 
