@@ -36,12 +36,14 @@ class HostVectors:
         self._engine = engine
         self._model = model
         self._mappings: dict[tuple[int, bool], _MappedParameters] = {}
+        self._last_mapped: dict[bool, tuple[Floats, _MappedParameters]] = {}
         self._device_vectors: dict[Literal["weights", "gradient"], Parameters] = {}
         self._weights: Parameters | None = None
 
     def release_buffers(self) -> None:
         """Unmap all host arrays, so that they can be freed; the next call must pass weights."""
         self._mappings.clear()
+        self._last_mapped.clear()
         self._weights = None
 
     def upload(self, weights: Floats | None) -> Parameters:
@@ -99,6 +101,8 @@ class HostVectors:
 
     def _mapped(self, host: Floats, *, written: bool) -> _MappedParameters | None:
         """Return a host array's mapping, creating it on first use; None if the array must be copied."""
+        if (last := self._last_mapped.get(written)) is not None and last[0] is host:
+            return last[1]  # looking up an array's address is slow
         if host.shape != (self._model.size,):
             raise ModelError(f"expected shape ({self._model.size},), got {host.shape}")
         key = (host.__array_interface__["data"][0], written)
@@ -106,4 +110,6 @@ class HostVectors:
         if found is None and self._engine.zero_copy and len(self._mappings) < MAX_MAPPED_ARRAYS:
             mapping = self._engine.map_host(host, writable=written)
             found = self._mappings[key] = _MappedParameters(self._model, mapping)
+        if found is not None:
+            self._last_mapped[written] = host, found
         return found

@@ -22,7 +22,7 @@ from nodes.worker.options import DEFAULT_POSITION, BatchPosition, GradientClip, 
 from nodes.worker.targets import Targets
 from paramserver.base.arrays import Floats
 from paramserver.training.task import StepResult
-from paramserver_kernels.engine.interface import Array, Engine, Replay
+from paramserver_kernels.engine.interface import Array, Engine, Replay, StagingArray
 from paramserver_kernels.engine.magnitude import is_finite
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.ops.random import rng_state
@@ -32,6 +32,8 @@ Minibatch = tuple[Floats, npt.NDArray[Any], BatchPosition]
 
 MAX_REPLAYS = 256
 """Maximum number of cached launch recordings; the cache is cleared when it is full."""
+MIN_SIZE_CHECKED_ON_DEVICE = 1 << 21
+"""Parameters from which a device's cores check a gradient for NaN faster than one host thread."""
 
 
 class Learner:
@@ -64,6 +66,7 @@ class Learner:
         self._engine = engine
         self._pretraining = pretraining
         self._model = model
+        self._stochastic = model.is_stochastic
         self._clip = clip if clip is not None else GradientClip()
         self._weights = model.size - model.state
         self._replays: dict[tuple[Any, ...], Replay] = {}
@@ -80,6 +83,8 @@ class Learner:
         self._stats = engine.staging((steps, len(model.heads), 2))
         self._streams = np.zeros((steps, 4), np.int32)
         self._sums = reductions.workspace(engine, model.size)
+        on_device = model.size >= MIN_SIZE_CHECKED_ON_DEVICE and engine.info.compute_units > 1
+        self._square_sum = engine.staging((1,)) if on_device else None
         self._compile()
 
     def release_buffers(self) -> None:
@@ -111,13 +116,14 @@ class Learner:
         self._seed_rng(0, position)
         gradient = self._host.result(out)
 
+        def compute() -> None:
+            self._enqueue_gradient(given, rows, 0, gradient, position)
+            self._enqueue_square_sum(gradient)
+
         what = self._pretrainer.replay_key(self._stage_at(position), position.microbatch)
-        self._replay(
-            ("gradient", what, rows, id(given), id(gradient)),
-            lambda: self._enqueue_gradient(given, rows, 0, gradient, position),
-        )
+        self._replay(("gradient", what, rows, id(given), id(gradient)), compute)
         self._host.download(gradient, out)
-        return self._finish(rows, 1, out, position)
+        return self._finish(rows, 1, out, position, self._square_sum)
 
     def local_steps(
         self,
@@ -233,6 +239,7 @@ class Learner:
             begins = self._pretraining.start_epochs if self._pretraining is not None else (0,)
             for epoch in begins:
                 self._enqueue_gradient(weights, 1, 0, gradient, BatchPosition(0, epoch, 0))
+            self._enqueue_square_sum(gradient)
             if self._local is not None:
                 vectors.fill(self._engine, gradient.flat, 0.0)
                 vectors.difference(self._engine, weights.flat, weights.flat, gradient.flat)
@@ -301,6 +308,12 @@ class Learner:
             limit = self._clip.norm * rows
             vectors.clip_norm(self._engine, clipped, limit, self._sums)
 
+    def _enqueue_square_sum(self, gradient: Parameters) -> None:
+        """Enqueue the sum of a gradient's squares, if the device is to check that it is finite."""
+        if self._square_sum is not None:
+            total = reductions.square_sum(self._engine, gradient.flat, self._sums)
+            vectors.affine(self._engine, total, self._square_sum.array)
+
     def _replay(self, key: tuple[Any, ...], compute: Callable[[], None]) -> None:
         """Enqueue the launches of ``compute``, recording them on first use and replaying them
         afterwards.
@@ -330,7 +343,7 @@ class Learner:
     def _seed_rng(self, step: int, position: BatchPosition) -> None:
         """Set the random number stream of a step from its position."""
         stage = self._stage_at(position)
-        if stage is None and not self._model.is_stochastic:
+        if stage is None and not self._stochastic:
             return
         self._streams[step] = rng_state(position.seed, position.epoch, position.position)
         if stage is None:
@@ -373,15 +386,22 @@ class Learner:
         steps: int,
         pushed: Floats | None = None,
         position: BatchPosition | None = None,
+        square_sum: StagingArray | None = None,
     ) -> StepResult:
-        """Wait for the device, sum the steps' metrics, and check that ``pushed`` is finite."""
+        """Wait for the device, sum the steps' metrics, and check that ``pushed`` is finite.
+
+        A finite ``square_sum`` of ``pushed`` proves that; an infinite one may just have overflowed.
+        """
         self._stats.fetch()
+        if square_sum is not None:
+            square_sum.fetch()
         self._host.release_weights()
         self._engine.wait()
-        stats = self._stats.host[:steps]
-        loss = sum(map(float, stats[:, :, 0].reshape(-1)))
-        finite = math.isfinite(loss) and (pushed is None or is_finite(pushed))
-        sums, second = {"loss": loss}, float(sum(stats[:, 0, 1]))
+        stats = self._stats.host[:steps].tolist()  # NumPy is slow on so few numbers
+        loss = sum(head[0] for step in stats for head in step)
+        proven = square_sum is not None and math.isfinite(square_sum.host[0])
+        finite = math.isfinite(loss) and (pushed is None or proven or is_finite(pushed))
+        sums, second = {"loss": loss}, sum(step[0][1] for step in stats)
         stage = None if position is None else self._stage_at(position)
         if stage is None:
             if self._model.loss in CLASSIFICATION_LOSSES:  # averaged over a sequence's positions

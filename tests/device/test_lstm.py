@@ -14,7 +14,7 @@ from paramserver_kernels.reference.float64 import Float64Engine, as_numpy
 from tests.device.arrays import get, normal, put
 from tests.device.gradients import assert_gradient
 
-SHAPES = [(1, 1, 1, 1), (3, 3, 5, 7), (4, 2, 20, 16), (33, 4, 10, 35)]
+SHAPES = [(1, 1, 1, 1), (3, 3, 5, 7), (4, 2, 20, 16), (33, 4, 10, 35), (11, 3, 5, 32)]
 
 
 class Case:
@@ -82,6 +82,22 @@ def test_matches_float64(engine: Engine, shape: tuple[int, int, int, int], maske
         np.testing.assert_allclose(
             get(engine, array) / scale, as_numpy(expected[name]) / scale, atol=2e-5, err_msg=name
         )
+
+
+@pytest.mark.parametrize("shape", [(1, 1, 3, 32), (75, 4, 5, 96)], ids=str)
+def test_whole_sequences_equal_single_steps(
+    engine: Engine, shape: tuple[int, int, int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def compute() -> dict[str, np.ndarray]:
+        case = Case(engine, shape, step_mask(*shape[:2]))
+        case.forward()
+        case.backward()
+        return {name: get(engine, array) for name, array in case.results().items()}
+
+    whole = compute()
+    monkeypatch.setattr("paramserver_kernels.ops.lstm.SEQUENCE_UNITS", ())
+    for name, expected in compute().items():
+        np.testing.assert_array_equal(whole[name], expected, err_msg=name)
 
 
 @pytest.mark.parametrize("masked", [False, True])

@@ -28,7 +28,17 @@ __kernel void pseudo_likelihood(
     const __global float *weight_row = weights + weights_off + (ulong)bit * units;
     const __global float *from = preactivation + preactivation_off + row * units;
     float change = flip * bias[bias_off + bit];
-    for (uint unit = 0; unit < units; unit++) {
+    uint unit = 0;
+#if LANES == 16
+    float16 changes = 0;
+    EACH_16(unit, units) {
+      const float16 old = LOAD16(from + unit);
+      changes += activate_16(old + flip * LOAD16(weight_row + unit), ACTIVATION_SOFTPLUS)
+               - activate_16(old, ACTIVATION_SOFTPLUS);
+    }
+    change += sum_16(changes);
+#endif
+    for (; unit < units; unit++) {
       const float old = from[unit];
       change += activate_1(old + flip * weight_row[unit], ACTIVATION_SOFTPLUS)
               - activate_1(old, ACTIVATION_SOFTPLUS);

@@ -28,6 +28,24 @@ static inline void pack_straight(
   }
 }
 
+/* Transpose 8 rows by 4 columns. The loads fill both halves of each vector, so all shuffles stay
+ * within a half. Without AVX-512, this is much faster than transpose16, which spills registers. */
+static inline void transpose_8x4(const __global float *from, size_t k, float *to, int width)
+{
+#define ROW_PAIR(i)                                                                                \
+  (float8)(*(const __global unaligned4 *)(from + i * k),                                           \
+           *(const __global unaligned4 *)(from + (i + 4) * k))
+  const float8 a = ROW_PAIR(0), b = ROW_PAIR(1), c = ROW_PAIR(2), d = ROW_PAIR(3);
+  const float8 ab_low = (float8)(a.s0, b.s0, a.s1, b.s1, a.s4, b.s4, a.s5, b.s5);
+  const float8 ab_high = (float8)(a.s2, b.s2, a.s3, b.s3, a.s6, b.s6, a.s7, b.s7);
+  const float8 cd_low = (float8)(c.s0, d.s0, c.s1, d.s1, c.s4, d.s4, c.s5, d.s5);
+  const float8 cd_high = (float8)(c.s2, d.s2, c.s3, d.s3, c.s6, d.s6, c.s7, d.s7);
+  *(float8 *)to = (float8)(ab_low.s01, cd_low.s01, ab_low.s45, cd_low.s45);
+  *(float8 *)(to + width) = (float8)(ab_low.s23, cd_low.s23, ab_low.s67, cd_low.s67);
+  *(float8 *)(to + 2 * width) = (float8)(ab_high.s01, cd_high.s01, ab_high.s45, cd_high.s45);
+  *(float8 *)(to + 3 * width) = (float8)(ab_high.s23, cd_high.s23, ab_high.s67, cd_high.s67);
+}
+
 /* Pack b[N,K], transposing it. */
 static inline void pack_transposed(
   const __global float *from, float *to, int k, int columns, int width, int depth)
@@ -35,6 +53,7 @@ static inline void pack_transposed(
   for (int lane = 0; lane < width; lane += 16) {
     int step = 0;
     if (lane + 16 <= columns) {
+#ifdef __AVX512F__
       for (; step + 16 <= depth; step += 16) {
         float16 r[16];
 #pragma unroll
@@ -43,6 +62,12 @@ static inline void pack_transposed(
 #pragma unroll
         for (int i = 0; i < 16; i++) *(float16 *)(to + (step + i) * width + lane) = r[i];
       }
+#else
+      /* Eight rows at a time, because rows that are a power of two apart share an 8-way cache set. */
+      for (int first = lane; first < lane + 16; first += 8)
+        for (step = 0; step + 4 <= depth; step += 4)
+          transpose_8x4(from + (size_t)first * k + step, k, to + step * width + first, width);
+#endif
     }
     for (; step < depth; step++)
       for (int x = lane; x < lane + 16; x++)
@@ -147,6 +172,9 @@ static inline void apply_epilogue(
       if (derivative) value = backward_16(value, LOAD16(y + (size_t)row * n + column + x), derivative);
       STORE16(to + x, value);
     }
+    /* An output layer often has only a bias, and too few columns for the loop above. */
+    if (!activation && !derivative)
+      for (; x < columns; x++) to[x] += bias[column + x];
     for (; x < columns; x++) {
       float value = to[x];
       if (has_bias) value += bias[column + x];
@@ -221,9 +249,9 @@ void gemm(ARGUMENTS)
 #endif
         ROWS(1)
       }
+      if (!more && (has_bias || activation || derivative))
+        apply_epilogue(out, bias, y, has_bias, activation, derivative, n, row, row + block_rows,
+                       first_column, end_column - first_column);
     }
   }
-  if (has_bias || activation || derivative)
-    apply_epilogue(out, bias, y, has_bias, activation, derivative, n, first_row, end_row, first_column,
-           end_column - first_column);
 }

@@ -55,8 +55,11 @@ static inline int argmax(const __global float *x, int n)
       if (x[position] > x[top] || (x[position] == x[top] && position < top)) top = position;
     }
   }
-  for (; c < n; c++)
-    if (x[c] > x[top]) top = c;
+  /* Tracking the value makes this loop branch-free; the position of a maximum is unpredictable. */
+  for (float best = x[top]; c < n; c++) {
+    top = x[c] > best ? c : top;
+    best = x[c] > best ? x[c] : best;
+  }
   return top;
 }
 

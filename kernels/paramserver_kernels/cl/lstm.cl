@@ -1,4 +1,4 @@
-/* The elementwise part of an LSTM time step. An item is one element of the state [batch,n].
+/* The recurrence of an LSTM. For one time step, an item is one element of the state [batch,n].
  *
  * `gates` is [batch,steps,4n], with the input, forget, candidate and output gates concatenated;
  * other per-step arrays are [batch,steps,n]. If `masked`, a step whose mask is 0 leaves the state
@@ -34,23 +34,6 @@
 
 #define SIGMOID(SUFFIX, x) 1 / (1 + EXP_##SUFFIX(-(x)))
 
-/* Replace `gates` with the activations of gates + recurrent[batch,4n], and advance hidden[batch,n]
- * by one step. The initial state is zero. */
-__kernel void lstm_step(
-  __global float *gates, ulong gates_off, const __global float *recurrent, ulong recurrent_off,
-  const __global float *mask, ulong mask_off, __global float *cells, ulong cells_off,
-  __global float *previous, ulong previous_off, __global float *hidden, ulong hidden_off,
-  __global float *out, ulong out_off, ulong n, int steps, int step, int masked, ulong items,
-  int per_thread)
-{
-  ELEMENT_RANGE
-  gates += gates_off;
-  recurrent += recurrent_off;
-  mask += mask_off;
-  cells += cells_off;
-  previous += previous_off;
-  hidden += hidden_off;
-  out += out_off;
 #define GATE(T, LOAD, at) (LOAD(gates + g + at) + (step ? LOAD(recurrent + h + at) : (T)0))
 #define FORWARD(SUFFIX, T, LOAD, STORE)                                                            \
   const T old_state = step ? LOAD(cells + i - n) : (T)0;                                           \
@@ -69,30 +52,27 @@ __kernel void lstm_step(
   STORE(previous + i, old_hidden);                                                                 \
   STORE(hidden + x, new_hidden);                                                                   \
   STORE(out + i, new_hidden);
+
+/* Replace `gates` with the activations of gates + recurrent[batch,4n], and advance hidden[batch,n]
+ * by one step. The initial state is zero. */
+__kernel void lstm_step(
+  __global float *gates, ulong gates_off, const __global float *recurrent, ulong recurrent_off,
+  const __global float *mask, ulong mask_off, __global float *cells, ulong cells_off,
+  __global float *previous, ulong previous_off, __global float *hidden, ulong hidden_off,
+  __global float *out, ulong out_off, ulong n, int steps, int step, int masked, ulong items,
+  int per_thread)
+{
+  ELEMENT_RANGE
+  gates += gates_off;
+  recurrent += recurrent_off;
+  mask += mask_off;
+  cells += cells_off;
+  previous += previous_off;
+  hidden += hidden_off;
+  out += out_off;
   EACH_ELEMENT(FORWARD)
 }
 
-/* Replace `gates` with the gradients of their preactivations, also written to
- * grad_gates[batch,4n]. The following step supplies grad_cell and the hidden state's gradient,
- * grad_hidden + grad_skip: through its gates, and around them where it is masked. grad_skip and
- * grad_cell are then updated for the preceding step. */
-__kernel void lstm_step_gradient(
-  const __global float *grad_output, ulong grad_output_off, __global float *gates, ulong gates_off,
-  const __global float *mask, ulong mask_off, const __global float *cells, ulong cells_off,
-  const __global float *grad_hidden, ulong grad_hidden_off, __global float *grad_skip,
-  ulong grad_skip_off, __global float *grad_cell, ulong grad_cell_off, __global float *grad_gates,
-  ulong grad_gates_off, ulong n, int steps, int step, int masked, ulong items, int per_thread)
-{
-  ELEMENT_RANGE
-  const bool last = step == steps - 1;
-  grad_output += grad_output_off;
-  gates += gates_off;
-  mask += mask_off;
-  cells += cells_off;
-  grad_hidden += grad_hidden_off;
-  grad_skip += grad_skip_off;
-  grad_cell += grad_cell_off;
-  grad_gates += grad_gates_off;
 #define STORE_GRAD(STORE, at, value)                                                               \
   {                                                                                                \
     const value_type result = is_masked ? (value_type)0 : value;                                   \
@@ -115,5 +95,121 @@ __kernel void lstm_step_gradient(
   STORE_GRAD(STORE, 3 * n, grad * state * output * (1 - output))                                   \
   STORE(grad_cell + x, is_masked ? grad_next : grad_state * forget);                               \
   STORE(grad_skip + x, is_masked ? grad : (T)0);
+
+/* Replace `gates` with the gradients of their preactivations, also written to
+ * grad_gates[batch,4n]. The following step supplies grad_cell and the hidden state's gradient,
+ * grad_hidden + grad_skip: through its gates, and around them where it is masked. grad_skip and
+ * grad_cell are then updated for the preceding step. */
+__kernel void lstm_step_gradient(
+  const __global float *grad_output, ulong grad_output_off, __global float *gates, ulong gates_off,
+  const __global float *mask, ulong mask_off, const __global float *cells, ulong cells_off,
+  const __global float *grad_hidden, ulong grad_hidden_off, __global float *grad_skip,
+  ulong grad_skip_off, __global float *grad_cell, ulong grad_cell_off, __global float *grad_gates,
+  ulong grad_gates_off, ulong n, int steps, int step, int masked, ulong items, int per_thread)
+{
+  ELEMENT_RANGE
+  const bool last = step == steps - 1;
+  grad_output += grad_output_off;
+  gates += gates_off;
+  mask += mask_off;
+  cells += cells_off;
+  grad_hidden += grad_hidden_off;
+  grad_skip += grad_skip_off;
+  grad_cell += grad_cell_off;
+  grad_gates += grad_gates_off;
   EACH_ELEMENT(BACKWARD)
+}
+
+/* Whole sequences on CPUs. The rows of a minibatch are independent, so a work-item takes its rows
+ * through all steps, and threads never wait for each other. An item is ITEM_ROWS rows. */
+
+#define ITEM_ROWS 8
+
+#ifdef __AVX512F__
+#define TILE_ROWS 8
+#define TILE_VECTORS 2
+#else
+#define TILE_ROWS 4
+#define TILE_VECTORS 1
+#endif
+#define EACH_ACCUMULATOR                                                                           \
+  _Pragma("unroll") for (int i = 0; i < TILE_ROWS; i++)                                            \
+  _Pragma("unroll") for (int j = 0; j < TILE_VECTORS; j++)
+
+/* out[rows,n] = a[rows,k] @ b[k,n], where n is a multiple of 32. Like gemm, this sums sequentially
+ * over k. b is not packed, because it stays in the L2 cache from step to step. */
+static inline void multiply_rows(
+  const __global float *a, const __global float *b, __global float *out, ulong rows, ulong n,
+  ulong k)
+{
+  for (ulong row = 0; row < rows; row += TILE_ROWS) {
+    /* Rows past the end repeat the last row. */
+    const __global float *from[TILE_ROWS];
+#pragma unroll
+    for (int i = 0; i < TILE_ROWS; i++) from[i] = a + (row + i < rows ? row + i : rows - 1) * k;
+    for (ulong column = 0; column < n; column += 16 * TILE_VECTORS) {
+      float16 sums[TILE_ROWS][TILE_VECTORS];
+      EACH_ACCUMULATOR sums[i][j] = 0;
+      for (ulong x = 0; x < k; x++) {
+        EACH_ACCUMULATOR sums[i][j] += from[i][x] * LOAD16(b + x * n + column + 16 * j);
+      }
+      EACH_ACCUMULATOR if (row + i < rows) STORE16(out + (row + i) * n + column + 16 * j, sums[i][j]);
+    }
+  }
+}
+
+/* This work-item's `rows` rows from `first_row`, and their elements [first, end) of the state. */
+#define ROW_RANGE                                                                                  \
+  const ulong first_row = get_global_id(0) * per_thread * ITEM_ROWS;                               \
+  if (!items || first_row >= batch) return;                                                        \
+  const ulong rows = min((ulong)per_thread * ITEM_ROWS, batch - first_row);                        \
+  const ulong first = first_row * n, end = first + rows * n;
+
+/* All steps of lstm_step, each after recurrent = hidden @ weights[n,4n]. */
+__kernel void lstm_sequence(
+  const __global float *weights, ulong weights_off, __global float *gates, ulong gates_off,
+  __global float *recurrent, ulong recurrent_off, const __global float *mask, ulong mask_off,
+  __global float *cells, ulong cells_off, __global float *previous, ulong previous_off,
+  __global float *hidden, ulong hidden_off, __global float *out, ulong out_off, ulong n, int batch,
+  int steps, int masked, ulong items, int per_thread)
+{
+  ROW_RANGE
+  weights += weights_off;
+  gates += gates_off;
+  recurrent += recurrent_off;
+  mask += mask_off;
+  cells += cells_off;
+  previous += previous_off;
+  hidden += hidden_off;
+  out += out_off;
+  for (int step = 0; step < steps; step++) {
+    if (step) multiply_rows(hidden + first, weights, recurrent + 4 * first, rows, 4 * n, n);
+    EACH_ELEMENT(FORWARD)
+  }
+}
+
+/* All steps of lstm_step_gradient, each followed by grad_hidden = grad_gates @ transposed[4n,n]. */
+__kernel void lstm_sequence_gradient(
+  const __global float *transposed, ulong transposed_off, const __global float *grad_output,
+  ulong grad_output_off, __global float *gates, ulong gates_off, const __global float *mask,
+  ulong mask_off, const __global float *cells, ulong cells_off, __global float *grad_hidden,
+  ulong grad_hidden_off, __global float *grad_skip, ulong grad_skip_off, __global float *grad_cell,
+  ulong grad_cell_off, __global float *grad_gates, ulong grad_gates_off, ulong n, int batch,
+  int steps, int masked, ulong items, int per_thread)
+{
+  ROW_RANGE
+  transposed += transposed_off;
+  grad_output += grad_output_off;
+  gates += gates_off;
+  mask += mask_off;
+  cells += cells_off;
+  grad_hidden += grad_hidden_off;
+  grad_skip += grad_skip_off;
+  grad_cell += grad_cell_off;
+  grad_gates += grad_gates_off;
+  for (int step = steps - 1; step >= 0; step--) {
+    const bool last = step == steps - 1;
+    EACH_ELEMENT(BACKWARD)
+    if (step) multiply_rows(grad_gates + 4 * first, transposed, grad_hidden + first, rows, n, 4 * n);
+  }
 }

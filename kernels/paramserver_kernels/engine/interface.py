@@ -274,6 +274,7 @@ class Engine(Protocol):
         *,
         items: int,
         grain: int = 1,
+        work: float | None = None,
     ) -> None:
         """Enqueue an `Operation`; called by the functions in `paramserver_kernels.ops`.
 
@@ -283,6 +284,7 @@ class Engine(Protocol):
             scalars: The scalar arguments.
             items: Number of independent items (elements, rows, ...); 0 is a no-op.
             grain: Grain size: the minimum number of items per work-item on a CPU.
+            work: Estimated nanoseconds on one CPU core, if a grain takes more than microseconds.
         """
 
     def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:

@@ -228,10 +228,11 @@ class OpenCLEngine:
         *,
         items: int,
         grain: int = 1,
+        work: float | None = None,
     ) -> None:
         """Enqueue an operation's kernel; see `Engine.run`."""
         refs = [(None, 0) if array is None else self._ref(array) for array in arrays]
-        self._operations.run(operation, refs, scalars, items, grain)
+        self._operations.run(operation, refs, scalars, items, grain, work)
 
     def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:
         """Compile an optimizer that updates this engine's arrays."""

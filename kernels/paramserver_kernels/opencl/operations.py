@@ -31,6 +31,7 @@ class Operations:
         scalars: Sequence[float],
         items: int,
         grain: int,
+        work: float | None,
     ) -> None:
         """Enqueue an operation; arguments as in `Engine.run`."""
         if items <= 0:
@@ -44,7 +45,7 @@ class Operations:
         refs = (part for at in arrays for part in at)
         # Work-group size 1 on CPUs: PoCL recompiles a kernel for every work-group size.
         group = (1,) if self._cpu else None
-        work = GRAIN_NS * items / grain
+        work = GRAIN_NS * items / grain if work is None else work
         kernel((-(-items // per_thread),), group, *refs, *scalars, items, per_thread, work=work)
 
     def _prepare(self, operation: Operation) -> Kernel:

@@ -11,6 +11,7 @@ The initial state is zero. The input projection x W + b is computed for all step
 """
 
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -23,6 +24,12 @@ from paramserver_kernels.ops.merge import transpose
 
 GRAIN = 512
 """Minimum state elements per work-item on a CPU."""
+ITEM_ROWS = 8
+"""Sequences per item of the kernels for whole sequences; must equal ITEM_ROWS in lstm.cl."""
+FMAS_PER_NS = 25
+"""Approximate speed of those kernels on one core."""
+SEQUENCE_UNITS = range(32, 193, 32)
+"""Hidden sizes whose rows are whole register tiles, and whose U fits in a core's L2 cache."""
 
 
 @dataclass(frozen=True)
@@ -79,10 +86,16 @@ def lstm(
     rows = x.view(0, (batch * steps, x.shape[2]))
     engine.matmul(rows, weights.weight_ih, gates, Epilogue(weights.bias))
     arrays = (gates, recurrent, mask, cells, previous, hidden, out)
+    masked = int(mask is not None)
+    if _runs_whole_sequences(engine, units):
+        _run_sequences(
+            engine, LSTM_SEQUENCE, (weights.weight_hh, *arrays), (batch, steps, units), masked
+        )
+        return
     for step in range(steps):
         if step:
             engine.matmul(hidden, weights.weight_hh, recurrent)
-        scalars = (units, steps, step, int(mask is not None))
+        scalars = (units, steps, step, masked)
         engine.run(LSTM_STEP, arrays, scalars, items=hidden.size, grain=GRAIN)
 
 
@@ -123,11 +136,17 @@ def lstm_gradient(
     recurrent = weights.weight_hh.view(0, (1, units, 4 * units))
     transpose(engine, recurrent, transposed.view(0, (1, 4 * units, units)))
     arrays = (grad_output, gates, mask, cells, grad_hidden, grad_skip, grad_cell, grad_gates)
-    for step in reversed(range(steps)):
-        scalars = (units, steps, step, int(mask is not None))
-        engine.run(LSTM_STEP_GRADIENT, arrays, scalars, items=grad_cell.size, grain=GRAIN)
-        if step:
-            engine.matmul(grad_gates, transposed, grad_hidden)
+    masked = int(mask is not None)
+    if _runs_whole_sequences(engine, units):
+        _run_sequences(
+            engine, LSTM_SEQUENCE_GRADIENT, (transposed, *arrays), (batch, steps, units), masked
+        )
+    else:
+        for step in reversed(range(steps)):
+            scalars = (units, steps, step, masked)
+            engine.run(LSTM_STEP_GRADIENT, arrays, scalars, items=grad_cell.size, grain=GRAIN)
+            if step:
+                engine.matmul(grad_gates, transposed, grad_hidden)
     shape = (batch * steps, x.shape[2])
     rows = x.view(0, shape)
     if gradients is not None:
@@ -136,6 +155,29 @@ def lstm_gradient(
     if grad_input is not None:
         check_shapes(op_name, (grad_input, x.shape))
         engine.matmul(gates, weights.weight_ih, grad_input.view(0, shape), layout="nt")
+
+
+def _runs_whole_sequences(engine: Engine, units: int) -> bool:
+    """Return True if one launch computes all time steps.
+
+    On a CPU, two small launches per step cost as much as their arithmetic. The results are the same.
+    """
+    return engine.info.type in ("cpu", "numpy") and units in SEQUENCE_UNITS
+
+
+def _run_sequences(
+    engine: Engine,
+    operation: Operation,
+    arrays: tuple[Array | None, ...],
+    shape: tuple[int, int, int],
+    masked: int,
+) -> None:
+    """Enqueue an operation on whole sequences; `shape` is (B, T, H)."""
+    batch, steps, units = shape
+    work = batch * steps * 4 * units * units / FMAS_PER_NS
+    engine.run(
+        operation, arrays, (units, batch, steps, masked), items=-(-batch // ITEM_ROWS), work=work
+    )
 
 
 def _check(
@@ -244,6 +286,30 @@ def lstm_step_gradient_reference(
     sums[:, step] = grad_gates
 
 
+def lstm_sequence_reference(weight_hh: np.ndarray, *arguments: Any) -> None:
+    """Compute all time steps; the arguments are those of the kernel."""
+    gates, recurrent, mask, cells, previous, hidden, out, units, _, steps, masked = arguments
+    for step in range(steps):
+        if step:
+            np.matmul(hidden, weight_hh, out=recurrent)
+        lstm_step_reference(
+            gates, recurrent, mask, cells, previous, hidden, out, units, steps, step, masked
+        )
+
+
+def lstm_sequence_gradient_reference(transposed: np.ndarray, *arguments: Any) -> None:
+    """Like `lstm_sequence_reference`, for `lstm_step_gradient_reference`."""
+    grad_output, gates, mask, cells, grad_hidden, grad_skip, grad_cell, grad_gates = arguments[:8]
+    units, _, steps, masked = arguments[8:]
+    carried = (grad_hidden, grad_skip, grad_cell, grad_gates)
+    for step in reversed(range(steps)):
+        lstm_step_gradient_reference(
+            grad_output, gates, mask, cells, *carried, units, steps, step, masked
+        )
+        if step:
+            np.matmul(grad_gates, transposed, out=grad_hidden)
+
+
 def _split_steps(rows: np.ndarray, steps: int) -> np.ndarray:
     return rows.reshape(-1, steps, rows.shape[-1])
 
@@ -252,4 +318,8 @@ _SCALARS = (np.uint64, np.int32, np.int32, np.int32)
 LSTM_STEP = Operation("lstm_step", "lstm.cl", 7, _SCALARS, lstm_step_reference)
 LSTM_STEP_GRADIENT = Operation(
     "lstm_step_gradient", "lstm.cl", 8, _SCALARS, lstm_step_gradient_reference
+)
+LSTM_SEQUENCE = Operation("lstm_sequence", "lstm.cl", 8, _SCALARS, lstm_sequence_reference)
+LSTM_SEQUENCE_GRADIENT = Operation(
+    "lstm_sequence_gradient", "lstm.cl", 9, _SCALARS, lstm_sequence_gradient_reference
 )

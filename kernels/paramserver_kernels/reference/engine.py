@@ -242,6 +242,7 @@ class NumpyEngine:
         *,
         items: int,
         grain: int = 1,
+        work: float | None = None,
     ) -> None:
         """Call an operation's reference; see `Engine.run`."""
         if items:

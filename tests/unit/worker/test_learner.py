@@ -156,6 +156,24 @@ def test_non_finite_values_are_reported(engine: Engine, rng: np.random.Generator
     assert learner.gradient(weights, x, y, out).finite
 
 
+@pytest.mark.parametrize(("size", "finite"), [(1.0, True), (1e25, True), (3e38, False)])
+def test_device_checks_a_large_gradient(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, size: float, finite: bool
+) -> None:
+    """The loss is finite in all cases; at 1e25 only the sum of squares overflows."""
+    monkeypatch.setattr("nodes.worker.learner.MIN_SIZE_CHECKED_ON_DEVICE", 0)
+    monkeypatch.setattr(engine, "info", replace(engine.info, compute_units=2))
+    which = model("cross_entropy")
+    learner = Learner(engine, which, ROWS)
+    weights, out = np.zeros(which.size, np.float32), np.empty(which.size, np.float32)
+    x, y = np.ones((ROWS, INPUTS), np.float32), np.zeros(ROWS, np.int32)
+    assert learner.gradient(weights, x, y, out).finite
+    with np.errstate(over="ignore"):
+        result = learner.gradient(weights, x * np.float32(size), y, out)
+    assert np.isfinite(result.sums["loss"])
+    assert result.finite == finite == np.isfinite(out).all()
+
+
 def test_first_layer_skips_the_input_gradient(rng: np.random.Generator) -> None:
     which = model("cross_entropy", "relu", "relu")
     engine = Counting()

@@ -70,6 +70,7 @@ class EmulatedTask:
             epochs=1,
             examples=MAX_EXAMPLES,
             batch_size=self.batch_size,
+            elastic_microbatches=self.microbatches is None,
             data_fingerprint=FINGERPRINT,
         )
 
