@@ -10,7 +10,7 @@ from paramserver.cluster.map_view import MapSource
 from paramserver.errors import UnknownTable
 from paramserver.wire.messages.shard import SliceRef
 
-MAX_BODY_BYTES = 32 * 1024 * 1024
+MAX_BODY_BYTES = 16 * 1024 * 1024
 MAX_LISTED = 20
 """The maximum number of table names in an error message."""
 
@@ -28,7 +28,7 @@ class SliceGroup:
 def group_slices(
     entry: TableEntry, members: tuple[Member, ...], slices: Sequence[int], arrays: int = 1
 ) -> list[SliceGroup]:
-    """Group adjacent ``slices`` by primary, so that ``arrays`` arrays of a group fit in 32 MiB."""
+    """Group adjacent ``slices`` by primary, so that ``arrays`` arrays of a group fit in 16 MiB."""
     bounds = entry.spec.bounds
     groups: list[SliceGroup] = []
     adjacent: list[int] = []

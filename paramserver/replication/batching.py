@@ -21,7 +21,7 @@ from paramserver.wire.messages.replication import (
     VectorsState,
 )
 
-MAX_BODY_BYTES = 32 * 1024 * 1024
+MAX_BODY_BYTES = 8 * 1024 * 1024
 """Payload size in bytes after which no further slice is added to a message."""
 MAX_ENTRIES = 2048
 """Number of deduplication entries after which no further slice is added to a message."""

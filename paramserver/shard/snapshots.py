@@ -12,7 +12,7 @@ from paramserver.shard.jobs import Job
 from paramserver.shard.memory import allocate
 from paramserver.shard.slice import Slice, SliceSnapshot
 from paramserver.shard.table import ShardTable, Work
-from paramserver_kernels.engine.magnitude import is_finite
+from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.optimizer import state_count
 
 
@@ -95,7 +95,8 @@ def restore(
     table.raise_if_stopped()
     if len({step for _, step in versions}) > 1:
         raise BadMessage(f"cannot restore table {table.name!r}: slices from different steps")
-    if not all(map(is_finite, values)):
+    bounded = all(map(is_bounded, values))
+    if not bounded and not all(map(is_finite, values)):
         raise NonFinite(
             f"cannot load table {table.name!r}: the weights or optimizer state contain NaN or infinity"
         )
@@ -110,6 +111,7 @@ def restore(
         start += slice_.size
     for slice_, (weights, *state), n, step in restored:
         slice_.restore(weights, tuple(state), n, step)
+        slice_.bounded = bounded  # or the first update would back up the optimizer state
     if table.replication is not None:
         table.replication.record([slice_ for slice_, *_ in restored], None)
     return len(restored)

@@ -24,6 +24,9 @@ MAX_TRANSFER_TIME = 60.0
 """Seconds that the rest of a body may take to arrive while other connections wait for memory."""
 QUOTA_DIVISOR = 2
 """A connection may hold ``total // QUOTA_DIVISOR`` bytes, or a single larger body."""
+MAX_READ_AHEAD = 64 << 20
+"""A connection that holds more bytes than this waits: reading faster than the handlers work would
+only fill memory."""
 
 
 class RequestBody(abc.ABC):
@@ -148,7 +151,9 @@ class ReceiveBudget:
         """Return a buffer of ``length`` bytes charged to ``quota``, or None if it must wait."""
         size = size_class(length)
         held = self.held if self.leaked else self._held
-        quota.full = quota.held > 0 and quota.held + size > self.total // QUOTA_DIVISOR
+        quota.full = quota.held > 0 and (
+            quota.held > MAX_READ_AHEAD or quota.held + size > self.total // QUOTA_DIVISOR
+        )
         if quota.full:
             return None
         if (held and held + size > self.total) or (

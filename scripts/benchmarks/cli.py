@@ -23,6 +23,7 @@ from scripts.benchmarks.suites import (
     faults,
     gemm,
     latency,
+    memory,
     optimizers,
     replication,
     scaling,
@@ -47,6 +48,7 @@ SUITES: dict[str, Suite] = {
         scaling.SUITE,
         checkpoint.SUITE,
         replication.SUITE,
+        memory.SUITE,
         faults.SUITE,
         start.SUITE,
     )

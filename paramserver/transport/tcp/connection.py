@@ -42,6 +42,8 @@ from paramserver.transport.tcp.pending import PendingRequest, PendingRequests, R
 from paramserver.transport.tcp.same_host import is_same_user, peer_pid
 from paramserver.transport.tcp.shared_memory import (
     HAS_MEMFD,
+    REPLY_SEGMENT_SIZE,
+    SEGMENT_SIZE,
     SHM_REF_SIZE,
     ShmReader,
     ShmRef,
@@ -192,7 +194,7 @@ class Connection(FrameStream):
             return
         with unix_socket(self._transport) as raw, contextlib.suppress(OSError):
             if raw is not None:
-                self._shm_writer = ShmWriter()
+                self._shm_writer = ShmWriter(SEGMENT_SIZE if self.is_client else REPLY_SEGMENT_SIZE)
                 self._send(OfferMemory(self._shm_writer.descriptor), _NONE, 0)
 
     def _open_shm(self, descriptor: int) -> None:

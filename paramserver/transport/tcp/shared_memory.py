@@ -25,11 +25,13 @@ from paramserver.base.arrays import Floats
 from paramserver.errors import BadMessage
 from paramserver.transport.receive_budget import RequestBody
 
-SEGMENT_SIZE = 128 << 20
-"""Size in bytes of the segment for one direction of a connection; pages are allocated on demand."""
+SEGMENT_SIZE = 65 << 20
+"""Size in bytes of the segment for a connection's requests; pages are allocated on demand."""
+REPLY_SEGMENT_SIZE = 33 << 20
+"""The same for its replies. They gain less: like the socket, shared memory copies them twice."""
 MAX_PROCESS_SIZE = 1 << 30
 """Maximum bytes of shared memory that all connections of a process may allocate."""
-MAX_RETAINED_SIZE = SEGMENT_SIZE // 16
+MAX_RETAINED_SIZE = SEGMENT_SIZE // 8
 """Largest body, in bytes, that a receiver may retain in shared memory instead of copying it."""
 BLOCK_SIZE = 128
 """Alignment of bodies, and size of the header before each; its first byte is 1 while in use."""
