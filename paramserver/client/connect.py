@@ -101,7 +101,7 @@ class Client:
             microbatches: If None, each push is applied as it arrives (ASP). Otherwise the table is
                 synchronous (BSP): each update uses the mean gradient of this many
                 `TableClient.push_microbatch` calls.
-            min_slice_bytes: The minimum size of a slice, about 500 kB by default. Smaller slices
+            min_slice_bytes: The minimum size of a slice, by default 500 kB or more. Smaller slices
                 spread a small table over more shards.
             exist_ok: Open the table if it exists with the same shapes and settings, so
                 that several processes can share it. Existing weights are never overwritten. If its

@@ -14,7 +14,6 @@ from paramserver.base.timing import (
     MAX_FAILED_TRANSFERS,
     MAX_RETRY_DELAY,
     MIN_RETRY_DELAY,
-    POLL_INTERVAL,
 )
 from paramserver.base.waiting import gather_or_cancel
 from paramserver.client.routing import Router, SliceGroup
@@ -43,8 +42,8 @@ class Deadline:
     def __init__(self, timeout: float) -> None:
         self.timeout = timeout
         self._time = asyncio.get_running_loop().time
+        self._at = self._time() + timeout
         self.frozen = False
-        self.restart()
 
     def restart(self) -> None:
         """Move the deadline to ``timeout`` seconds from now, unless it is ``frozen``."""
@@ -111,23 +110,6 @@ class RetryState:
         return True
 
 
-class MapPoller:
-    """Polls for a newer cluster map every `POLL_INTERVAL` seconds until it is stopped."""
-
-    def __init__(self, source: MapSource) -> None:
-        self._source = source
-        self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(POLL_INTERVAL, self._poll)
-
-    def _poll(self) -> None:
-        self._source.start_refresh()
-        self._timer = self._loop.call_later(POLL_INTERVAL, self._poll)
-
-    def stop(self) -> None:
-        """Stop polling."""
-        self._timer.cancel()
-
-
 async def retry_until(
     source: MapSource,
     deadline: float,
@@ -184,16 +166,16 @@ async def send_to_all(
         UnknownTable: The table was dropped.
         RequestFailed, NotReady: A group got no reply in time; the message names its peer.
     """
-    groups = router.route(arrays)[1]
+    entry, groups = router.route(arrays)
     if select is not None:
         groups = [group for group in groups if select(group)]
-    poller = MapPoller(router.source)
+    router.poller.start(deadline)
     try:
         if len(groups) == 1:  # fast path for small tables: no task is needed
-            return await _deliver(router, send, deadline, groups[0], arrays)
+            return await _deliver(router, send, deadline, groups[0], arrays, entry)
         return await _deliver_all(router, send, deadline, groups, arrays)
     finally:
-        poller.stop()
+        router.poller.stop(deadline)
 
 
 async def _deliver_all(
@@ -206,13 +188,18 @@ async def _deliver_all(
 
 
 async def _deliver(
-    router: Router, send: Send[T], deadline: Deadline, group: SliceGroup, arrays: int
+    router: Router,
+    send: Send[T],
+    deadline: Deadline,
+    group: SliceGroup,
+    arrays: int,
+    entry: TableEntry | None = None,
 ) -> list[T]:
     """Retry a group's request until it succeeds; regroup its slices if the cluster map changes."""
     retry = RetryState(router.source, deadline, router.record_progress)
     while True:
         try:
-            return [await send(router.route()[0], group, retry)]
+            return [await send(entry or router.route()[0], group, retry)]
         except (Moved, UnknownTable, WrongAttempt) as rejection:
             if not await retry.backoff():
                 raise DeadlineExceeded(
@@ -223,6 +210,6 @@ async def _deliver(
         except (RequestFailed, NotReady):
             if not await retry.backoff():
                 raise
-        groups = router.group(group.indices, arrays)
+        entry, groups = None, router.group(group.indices, arrays)
         if groups != [group]:
             return await _deliver_all(router, send, retry.deadline, groups, arrays)

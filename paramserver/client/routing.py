@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from paramserver.cluster.map import ClusterMap, Member, TableEntry
-from paramserver.cluster.map_view import MapSource
+from paramserver.cluster.map_view import MapPoller, MapSource
 from paramserver.errors import UnknownTable
 from paramserver.wire.messages.shard import SliceRef
 
@@ -85,6 +85,7 @@ class Router:
         arrays: Returns how many table-sized arrays one request carries.
 
     Attributes:
+        poller: Asks for a newer map while a request is slow.
         transferred: Bytes of progress that slow requests through this router have reported.
     """
 
@@ -96,6 +97,7 @@ class Router:
         arrays: Callable[[TableEntry], int] = lambda _: 1,
     ) -> None:
         self.source = source
+        self.poller = MapPoller(source)
         self.transferred = 0
         self._table = table
         self._attempt = attempt

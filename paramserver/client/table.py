@@ -322,7 +322,8 @@ class TableClient:
             """Send the push. If the shard has no record of this worker, resend it as a first try."""
             is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices
             sent.update(group.indices)
-            first = False
+            first, chains = False, entry.chain_versions
+            slices = [PushedSlice(at, chains[at], versions[at]) for at in group.indices]
             while True:
                 message = Push(
                     self.name,
@@ -330,10 +331,7 @@ class TableClient:
                     sequence,
                     acknowledged_below,
                     scale,
-                    [
-                        PushedSlice(at, entry.chain_versions[at], versions[at])
-                        for at in group.indices
-                    ],
+                    slices,
                     first,
                 )
                 try:
@@ -424,7 +422,8 @@ class TableClient:
 
         Args:
             sums: Disjoint subtrees; single microbatches if the table averages them. Their values
-                must not be modified until the call returns.
+                must not be modified until the call returns, and never if it fails: a shard in this
+                process keeps them without a copy.
             step: The step, counted from 0.
             microbatches: The number of microbatches in the step; the same in all its pushes.
             into: Receives the weights of ``step + 1`` if they are still retained, otherwise the

@@ -23,6 +23,7 @@ from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.shard import FLOAT32_MAX
 from paramserver_kernels.engine.magnitude import is_finite
 
+_FLOAT32 = np.dtype(np.float32)
 MAX_EXACT_INTEGER = 1 << 24
 """float32 represents all integers up to this magnitude exactly."""
 MAX_LISTED = 5
@@ -146,8 +147,10 @@ def flatten(table: str, value: object, spec: TableSpec, *, finite: bool = False)
         UserError: The structure or shapes differ from the table's.
         NonFinite: The value contains NaN, infinity, or a number that overflows float32.
     """
-    if type(value) is np.ndarray and value.dtype == np.float32 and "" in spec.arrays:
-        return concatenate(table, {"": value}, spec, finite=finite)
+    if type(value) is np.ndarray and value.dtype is _FLOAT32 and value.shape == spec.arrays.get(""):
+        flat = value.ravel()
+        if finite or is_finite(flat):
+            return flat
     known = spec.shapes if spec.shapes is not None else [spec.size]
     return concatenate(table, split_value(table, value, known)[1], spec, finite=finite)
 
@@ -237,6 +240,8 @@ def check_scale(number: Any) -> float:
     Raises:
         UserError: The scale is not a number that is finite in float32.
     """
+    if type(number) is float and -FLOAT32_MAX <= number <= FLOAT32_MAX:
+        return number
     scale = to_scalar(number)
     if not isinstance(scale, int | float) or not abs(scale) <= FLOAT32_MAX:
         raise UserError(f"scale must be a finite float32 number, not {number!r:.50}")

@@ -239,13 +239,18 @@ class Replica(Generic[C]):
 
     # Sending
 
+    @property
+    def has_batch(self) -> bool:
+        """True if something is pending for the successor, and no batch is in flight."""
+        if self.position.successor is None or self._in_flight is not None or self._diverged:
+            return False
+        return self._match_index != self.last_index or self._requested_seq > self._acked_seq
+
     def next_batch(self, now: float) -> Batch[C] | None:
-        """Return the next batch to send, or None if nothing is pending or a batch is in flight."""
-        successor, match_index = self.position.successor, self._match_index
-        if successor is None or self._in_flight is not None or self._diverged:
+        """Return the next batch to send, or None unless `has_batch`."""
+        if not self.has_batch:
             return None
-        if match_index == self.last_index and self._requested_seq <= self._acked_seq:
-            return None
+        match_index = self._match_index
         changes = tuple(self._log) if match_index is not None else ()
         return self._start_batch(match_index, self.last_index, changes, now)
 

@@ -8,7 +8,13 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import HEDGE_DELAY, MAP_REPLY_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
+from paramserver.base.timing import (
+    HEDGE_DELAY,
+    MAP_REPLY_TIMEOUT,
+    MAX_RETRY_DELAY,
+    MIN_RETRY_DELAY,
+    POLL_INTERVAL,
+)
 from paramserver.base.waiting import Notifier, cancel_and_wait, hedged_request
 from paramserver.cluster.map import ClusterMap, parse_map, removed_members
 from paramserver.errors import ClientClosed, NotReady, ParamserverError
@@ -75,6 +81,41 @@ class MapSource(Protocol):
         """Start fetching a newer map in the background, unless a fetch is in progress."""
 
 
+class MapPoller:
+    """Polls for a newer cluster map while some operation has taken `POLL_INTERVAL` seconds or more.
+
+    One timer serves all operations, because most finish long before.
+    """
+
+    def __init__(self, source: MapSource) -> None:
+        self._source = source
+        self._started: dict[object, float] = {}  # oldest first
+        self._loop: asyncio.AbstractEventLoop | None = None  # set while the timer is running
+
+    def start(self, operation: object) -> None:
+        """Record that an operation has started."""
+        loop = self._loop
+        if loop is None:
+            loop = self._loop = asyncio.get_running_loop()
+            loop.call_later(POLL_INTERVAL, self._poll, loop.time())
+        self._started[operation] = loop.time()
+
+    def stop(self, operation: object) -> None:
+        """Record that an operation has ended."""
+        del self._started[operation]
+
+    def _poll(self, since: float) -> None:
+        assert self._loop is not None
+        oldest = next(iter(self._started.values()), None)
+        if oldest is None:
+            self._loop = None
+            return
+        if oldest <= since:
+            self._source.start_refresh()
+            oldest = self._loop.time()
+        self._loop.call_at(oldest + POLL_INTERVAL, self._poll, oldest)
+
+
 class LocalMap:
     """The `MapSource` of a peer, which watches the coordinator directly."""
 
@@ -113,7 +154,8 @@ class RemoteMap:
     @property
     def view(self) -> MapView:
         """The newest known cluster map."""
-        self._raise_if_closed()
+        if self._closed:
+            raise ClientClosed(CLIENT_CLOSED_MESSAGE)
         return self._view
 
     def _raise_if_closed(self) -> None:

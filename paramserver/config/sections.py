@@ -141,7 +141,7 @@ class ClusterConfig(Section):
         workers: The number of dedicated local workers.
         replicas: The number of replicas of each slice, each on a different peer.
         min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
-            about 500 kB by default. Smaller slices spread a small model over more shards.
+            by default 500 kB or more. Smaller slices spread a small model over more shards.
         min_workers: The number of workers that a run waits for before it starts.
         timeout: How long a request may go without progress.
         recovery_timeout: How long a run survives without workers, or while it is unreachable.

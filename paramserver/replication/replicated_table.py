@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
@@ -42,7 +43,7 @@ class ReplicatedTable:
         """Consecutive transfers that failed midway, by successor."""
         self._states = state_count(entry.spec.optimizer.name)
         self._bounds = entry.spec.bounds
-        self._table: ShardTable | None = None
+        self._table: Callable[[], ShardTable | None] = lambda: None
         self._on_change = on_change
         self._clock = clock
 
@@ -56,7 +57,10 @@ class ReplicatedTable:
             positions: This peer's chain position by slice index.
             table: The shard's table with the primary slices; None if there are none.
         """
-        self._table = table
+        if (
+            table is not None
+        ):  # it refers to this object, and must be freed as soon as it is dropped
+            self._table = weakref.ref(table)
         for index in set(self.slices) - set(positions):
             del self.slices[index]
         for index, position in positions.items():
@@ -177,8 +181,9 @@ class ReplicatedTable:
             Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
         )
         if new is not None and batch.prev_index is None:
-            if local.primary is not None and self._table is not None:
-                self._table.remove_slice(batch.slice)  # the handoff no longer needs it
+            table = self._table()
+            if local.primary is not None and table is not None and table.holds(local.primary):
+                table.remove_slice(batch.slice)  # the handoff no longer needs it
             local.reset()
         if new is not None:
             local.backup.apply(batch, new, owned, self._states, shared=shared)

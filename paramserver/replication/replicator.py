@@ -37,7 +37,15 @@ from paramserver.replication.slice_replica import Change
 from paramserver.shard.applier import Applier
 from paramserver.shard.store import SliceStore
 from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.transport.requests import (
+    Handler,
+    HandlerResult,
+    Request,
+    Response,
+    await_response,
+    collect_handlers,
+    handles,
+)
 from paramserver.wire.messages.replication import (
     CountSlices,
     CountSlicesReply,
@@ -183,9 +191,12 @@ class Replicator:
         due = [
             local
             for local in replicated.slices.values()
-            if local.sends_to(stream.successor, stream.depth)
+            if local.replica.has_batch
+            and local.sends_to(stream.successor, stream.depth)
             and local.replica.needs_snapshot == stream.snapshots
         ]
+        if not due:
+            return []
         batches = build_backup_batches([r for r in due if r.primary is None], self._clock())
         primaries = [local for local in due if local.primary is not None]
         table = self._store.tables.get(replicated.name)
@@ -301,10 +312,20 @@ class Replicator:
         return Response(CountSlicesReply(sum(replica.has_state for replica in replicas)))
 
     @handles(ReplicateSlices)
-    async def _receive(self, request: Request[ReplicateSlices]) -> Response:
-        message, wait = request.message, LONG_POLL_FRACTION * self._timeout
-        newest = max((batch.chain_version for batch in message.batches), default=0)
-        await self._view.changes.until(lambda: self._view.map.revision >= newest, wait)
+    def _receive(self, request: Request[ReplicateSlices]) -> HandlerResult:
+        newest = max([batch.chain_version for batch in request.message.batches], default=0)
+        if self._view.map.revision >= newest:
+            return self._store_batches(request)
+        return self._receive_with_map(request, newest)
+
+    async def _receive_with_map(self, request: Request[ReplicateSlices], revision: int) -> Response:
+        wait = LONG_POLL_FRACTION * self._timeout
+        await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
+        return await await_response(self._store_batches(request))
+
+    def _store_batches(self, request: Request[ReplicateSlices]) -> HandlerResult:
+        """Store a message's batches, and reply once the downstream replicas have them."""
+        message = request.message
         replicated = self._tables.get(message.table)
         if replicated is None:
             raise UnknownTable(f"this peer is not a replica of table {message.table!r}")
@@ -339,6 +360,9 @@ class Replicator:
                 del waiting[index]
             return not waiting
 
-        published = self._applier.published
-        await request.wait_until(collect_acks, published, wait, lambda: replicated.transferred)
-        return Response(ReplicateSlicesReply(acked))
+        async def reply_later() -> Response:
+            published, wait = self._applier.published, LONG_POLL_FRACTION * self._timeout
+            await request.wait_until(collect_acks, published, wait, lambda: replicated.transferred)
+            return Response(ReplicateSlicesReply(acked))
+
+        return Response(ReplicateSlicesReply(acked)) if collect_acks() else reply_later()

@@ -15,7 +15,6 @@ from paramserver.errors import (
     NotReady,
     OutOfMemory,
     ParamserverError,
-    Quarantined,
     Rejected,
 )
 from paramserver.shard.jobs import Job, Runners
@@ -34,6 +33,8 @@ MAX_INLINE_COST = 800.0
 
 A round trip to the thread takes 80 microseconds with an idle core and 500 with a shared one.
 """
+MAX_DIRECT_SIZE = 1 << 17
+"""The number of weights that any optimizer updates within `MAX_INLINE_COST`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -93,6 +94,15 @@ class Applier:
         if not (is_next and self._run_inline(queued)):
             self._wake.set()
         return queued.done
+
+    def inline_runner(self, table: ShardTable, size: int) -> OptimizerRunner | None:
+        """Return a runner with which the caller may update ``size`` weights now, bypassing the queue.
+
+        Returns None if the shard has other work, or if the update is too large for the event loop.
+        """
+        if self._queue or size > MAX_DIRECT_SIZE:
+            return None
+        return self._inline_runners.get(table.optimizer)
 
     async def run(self) -> None:
         """Execute queued work until cancelled."""
@@ -225,10 +235,4 @@ def _finish_or_fail(queued: _QueuedWork, error: Exception | None) -> Paramserver
             return work.fail(error)
     except Exception as unexpected:
         error = unexpected
-    name = work.table.name
-    log.error("table %r is quarantined and accepts no more updates", name, exc_info=error)
-    work.table.stopped = Quarantined(
-        f"table {name!r} is quarantined because an update raised {type(error).__name__}: {error}; "
-        "its weights can still be pulled: copy them to a new table, and check the shard's log"
-    )
-    return work.table.stopped.copy()
+    return work.table.quarantine(error)

@@ -125,17 +125,33 @@ class DedupLog:
 
     def begin(self, worker: PeerId, sequence: int, acknowledged_below: int, slices: int) -> None:
         """Mark a push as in flight at the slices in the bitmask ``slices``."""
-        window = self._windows.pop(worker, None) or _Window()
-        self._windows[worker] = window
-        if acknowledged_below > window.acknowledged_below:
-            window.acknowledged_below = acknowledged_below
-            for old in [old for old in window.seen if old < acknowledged_below]:
-                if not window.seen[old].in_flight:
-                    del window.seen[old]
+        window = self._advance(worker, acknowledged_below)
         seen = window.seen.get(sequence, UNSEEN)
         window.seen[sequence] = PushState(seen.in_flight | slices, seen.applied)
         if len(self._windows) > MAX_WORKERS:
             self._expire_oldest()
+
+    def record(self, worker: PeerId, sequence: int, acknowledged_below: int, slices: int) -> None:
+        """Mark a push that was never in flight as applied at the slices in the bitmask ``slices``."""
+        window = self._advance(worker, acknowledged_below)
+        in_flight, applied = window.seen.get(sequence, UNSEEN)
+        if in_flight or sequence >= window.acknowledged_below:
+            window.seen[sequence] = PushState(in_flight, applied | slices)
+        if sequence > window.highest:
+            window.highest = sequence
+        if len(self._windows) > MAX_WORKERS:
+            self._expire_oldest()
+
+    def _advance(self, worker: PeerId, acknowledged_below: int) -> _Window:
+        """Return a worker's window as the most recently active, without its acknowledged pushes."""
+        window = self._windows.pop(worker, None) or _Window()
+        self._windows[worker] = window
+        if acknowledged_below > window.acknowledged_below:
+            window.acknowledged_below = acknowledged_below
+            for old, seen in [*window.seen.items()]:
+                if old < acknowledged_below and not seen.in_flight:
+                    del window.seen[old]
+        return window
 
     def end(self, worker: PeerId, sequence: int, slices: int, applied: int) -> None:
         """Mark a push as finished at ``slices`` and as applied at ``applied``; both are bitmasks."""
@@ -162,8 +178,7 @@ class DedupLog:
         elif sequence == EVICTED:
             self.evict(worker)
         else:
-            self.begin(worker, sequence, acknowledged_below, bit)
-            self.end(worker, sequence, bit, bit)
+            self.record(worker, sequence, acknowledged_below, bit)
 
     def entries(self, index: int) -> list[DedupEntry]:
         """Export the entries that another replica of slice ``index`` needs to recognize retries."""

@@ -11,13 +11,65 @@ from collections.abc import Iterable, Sequence
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected
+from paramserver.shard.dedup import UNSEEN
 from paramserver.shard.jobs import Job
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, Work
 from paramserver.shard.update_ops import Change, update_ops
 from paramserver.wire.messages.replication import DedupEntry
 from paramserver.wire.messages.shard import Push
-from paramserver_kernels.errors import NotFinite
+from paramserver_kernels.engine.magnitude import is_bounded
+from paramserver_kernels.errors import HostOutOfMemory, NotFinite
+from paramserver_kernels.optimizer import OptimizerRunner, Update
+
+
+def apply_directly(
+    table: ShardTable, message: Push, slice_: Slice, gradient: Floats, runner: OptimizerRunner
+) -> int | None:
+    """Apply an ordinary push to one slice in a single call; planning a job would take longer.
+
+    Returns:
+        The push's staleness, or None if nothing was changed and `SequencedPush` must handle it: a
+        retry, an update that fails or restarts the optimizer, or a table with frozen weights.
+
+    Raises:
+        Evicted, StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
+        Quarantined: The update raised an unexpected error.
+    """
+    current, spec = slice_.current, table.spec
+    if current is None or table.stopped or table.has_steps or spec.state or spec.optimizer.phases:
+        return None
+    worker = PeerId(message.worker, message.incarnation)
+    sequence, below = message.sequence, message.acknowledged_below
+    if table.dedup.check(worker, sequence, below, first=message.first) is not UNSEEN:
+        return None
+    rate, momentum, step = spec.optimizer.hyperparameters_at(slice_.n)
+    if step == 1 and slice_.state:
+        return None
+    try:
+        state = slice_.writable_state()
+        (out,) = table.buffers.acquire((slice_.size,))
+        # For a stateless optimizer, checking the result costs no more than checking the gradient.
+        safe = slice_.bounded and bool(state) and is_bounded(gradient)
+        bounded = runner.apply(
+            (
+                Update(
+                    current.array, out, state, gradient, message.scale, rate, step, safe, momentum
+                ),
+            )
+        )
+    except (NotFinite, OutOfMemory, HostOutOfMemory):
+        return None
+    except Exception as error:
+        raise table.quarantine(error) from None
+    staleness = max(slice_.n - message.slices[0].n, 0)
+    table.staleness.add(staleness)
+    table.applied += 1
+    slice_.publish(out, bounded=bounded)
+    table.dedup.record(worker, sequence, below, 1 << slice_.index)
+    if table.replication is not None:
+        table.replication.record((slice_,), DedupEntry(*worker, sequence, below))
+    return staleness
 
 
 class SequencedPush(Work):

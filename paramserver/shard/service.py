@@ -16,7 +16,7 @@ from paramserver.cluster.positions import positions_of
 from paramserver.errors import BadMessage, NonFinite, NotReady, ParamserverError, WrongAttempt
 from paramserver.shard import snapshots
 from paramserver.shard.applier import Applier
-from paramserver.shard.pushes import SequencedPush
+from paramserver.shard.pushes import SequencedPush, apply_directly
 from paramserver.shard.slice import DEMOTED, Slice, SliceSnapshot
 from paramserver.shard.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.store import SliceStore
@@ -236,15 +236,27 @@ class Shard:
     # Pushes
 
     def _body(self, request: AnyRequest, slices: Sequence[Slice], arrays: int = 1) -> Floats:
-        expected = sum([slice_.size for slice_ in slices]) * 4 * arrays
+        expected = 0
+        for slice_ in slices:
+            expected += slice_.size * 4 * arrays
         if len(request.body) != expected:
             raise BadMessage(f"the body has {len(request.body)} bytes, expected {expected}")
-        return np.frombuffer(request.body, dtype=np.float32)
+        return np.frombuffer(request.body, np.float32)
 
     @handles(Push)
     def _push(self, request: Request[Push]) -> HandlerResult:
-        table, slices = self._find(request, request.message.table, request.message.slices)
-        push = SequencedPush(table, request.message, slices, self._body(request, slices))
+        message = request.message
+        table = self._table(request, message.table)
+        slices = self._store.find(table, message.slices)
+        gradient = self._body(request, slices)
+        runner = self._applier.inline_runner(table, gradient.size) if len(slices) == 1 else None
+        staleness = apply_directly(table, message, slices[0], gradient, runner) if runner else None
+        if staleness is not None:
+            response = Response(PushReply(True, 0, staleness, 1))
+            if slices[0].replicated and slices[0].is_committed:  # a chain of one
+                return response
+            return self._after_commit(request, table, slices, lambda: response)
+        push = SequencedPush(table, message, slices, gradient)
         if push.has_job:
             done = self._applier.submit(push, request.keep().release)
             if done.done():

@@ -74,6 +74,7 @@ def accept_sums(
             slice_.sums.add(subtree, message.microbatches)
         if indices:
             new.append(slice_)
+            slice_.free_oldest()
         if message.norm is not None and message.step == slice_.closed_steps:
             slice_.sums.global_norm = message.norm
         start += slice_.size
@@ -205,7 +206,6 @@ class StepWork(Work):
                 slice_.sums.leave_requests()  # the total is kept, widened or modified
         for slice_ in closing:
             slice_.writable_state()
-            slice_.free_oldest()
         outputs = [slice_.size for slice_ in closing] if combine != "solver" else []
         adding = [slice_.sums for slice_ in (*still_open, *closing)]
         sizes = [size for sums in adding for size in sums.buffer_sizes()]

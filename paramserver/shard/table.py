@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
 
 from paramserver.base.histogram import Histogram
-from paramserver.errors import Moved, ParamserverError, Rejected
+from paramserver.errors import Moved, ParamserverError, Quarantined, Rejected
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import BufferPool
@@ -16,6 +17,8 @@ from paramserver.shard.sums import StepSums
 from paramserver.spec.table import TableSpec, optimizer_spec
 from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry
 from paramserver_kernels.optimizer import OptimizerSpec
+
+log = logging.getLogger(__name__)
 
 SUBTRACT = OptimizerSpec("sgd")
 """Plain SGD, used at learning rate 1 to subtract pushed values from non-trainable state."""
@@ -153,6 +156,16 @@ class ShardTable:
     def is_whole(self) -> bool:
         """True if this shard is the primary of every slice of the table."""
         return len(self.slices) == len(self.bounds) - 1
+
+    def quarantine(self, error: Exception | None) -> ParamserverError:
+        """Stop the table, which ``error`` may have left partially updated; return what to report."""
+        log.error("table %r is quarantined and accepts no more updates", self.name, exc_info=error)
+        self.stopped = Quarantined(
+            f"table {self.name!r} is quarantined because an update raised {type(error).__name__}: "
+            f"{error}; its weights can still be pulled: copy them to a new table, and check the "
+            "shard's log"
+        )
+        return self.stopped.copy()
 
     def raise_if_stopped(self) -> None:
         """Raise the error that stopped the table, if it is stopped."""

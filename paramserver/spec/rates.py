@@ -108,6 +108,9 @@ def rate_at(rate: Rate, update: int, warmup: int = 0) -> float:
 def piecewise_value_at(schedule: float | Pairs, update: int) -> float:
     """Return the value of a constant or piecewise constant schedule at server update ``update``."""
     if isinstance(schedule, tuple):
+        first, value = schedule[-1]
+        if update >= first:
+            return value
         return schedule[bisect_right(schedule, update, key=itemgetter(0)) - 1][1]
     return float(schedule)
 

@@ -8,8 +8,8 @@ ALIGNMENT = 128
 """Slice sizes are multiples of this many bytes."""
 MIN_SLICE_BYTES = 4 * 1024
 """The lowest minimum slice size that a table can ask for."""
-DEFAULT_MIN_SLICE_BYTES = 500_000
-"""Transferring and updating this much takes about as long as one more request does."""
+SLICE_OVERHEAD_BYTES = 250_000
+"""Transferring and updating this much takes about as long as handling one more slice."""
 MAX_SLICE_BYTES = 4 * 1024 * 1024
 TARGET_SLICES = 16
 MAX_SLICES = 4096
@@ -23,8 +23,9 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
 
     Args:
         size: The number of elements.
-        min_slice_bytes: The minimum size of all slices but the last. If None, a small table is
-            halved as long as the parts have 500 kB, so that it divides evenly among 2, 4 or 8 shards.
+        min_slice_bytes: The minimum size of all slices but the last. If None, a table gets 2
+            slices from 1 MB, 4 from 4 MB, 8 from 16 MB and 16 from 64 MB. A step costs a worker
+            about ``slices * overhead + bytes / slices``, which is least at the square root.
 
     Returns:
         The boundaries in elements: slice ``i`` is ``[bounds[i], bounds[i + 1])``.
@@ -35,7 +36,7 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
     if size <= 0:
         raise ValueError(f"a table needs at least one element, not {size}")
     total, slices = size * ITEMSIZE, TARGET_SLICES
-    while min_slice_bytes is None and slices > 1 and total < slices * DEFAULT_MIN_SLICE_BYTES:
+    while min_slice_bytes is None and slices > 1 and total < slices**2 * SLICE_OVERHEAD_BYTES:
         slices //= 2
     slice_bytes = max(
         min(-(-total // slices), MAX_SLICE_BYTES), -(-total // MAX_SLICES), min_slice_bytes or 0

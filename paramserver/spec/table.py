@@ -195,7 +195,7 @@ class Optimizer(Hyperparameters, FrozenModel):
         The optimizer step counts from 1 since the state was last zeroed, as Adam's bias correction
         needs.
         """
-        schedule, since = self._schedule_at(update)
+        schedule, since = self._schedule_at(update) if self.phases else (self, update)
         return (
             rate_at(schedule.learning_rate, since, schedule.warmup),
             piecewise_value_at(schedule.momentum, since),
@@ -219,7 +219,7 @@ class TableSpec(FrozenModel):
             The optimizer skips them; the pushed values, times the push's scale, are subtracted
             instead. "mean" averages them like the weights.
         shapes: The shapes of the arrays that clients see; see `paramserver.spec.shapes`.
-        min_slice_bytes: The minimum size of a slice, from 4 KiB to 4 MiB; None means about 500 kB.
+        min_slice_bytes: The minimum size of a slice, from 4 KiB to 4 MiB; None means 500 kB or more.
             Smaller slices spread a small table over more shards.
     """
 

@@ -1,4 +1,4 @@
-"""Requests from a peer to itself: no socket, no serialization, and one copy of each body."""
+"""Requests from a peer to itself: no socket, no serialization, and at most one copy of a body."""
 
 from __future__ import annotations
 
@@ -10,7 +10,12 @@ from typing import Any, TypeVar
 from paramserver.base.waiting import Notifier
 from paramserver.errors import BadMessage, ConnectionLost, DeadlineExceeded
 from paramserver.transport.incoming import IncomingRequests
-from paramserver.transport.receive_budget import ReceiveBudget, ReceiveBuffer
+from paramserver.transport.receive_budget import (
+    ReceiveBudget,
+    ReceiveBuffer,
+    RequestBody,
+    UnpooledBody,
+)
 from paramserver.transport.requests import (
     Buffer,
     Handler,
@@ -38,8 +43,9 @@ class _Pending:
 class LoopbackChannel:
     """A `paramserver.transport.network.Channel` to a handler in the same process.
 
-    Request bodies are copied into buffers from ``budget``, because the handler may retain them
-    after the request has ended. A synchronous response takes no event loop iteration.
+    Request bodies are copied into buffers from ``budget``, because the handler may retain them after
+    the request has ended; but see `RequestMessage.lends_body`. A synchronous response takes no
+    event loop iteration.
     """
 
     def __init__(self, me: Identity, handler: Handler, budget: ReceiveBudget) -> None:
@@ -70,11 +76,14 @@ class LoopbackChannel:
         """Call the handler; see `paramserver.transport.network.Channel.request`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        buffer = None
+        buffer: RequestBody | None = None
         if body:
-            # Let requests to other peers go out first, so that they overlap with the copy.
+            # Let requests to other peers go out first, so that they overlap with the work here.
             await asyncio.sleep(0)
-            buffer = await self._copy(body, timeout)
+            if message.lends_body and len(body) == 1:
+                buffer = UnpooledBody(byte_view(body[0]))
+            else:
+                buffer = await self._copy(body, timeout)
         if self.closed:
             if buffer is not None:
                 buffer.release()

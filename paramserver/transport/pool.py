@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from typing import TypeVar
 
 from paramserver.errors import ConnectionLost, Unreachable
@@ -34,6 +35,10 @@ class ConnectionPool:
     def __repr__(self) -> str:
         addresses = sorted({address for address, _ in self._channels})
         return f"<ConnectionPool to {', '.join(addresses) or 'no address'}>"
+
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()  # makes a system call before Python 3.12
 
     async def connection(self, address: str, timeout: float, *, bulk: bool = False) -> Channel:
         """Return the control or ``bulk`` connection to ``address``, opening it if necessary.
@@ -109,7 +114,7 @@ class ConnectionPool:
         Raises:
             Unreachable: No peer responds at ``address``; the request was not sent.
         """
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         deadline = loop.time() + timeout
         bulk = bool(body or into) and not message.control
         while True:

@@ -16,6 +16,8 @@ T = TypeVar("T")
 ALIGNMENT = 128
 MIN_BUFFER_SIZE = 4096
 """Minimum size of a buffer, in bytes."""
+MAX_SMALL_BODY = 2048
+"""Bodies up to this many bytes are bounded by a connection's limit on requests in flight."""
 SIZE_CLASS_BITS = 3
 """Each power of two is divided into ``2 ** SIZE_CLASS_BITS`` buffer sizes."""
 IDLE_DIVISOR = 8
@@ -46,6 +48,13 @@ class RequestBody(abc.ABC):
         Returns None if the memory is needed for other requests; the caller must copy it then.
         """
         return None
+
+
+class UnpooledBody(RequestBody):
+    """A body that the budget does not count: a small one, or one in its sender's memory."""
+
+    def release(self) -> None:
+        """Do nothing: the buffer is not pooled."""
 
 
 class ReceiveBuffer(RequestBody):

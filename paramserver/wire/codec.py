@@ -29,6 +29,8 @@ DTYPES = {
 }
 _ARRAY_KEYS = {b"nd", b"type", b"kind", b"shape", b"data"}
 _SCALAR_KEYS = {b"nd", b"type", b"data"}
+_idle_packers: list[Any] = []
+"""Encoders whose buffers have not grown; creating one costs as much as encoding a small message."""
 
 
 def pack(value: object) -> bytes:
@@ -38,9 +40,15 @@ def pack(value: object) -> bytes:
         BadMessage: ``value`` contains another type, or an array of an unsupported dtype.
     """
     try:
-        packed: bytes = msgpack.Packer(default=_encode, buf_size=INITIAL_BUFFER_SIZE).pack(value)
+        packer = _idle_packers.pop()
+    except IndexError:
+        packer = msgpack.Packer(default=_encode, buf_size=INITIAL_BUFFER_SIZE)
+    try:
+        packed: bytes = packer.pack(value)
     except (TypeError, ValueError, OverflowError) as error:
         raise BadMessage(f"cannot serialize message: {error}") from error
+    if len(packed) <= INITIAL_BUFFER_SIZE:
+        _idle_packers.append(packer)
     return packed
 
 
@@ -56,16 +64,12 @@ def unpack(data: bytes | memoryview, *, max_size: int = MAX_MESSAGE_SIZE) -> Any
     try:
         if size > MAX_UNCHECKED_SIZE:
             _check_lengths(data, size)
+        # msgpack limits all other lengths to the input's size.
         return msgpack.unpackb(
             data,
             object_hook=_decode,
             ext_hook=_reject_extension,
-            raw=False,
             strict_map_key=False,
-            max_str_len=size,
-            max_bin_len=size,
-            max_array_len=size,
-            max_map_len=size,
             max_ext_len=0,
         )
     except BadMessage:

@@ -174,16 +174,17 @@ class FrameMac:
     ) -> bytes:
         """Return a signed 40-byte header; ``body`` lists the buffers that the MAC covers, if any."""
         fields = _FIELDS.pack(_PREFIX, kind, flags, request, attempt, len(meta), length)
-        plain = fields + self._digest(fields, meta, body)
+        digest = self._new_hash()
+        digest.update(fields + meta + _body_digest(body) if body else fields + meta)
+        plain = fields + digest.digest()
         return plain + _CRC.pack(zlib.crc32(plain))
 
     def verify(self, header: bytes, meta: bytes, body: Sequence[memoryview]) -> bool:
         """Return True if the MAC in ``header`` matches the header, metadata and body."""
-        return self._digest(header[:_CHECKSUM_AT], meta, body) == header[_CHECKSUM_AT:-4]
+        signed, digest = header[:_CHECKSUM_AT] + meta, self._new_hash()
+        digest.update(signed + _body_digest(body) if body else signed)
+        return digest.digest() == header[_CHECKSUM_AT:-4]
 
-    def _digest(self, fields: bytes, meta: bytes, body: Sequence[memoryview]) -> bytes:
-        digest = self._new_hash()
-        digest.update(fields + meta)
-        if body:
-            digest.update(compute_checksum(b"", body).to_bytes(8, "little"))
-        return digest.digest()
+
+def _body_digest(body: Sequence[memoryview]) -> bytes:
+    return compute_checksum(b"", body).to_bytes(8, "little")

@@ -131,7 +131,8 @@ class Receiver:
             self._start = self._stop = 0
             if len(self._scratch) > self._scratch_size:
                 self._resize(self._scratch_size)
-        elif self._stop == len(self._scratch):
+            return self._view
+        if self._stop == len(self._scratch):
             self._resize(len(self._scratch))
         return self._view[self._stop :]
 
@@ -153,12 +154,17 @@ class Receiver:
         """
         header = self._header
         if header is None:
-            if self._stop - self._start < HEADER_SIZE:
+            start, begin = self._start, self._start + HEADER_SIZE
+            if begin > self._stop:
                 return None
-            header = self._next_header()
-            if header is None:
+            self._raw = self._view[start:begin].tobytes()
+            header = parse_header(self._raw, self._limits)
+            end = begin + header.meta
+            if end > self._stop:
+                if end - start > len(self._scratch):
+                    self._resize(end - start)
                 return None
-            self._header = header
+            self._header, self._meta, self._start = header, self._view[begin:end].tobytes(), end
         if header.body and self._sink is None:
             sink = self._choose(header)
             self.stalled = sink is None
@@ -168,7 +174,12 @@ class Receiver:
         if self._views:
             return None
         sink = self._sink
-        if not isinstance(sink, Discard) and not self._is_intact(header, sink):
+        body = sink.views if sink is not None and header.flags & _CHECKED_BODY else ()
+        if self.mac is None:
+            intact = compute_checksum(self._meta, body) == header.checksum
+        else:
+            intact = self.mac.verify(self._raw, self._meta, body)
+        if not intact and not isinstance(sink, Discard):
             raise BadFrame(f"frame was corrupted in transit: {header}")
         self._header = self._sink = None
         return Frame(header, self._meta, sink)
@@ -198,28 +209,6 @@ class Receiver:
         self._start = self._stop = 0
         if sink is not None:
             sink.release()
-
-    def _is_intact(self, header: Header, sink: BodySink | None) -> bool:
-        """Return True if the checksum or MAC of the frame just completed is valid."""
-        body = () if sink is None or not header.flags & _CHECKED_BODY else sink.views
-        if self.mac is None:
-            return compute_checksum(self._meta, body) == header.checksum
-        return self.mac.verify(self._raw, self._meta, body)
-
-    def _next_header(self) -> Header | None:
-        """Consume a header and its metadata from the scratch buffer; return None if incomplete."""
-        start = self._start
-        begin = start + HEADER_SIZE
-        self._raw = bytes(self._view[start:begin])
-        header = parse_header(self._raw, self._limits)
-        end = begin + header.meta
-        if end > self._stop:
-            if end - start > len(self._scratch):
-                self._resize(end - start)
-            return None
-        self._meta = bytes(self._view[begin:end])
-        self._start = end
-        return header
 
     def _resize(self, size: int) -> None:
         """Move the unread bytes to the front of a scratch buffer of ``size`` bytes."""

@@ -46,6 +46,10 @@ class RequestMessage(Generic[A_co]):
     validation at run time. Any request may also get an error reply.
     """
 
+    lends_body = False
+    """True if the sender leaves the body unchanged for as long as the handler may refer to it, even
+    after a failure. A handler in the same process then needs no copy."""
+
     control = False
     """True if requests of this class use the control connection even when they have a body."""
 

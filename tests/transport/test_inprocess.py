@@ -149,3 +149,16 @@ async def test_synchronous_response_takes_no_loop_iteration() -> None:
     await channel.request(Query("x"), timeout=5)
     assert turns == []
     await asyncio.sleep(0)
+
+
+@both_loops
+async def test_lent_body_is_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Query, "lends_body", True)
+    body = bytearray(b"abc")
+
+    def check(request: Request[Query]) -> Response:
+        assert request.body.obj is body
+        return Response(Reply("x"))
+
+    channel, _ = channel_to(check)
+    assert await channel.request(Query("x"), [body], timeout=5) == Reply("x")

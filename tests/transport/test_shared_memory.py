@@ -116,7 +116,7 @@ async def test_large_bodies_use_shared_memory_in_both_directions() -> None:
     async with serving(note) as server:
         await server.announce(server.address)
         async with connected(server.address) as connection:
-            for length in (10, LARGE, LARGE, 3 * LARGE):
+            for length in (10_000, LARGE, LARGE, 3 * LARGE):
                 body, found = os.urandom(length), bytearray(length)
                 await connection.request(
                     Query("x"),
@@ -175,7 +175,7 @@ async def test_a_closed_connection_leaves_no_memory_and_no_descriptor() -> None:
 
 @both_loops
 async def test_full_segment_falls_back_to_socket(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "ShmWriter", lambda: ShmWriter(2 * LARGE))
+    monkeypatch.setattr(connections, "ShmWriter", lambda _: ShmWriter(2 * LARGE))
     kept = []
 
     def keep(request: Request[Query]) -> Response:

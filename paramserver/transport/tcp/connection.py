@@ -22,7 +22,13 @@ from paramserver.errors import (
 )
 from paramserver.transport.incoming import IncomingRequests
 from paramserver.transport.network import Traffic
-from paramserver.transport.receive_budget import BodyProgress, ReceiveBudget, ReceiveQuota
+from paramserver.transport.receive_budget import (
+    MAX_SMALL_BODY,
+    BodyProgress,
+    ReceiveBudget,
+    ReceiveQuota,
+    UnpooledBody,
+)
 from paramserver.transport.requests import (
     Buffer,
     Handler,
@@ -240,6 +246,8 @@ class Connection(FrameStream):
             return self._pending.choose_sink(header, self.remote.name)
         if self._quota is None or header.request == 0:
             raise BadMessage(f"unexpected frame body: {header}")
+        if header.body <= MAX_SMALL_BODY:
+            return UnpooledBody(memoryview(bytearray(header.body)))
         return self._quota.acquire(header.body)
 
     @property

@@ -116,18 +116,16 @@ class Sender:
             if on_sent is not None:
                 on_sent()
         try:
-            self._put(head)
+            self._written += len(head)
+            self._transport.write(head)
             for piece in pieces:
-                self._put(piece)
+                self._written += len(piece)
+                self._transport.write(piece)
         except BaseException:
             self.abort()  # a partly written frame would corrupt the stream
             raise
         if pieces:
             self.release_sent()
-
-    def _put(self, data: bytes | memoryview) -> None:
-        self._written += len(data)
-        self._transport.write(data)
 
     def made_progress(self) -> bool:
         """Return False if bytes are buffered and none was sent since the last call."""

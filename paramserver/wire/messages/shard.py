@@ -181,6 +181,8 @@ class PushSums(RequestMessage[PushSumsReply]):
         norm: The norm of the step's summed gradient, from the squares of all slices.
     """
 
+    lends_body = True
+
     table: str
     worker: Name
     incarnation: int

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 import pytest
 
+from paramserver.base.timing import POLL_INTERVAL
 from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_view import LocalMap, MapPoller, MapView
 from paramserver.errors import DeadlineExceeded, Unreachable
 from tests.harness.fake_peers import fake_peers, open_map_client
+from tests.harness.virtual_time import VirtualLoop, elapse
 from tests.harness.wire import Raw, both_loops, raw_server
 
 
@@ -65,3 +69,25 @@ async def test_waits_time_out_and_name_the_peer() -> None:
         with pytest.raises(Unreachable, match="127.0.0.1:1"):
             await maps.refresh(0.2)
         assert not await maps.wait_for_newer(0, 0.1)
+
+
+def test_map_is_polled_only_while_an_operation_is_slow() -> None:
+    polls: list[float] = []
+
+    class Source(LocalMap):
+        def start_refresh(self) -> None:
+            polls.append(asyncio.get_running_loop().time())
+
+    async def operate() -> float:
+        poller = MapPoller(Source(MapView()))
+        for duration in (0.3,) * 9 + (2.5,):
+            started = asyncio.get_running_loop().time()
+            poller.start("operation")
+            await elapse(duration * POLL_INTERVAL)
+            poller.stop("operation")
+        await elapse(10 * POLL_INTERVAL)
+        return started
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        started = runner.run(operate())
+    assert polls == pytest.approx([started + POLL_INTERVAL, started + 2 * POLL_INTERVAL])

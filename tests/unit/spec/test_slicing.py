@@ -35,7 +35,15 @@ def test_bounds_are_stable() -> None:
 
 @pytest.mark.parametrize(
     ("size", "slices"),
-    [(4810, 1), (249_999, 1), (250_000, 2), (999_999, 4), (2_000_000, 16), (80_000_000, 77)],
+    [
+        (4810, 1),
+        (249_999, 1),
+        (250_000, 2),
+        (999_999, 2),
+        (1_000_000, 4),
+        (16_000_000, 16),
+        (80_000_000, 77),
+    ],
 )
 def test_a_table_has_only_as_many_slices_as_its_size_justifies(size: int, slices: int) -> None:
     assert len(slice_bounds(size)) - 1 == slices
