@@ -329,6 +329,7 @@ class Leader:
             suspects=self._coordinator.removals.suspects,
             unreachable=self._detector.unreachable,
             unconfirmed=self._detector.unconfirmed,
+            max_map_bytes=MAX_TABLES_BYTES,
             broken_links=self._broken_links.current(self._members_by_id(), self._clock()),
         )
         now = self._clock()

@@ -7,6 +7,7 @@ advances it. The map holds all of its state, so the next leader continues it. Se
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Sequence
 from itertools import groupby
 
@@ -74,7 +75,9 @@ def rebalance(view: LeaderView) -> ClusterMap:
         ):
             changed = _advance(own, view.map.tables[name].spec, shards, view.map.revision + 1)
             if changed is not None and not any(_needs_broken_link(view, c) for c in changed):
-                return view.map.with_table_chains(name, changed)
+                cluster_map = view.map.with_table_chains(name, changed)
+                fits = len(json.dumps(cluster_map.dump())) <= view.max_map_bytes
+                return cluster_map if fits else view.map
     return view.map
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -43,6 +44,7 @@ class LeaderView:
         unconfirmed: Peers that have not responded to this leader's latest probe, or were not probed
             yet.
         broken_links: Pairs of live peers between which replication has failed recently.
+        max_map_bytes: The size of the map, serialized as JSON, beyond which no move starts.
     """
 
     present: Mapping[str, Registration]
@@ -62,6 +64,7 @@ class LeaderView:
     unreachable: frozenset[PeerId] = frozenset()
     unconfirmed: frozenset[PeerId] = frozenset()
     broken_links: frozenset[tuple[PeerId, PeerId]] = frozenset()
+    max_map_bytes: float = math.inf
 
     @property
     def lost_runs(self) -> list[str]:

@@ -306,6 +306,13 @@ class Replicator:
 
     # Receiving
 
+    async def _warm_up(self, table: str, timeout: float) -> None:
+        """Compile a table's kernels while joining, so that no update has to wait for that later."""
+        cluster_map = self._view.map
+        chains = cluster_map.chains_of(table) if table in cluster_map.tables else []
+        if any(chain.joining is not None and chain.joining.id == self._me for chain in chains):
+            await self._applier.warm_up(table, cluster_map.tables[table].spec, timeout)
+
     @handles(CountSlices)
     def _count_slices(self, request: Request[CountSlices]) -> Response:
         replicas = (local.replica for t in self._tables.values() for local in t.slices.values())
@@ -314,13 +321,17 @@ class Replicator:
     @handles(ReplicateSlices)
     def _receive(self, request: Request[ReplicateSlices]) -> HandlerResult:
         newest = max([batch.chain_version for batch in request.message.batches], default=0)
-        if self._view.map.revision >= newest:
+        if self._view.map.revision >= newest and not _has_snapshot(request.message):
             return self._store_batches(request)
-        return self._receive_with_map(request, newest)
+        return self._receive_when_ready(request, newest)
 
-    async def _receive_with_map(self, request: Request[ReplicateSlices], revision: int) -> Response:
+    async def _receive_when_ready(
+        self, request: Request[ReplicateSlices], revision: int
+    ) -> Response:
         wait = LONG_POLL_FRACTION * self._timeout
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
+        if _has_snapshot(request.message):
+            await self._warm_up(request.message.table, wait)
         return await await_response(self._store_batches(request))
 
     def _store_batches(self, request: Request[ReplicateSlices]) -> HandlerResult:
@@ -366,3 +377,7 @@ class Replicator:
             return Response(ReplicateSlicesReply(acked))
 
         return Response(ReplicateSlicesReply(acked)) if collect_acks() else reply_later()
+
+
+def _has_snapshot(message: ReplicateSlices) -> bool:
+    return any(batch.prev_index is None for batch in message.batches)

@@ -19,6 +19,7 @@ from paramserver.errors import (
 )
 from paramserver.shard.jobs import Job, Runners
 from paramserver.shard.table import ShardTable, Work
+from paramserver.spec.table import TableSpec
 from paramserver_kernels.engine.interface import OptimizerBackend
 from paramserver_kernels.errors import DeviceError, HostOutOfMemory, NotFinite
 from paramserver_kernels.factory import open_optimizer_device
@@ -44,6 +45,16 @@ class _QueuedWork:
     done: asyncio.Future[None]
     job: Job | None = None
     oom_logged: bool = False
+
+
+class _NoWork(Work):
+    """An empty job, for which the applier still has to compile the table's optimizers."""
+
+    def prepare(self) -> Job:
+        return Job(())
+
+    def finish(self, job: Job) -> None:
+        pass
 
 
 class Applier:
@@ -75,6 +86,12 @@ class Applier:
         """Open the device. Optimizer kernels are compiled on first use."""
         loop = asyncio.get_running_loop()
         self._device = await loop.run_in_executor(self._thread, self._open_device)
+
+    async def warm_up(self, name: str, spec: TableSpec, timeout: float) -> None:
+        """Compile a table's optimizer kernels if necessary, waiting at most ``timeout`` seconds."""
+        table = ShardTable(name, spec, 0)
+        if any(optimizer not in self._optimizers for optimizer in table.optimizers):
+            await asyncio.wait([self.submit(_NoWork(table, ()))], timeout=timeout)
 
     def submit(
         self, work: Work, release: Callable[[], None] = lambda: None

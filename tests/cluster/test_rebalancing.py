@@ -90,3 +90,12 @@ async def test_drain_gives_up_without_progress() -> None:
             await until(lambda: "late" in running.peers[0].coordinator.members.current)
             with pytest.raises(NotReady, match="no progress for 0.5 s, with 1 slice left"):
                 await client.drain(running.host.coordinator.members.current["shard-0"], 0.5)
+
+
+async def test_a_joining_shard_compiles_its_kernels_before_it_serves() -> None:
+    async with cluster(shards=1) as running, operator(running) as client:
+        await client.create_table("t", np.zeros(2048), min_slice_bytes=4096)
+        async with late_shard(running) as late:
+            await until(lambda: "t" in late.store.tables)
+            assert late._applier is not None
+            assert [*late._applier._optimizers] == [*late.store.tables["t"].optimizers]

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.cli.tables import describe
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from tests.harness.process import Running, run
 
@@ -42,8 +43,7 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
             return done.returncode, done.stdout, done.stderr
 
         def shares() -> dict[str, tuple[int, int]]:
-            listed = run("paramserver", "tables", "--json", *join, *secret, cwd=tmp_path).stdout
-            peers = json.loads(listed)["t"]["peers"]
+            peers = describe(client.call(client._client.cluster_map()))["t"]["peers"]
             return {peer["name"]: (peer["slices"], peer["backups"]) for peer in peers}
 
         client = paramserver.connect_sync(address, secret_file=tmp_path / "secret", timeout=30)
