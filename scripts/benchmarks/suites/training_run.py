@@ -169,9 +169,9 @@ def data_keys(data: Mapping[str, Any]) -> dict[str, Any]:
 
 def set_options(values: Mapping[str, Any]) -> list[str]:
     """Return the arguments of ``--set`` for values by dotted key."""
+    toml = json.JSONEncoder(separators=(", ", " = ")).encode
     return [
-        f"{key}={value if isinstance(value, str) else json.dumps(value)}"
-        for key, value in values.items()
+        f"{key}={value if isinstance(value, str) else toml(value)}" for key, value in values.items()
     ]
 
 

@@ -125,3 +125,19 @@ def test_children_exit_with_the_parent(number: signal.Signals) -> None:
             assert "Traceback" not in process.stderr.read()
         finally:
             process.kill()
+
+
+@pytest.mark.long
+def test_emulated_workers_train_in_real_processes() -> None:
+    row, _ = parse_rows(bench("scaling", "--quick", "--json", "--case=emulated/*", "--rounds=2"))
+    assert (row["case"], row["against"], row["target"]) == ("emulated/2-workers", "linear", 0.85)
+    assert 0 < row["ours"] <= 2 * 240 / 0.2, "no faster than two devices that never wait"
+
+
+@pytest.mark.integration
+def test_train_rows_share_one_baseline() -> None:
+    pytest.importorskip("torch")
+    two, one, _ = parse_rows(bench("train", "--quick", "--json"))
+    assert (two["target"], one["target"]) == (1.5, 1.8)
+    assert two["against"] == "torch DDP"
+    assert two["other"] == one["other"]

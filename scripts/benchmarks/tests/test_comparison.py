@@ -13,7 +13,7 @@ import pytest
 
 from paramserver.errors import NotReady, ParamserverError
 from scripts.benchmarks.harness.baselines import drop_failed
-from scripts.benchmarks.harness.comparison import compare
+from scripts.benchmarks.harness.comparison import Pairing, compare, compare_pairings
 from scripts.benchmarks.harness.frameworks import is_installed, load
 from scripts.benchmarks.harness.machine import cpu_name
 from scripts.benchmarks.harness.reporter import Reporter
@@ -219,3 +219,35 @@ def test_cpu_name(tmp_path: Path) -> None:
     assert cpu_name(cpuinfo) == "unknown"
     cpuinfo.write_text("processor\t: 0\nmodel name\t: Some CPU: 3 GHz\n\nmodel name\t: Other\n")
     assert cpu_name(cpuinfo) == "Some CPU: 3 GHz"
+
+
+def run_pairings(*patterns: str, as_json: bool) -> list[str]:
+    """Report three cases of two rounds; a contender that is measured too often runs out of times."""
+    stream = io.StringIO()
+    reporter = Reporter(stream, as_json=as_json, patterns=patterns)
+    fast, slow, shared = (FakeContender("", Prepared(), time, time) for time in (1.0, 4.0, 2.0))
+    pairings = [
+        Pairing(Case("a/fast", "s", target=1.5), fast, "them", shared),
+        Pairing(Case("a/slow", "s", target=1.5), slow, "them", shared),
+        Pairing(Case("b/free", "s"), fast, "them", slow),
+    ]
+    with reporter.open("made", "up"):
+        asyncio.run(compare_pairings(reporter, "made", pairings, 2))
+    return stream.getvalue().splitlines()
+
+
+def test_shared_contender_is_measured_once_per_round_and_rows_carry_targets() -> None:
+    *rows, _ = map(json.loads, run_pairings(as_json=True))
+    assert [(row["ratio"], row.get("target")) for row in rows] == [(2, 1.5), (0.5, 1.5), (4, None)]
+
+
+def test_table_marks_a_missed_target() -> None:
+    _, header, fast, slow, free, *_ = (line.split() for line in run_pairings(as_json=False))
+    assert header[-2:] == ["spread", "target"]
+    assert (fast[-2:], slow[-2:], free[-1]) == (["0%", "1.50"], ["missed", "1.50"], "0%")
+
+
+def test_patterns_select_cases() -> None:
+    *rows, _ = map(json.loads, run_pairings("*/slow", "b/*", as_json=True))
+    assert [row["case"] for row in rows] == ["a/slow", "b/free"]
+    assert run_pairings("c/*", as_json=False)[1:] == ["  no case matches c/*"]
