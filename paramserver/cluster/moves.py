@@ -19,8 +19,10 @@ from paramserver.spec.slicing import ITEMSIZE
 from paramserver.spec.table import TableSpec
 from paramserver_kernels.optimizer import state_count
 
-MAX_MOVE_BYTES = 16 * 1024 * 1024
-"""Bytes of weights and optimizer state per move: updates wait while a new primary sends them."""
+MAX_MOVE_BYTES = 24 * 1024 * 1024
+"""Size of one move's snapshot: updates wait while a new primary sends it."""
+BSP_VERSIONS = 3
+"""Versions of the weights in a BSP snapshot: the current one, and those of the retained steps."""
 MAX_MOVES = 2
 """Maximum number of moves in flight, each in another table."""
 MAX_SPLITS = 16
@@ -95,7 +97,8 @@ def _advance(
         return None
     index = {shard: i for i, shard in enumerate(shards)}
     layout = merge([(c.slices, tuple(index[member] for member in c.members)) for c in chains])
-    slice_bytes = spec.bounds[1] * ITEMSIZE * (1 + state_count(spec.optimizer.name))
+    versions = BSP_VERSIONS if spec.consistency == "bsp" else 1
+    slice_bytes = spec.bounds[1] * ITEMSIZE * (versions + state_count(spec.optimizer.name))
     move = next_move(layout, [s.host for s in shards], max(MAX_MOVE_BYTES // slice_bytes, 1))
     splits = len(chains) - len(layout)
     if move is None or splits >= MAX_SPLITS:
