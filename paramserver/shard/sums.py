@@ -19,7 +19,7 @@ from paramserver.shard.memory import BufferPool
 from paramserver.spec.reduction import parent
 from paramserver.spec.table import Combine
 
-MAX_HELD_BYTES = 64 * 1024 * 1024
+MAX_HELD_BYTES = 32 * 1024 * 1024
 """Bytes of request bodies in which a shard may leave sums while they wait for other pushes.
 
 It must not exceed `paramserver.transport.receive_budget.MAX_READ_AHEAD`, or those could not arrive.

@@ -26,7 +26,7 @@ MAX_TRANSFER_TIME = 60.0
 """Seconds that the rest of a body may take to arrive while other connections wait for memory."""
 QUOTA_DIVISOR = 2
 """A connection may hold ``total // QUOTA_DIVISOR`` bytes, or a single larger body."""
-MAX_READ_AHEAD = 64 << 20
+MAX_READ_AHEAD = 32 << 20
 """A connection that holds more bytes than this waits: reading faster than the handlers work would
 only fill memory."""
 

@@ -10,11 +10,12 @@ from collections.abc import AsyncIterator
 import pytest
 
 from paramserver.errors import ConnectionLost, DeadlineExceeded
+from paramserver.shard.sums import MAX_HELD_BYTES
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.connection import MAX_UNSENT, Connection
 from paramserver.transport.tcp.server import STALL_CHECK_INTERVAL
-from paramserver.wire.frames import Flags
+from paramserver.wire.frames import Flags, Limits
 from tests.harness.wire import (
     SECONDS,
     Query,
@@ -382,3 +383,15 @@ async def test_server_pause_closes_no_uploads() -> None:
         slow.send(bytes(size // 2 - 4))
         assert (await slow.read())[1] == Reply("x", size)
         assert (await asked) == Reply("x", 2 * size)
+
+
+def test_connection_reads_past_held_sums_but_not_far_ahead() -> None:
+    woken: list[bool] = []
+    quota = ReceiveBudget().quota(lambda: woken.append(True))
+    held, largest = quota.acquire(MAX_HELD_BYTES), quota.acquire(Limits().body)
+    assert held is not None
+    assert largest is not None
+    assert quota.acquire(1) is None
+    largest.release()
+    assert woken
+    assert quota.acquire(1) is not None

@@ -25,9 +25,9 @@ from paramserver.base.arrays import Floats
 from paramserver.errors import BadMessage
 from paramserver.transport.receive_budget import RequestBody
 
-SEGMENT_SIZE = 65 << 20
+SEGMENT_SIZE = 49 << 20
 """Size in bytes of the segment for a connection's requests; pages are allocated on demand."""
-REPLY_SEGMENT_SIZE = 33 << 20
+REPLY_SEGMENT_SIZE = 17 << 20
 """The same for its replies. They gain less: like the socket, shared memory copies them twice."""
 MAX_PROCESS_SIZE = 1 << 30
 """Maximum bytes of shared memory that all connections of a process may allocate."""

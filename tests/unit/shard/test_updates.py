@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from typing import Any
 
 import numpy as np
 import pytest
@@ -12,8 +13,9 @@ from hypothesis import strategies as st
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import NonFinite, Rejected
-from paramserver.shard.pushes import SequencedPush
+from paramserver.shard.pushes import SequencedPush, apply_directly
 from paramserver.spec.table import Optimizer
+from paramserver.wire.messages.shard import Push, PushedSlice
 from paramserver_kernels.optimizer import OPTIMIZERS
 from tests.harness.shard import SIZE, A, B, FakeShard
 
@@ -99,3 +101,23 @@ def test_integer_pushes_sum_exactly_under_retries_and_any_batching(seed: int) ->
             waiting.clear()
     shard.finish(*waiting)
     assert (shard.weights() == -total).all()
+
+
+@pytest.mark.parametrize("name", ["sgd", "momentum", "adam"])
+def test_direct_update_equals_a_planned_one(name: Any, rng: np.random.Generator) -> None:
+    optimizer = Optimizer(name=name, learning_rate=0.1, warmup=3, reset_every=4)
+    planned, direct = FakeShard(optimizer=optimizer), FakeShard(optimizer=optimizer)
+    slice_, runner, applied = direct.slices[1], direct.runners[direct.table.optimizer], 0
+    for sequence in range(8):
+        gradient = rng.standard_normal(slice_.size, np.float32)
+        planned.finish(planned.push(A, sequence, gradient, 0, 0.5, planned.slices[1:2]))
+        message = Push("t", *A, sequence, 0, 0.5, [PushedSlice(1, 7, 0)])
+        assert apply_directly(direct.table, message, slice_, gradient * np.inf, runner) is None
+        staleness = apply_directly(direct.table, message, slice_, gradient, runner)
+        if staleness is None:
+            direct.finish(direct.push(A, sequence, gradient, 0, 0.5, [slice_]))
+        applied += staleness == sequence
+        assert apply_directly(direct.table, message, slice_, gradient, runner) is None
+        assert direct.push(A, sequence, gradient, slices=[slice_]).duplicates == 1
+        assert direct.weights().tobytes() == planned.weights().tobytes()
+    assert applied >= 6
