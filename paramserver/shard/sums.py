@@ -130,6 +130,7 @@ class StepSums:
         self._buffers = buffers
         self._weighted = weighted
         self._held: dict[int, SubtreeSum] = {}  # by first microbatch
+        self._unplanned: dict[int, SubtreeSum] = {}  # those with operands; a push visits no others
         self.microbatches = self.received = self.examples = 0
         self.closing = False
         self.square: float | None = None
@@ -157,8 +158,8 @@ class StepSums:
         self.microbatches = microbatches
         span = new.span
         if len(span) > 1:
-            for start in [start for start in self._held if span.start <= start < span.stop]:
-                replaced = self._held.pop(start)
+            for start in [start for start in range(span.start, span.stop) if start in self._held]:
+                replaced = self._pop(start)
                 self.received -= len(replaced.span)
                 self.examples -= replaced.examples
                 replaced.free(self._buffers)
@@ -170,29 +171,35 @@ class StepSums:
             sibling = self._held.get(span.stop if is_left else above.start)
             if sibling is None or len(sibling.span) + len(span) < len(above):
                 break
-            del self._held[sibling.span.start]
+            self._pop(sibling.span.start)
             examples, norm = new.examples + sibling.examples, new.norm + sibling.norm
             new, span = SubtreeSum(above, examples, norm, operands=(new, sibling)), above
-        self._held[span.start] = new
+        self._hold(new)
+
+    def _hold(self, held: SubtreeSum) -> None:
+        self._held[held.span.start] = held
+        if held.operands:
+            self._unplanned[held.span.start] = held
+
+    def _pop(self, start: int) -> SubtreeSum:
+        self._unplanned.pop(start, None)
+        return self._held.pop(start)
 
     @property
     def has_additions(self) -> bool:
         """True if `plan` has something to return."""
-        return any(held.operands for held in self._held.values())
+        return bool(self._unplanned)
 
     def leave_requests(self) -> None:
         """Make the next `plan` copy the sums that are still in request bodies."""
-        for start, held in self._held.items():
-            if held.body is not None:
-                self._held[start] = SubtreeSum(
-                    held.span, held.examples, held.norm, operands=(held,)
-                )
+        for held in [held for held in self._held.values() if held.body is not None]:
+            self._hold(SubtreeSum(held.span, held.examples, held.norm, operands=(held,)))
 
     def _roots(self) -> Iterable[SubtreeSum]:
         """Return the sums that `plan` computes; the optimizer does a step's last addition."""
         if self.closing and self._fused and len(operands := self._held[0].operands) == 2:
             return operands
-        return self._held.values()
+        return self._unplanned.values()
 
     def buffer_sizes(self) -> list[int]:
         """Return the sizes of the buffers that `plan` needs."""
@@ -208,6 +215,7 @@ class StepSums:
         ops: list[Sum] = []
         for root in self._roots():
             self._plan(root, buffers, inputs, ops)
+        self._unplanned = {start: held for start, held in self._unplanned.items() if held.operands}
         return ops
 
     def _plan(
@@ -246,13 +254,14 @@ class StepSums:
 
         If the optimizer is to do the last addition, the sum has two ``operands`` and no ``values``.
         """
-        return self._held.pop(0)
+        return self._pop(0)
 
     def reset(self) -> None:
         """Free all sums, and start the next step."""
         for held in self._held.values():
             held.free(self._buffers)
         self._held.clear()
+        self._unplanned.clear()
         self.microbatches = self.received = self.examples = 0
         self.closing = False
         self.square = self.global_norm = None

@@ -10,11 +10,12 @@ from tests.harness.simulation.cost_model import PAGE, Setup, predict, total
 from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare
 
 EXAMPLE = re.compile(r"^\| [^|]+ \| ([\d.]+ MB \| .+) \|$", re.MULTILINE)
+LONG = (pytest.mark.long, pytest.mark.timeout(2400))  # starting 512 peers takes a million frames
 
 
 @pytest.mark.parametrize(
     "setup",
-    [*SMALL_SETUPS, *(pytest.param(setup, marks=pytest.mark.long) for setup in LARGE_SETUPS)],
+    [*SMALL_SETUPS, *(pytest.param(setup, marks=LONG) for setup in LARGE_SETUPS)],
     ids=str,
 )
 def test_traffic_matches_the_cost_model(setup: Setup) -> None:
