@@ -26,6 +26,7 @@ from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.cluster import client_role, create, pull, shard_role
 
 SIZE = 1024
+TARGETS = {"push": 0.167, "pull": None}
 ROUND_TRIPS = 1000
 QUICK_ROUND_TRIPS = 50
 
@@ -47,7 +48,10 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         other = await launch("echo_client", client, echo.address, ours=False)
         await wait_all_started(ours, other)
         reporter.note(f"servers on core {server}, clients on core {client}")
-        cases = [Case(f"{kind}/1kB", "µs", params={"kind": kind}) for kind in ("push", "pull")]
+        cases = [
+            Case(f"{kind}/1kB", "µs", params={"kind": kind}, target=target)
+            for kind, target in TARGETS.items()
+        ]
         await compare(reporter, "latency", cases, ours, {"uvloop echo": other}, settings.rounds)
 
 

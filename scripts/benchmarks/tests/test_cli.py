@@ -57,10 +57,10 @@ def test_table_is_aligned_and_fits_100_columns() -> None:
     assert lines[0].startswith("latency: round-trip time of a 1 kB push and pull, ")
     assert max(len(line) for line in lines) <= 100
     header = next(line for line in lines if line.startswith("case"))
-    assert header.split() == ["case", "ours", "uvloop", "echo", "unit", "ratio", "spread"]
+    assert header.split() == ["case", "ours", "uvloop", "echo", "unit", "ratio", "spread", "target"]
     for case in ("push/1kB", "pull/1kB"):
         row = next(line for line in lines if line.startswith(case))
-        _, ours, other, unit, ratio, _ = row.replace(",", "").split()
+        _, ours, other, unit, ratio, *_ = row.replace(",", "").split()
         assert row.index(unit) == header.index("unit")
         # These are times, so the ratio is inverted to keep larger better.
         assert float(ratio) == pytest.approx(float(other) / float(ours), abs=0.006)
