@@ -16,12 +16,15 @@ SLOW_DISK = 20.0
 """Seconds for which a disk is slow."""
 SLOW_DEVICE = 3.0
 """Maximum duration of a computation on a slow device, in multiples of the cluster timeout."""
+STALL = 0.35
+"""Seconds for which replication stalls before a crash: about one step, and well below a timeout."""
 
 
 class Fault(NamedTuple):
     """A fault that starts ``at`` seconds into the run and lasts for ``seconds``.
 
-    It affects the peer ``target``; a link fault affects its links to ``other``.
+    It affects the peer ``target``; a link fault affects its links to ``other``. A crash that
+    ``stalls`` first holds back what the peer sends to a backup, so that the failover undoes a step.
     """
 
     kind: str
@@ -29,9 +32,11 @@ class Fault(NamedTuple):
     seconds: float
     target: str
     other: str
+    stalls: bool = False
 
     def __str__(self) -> str:
-        return f"{self.kind} {self.target}/{self.other} at {self.at:.2f} for {self.seconds:.2f} s"
+        kind = f"stall and {self.kind}" if self.stalls else self.kind
+        return f"{kind} {self.target}/{self.other} at {self.at:.2f} for {self.seconds:.2f} s"
 
 
 async def inject(cluster: Cluster, fault: Fault) -> None:
@@ -98,11 +103,28 @@ async def _crash(cluster: Cluster, fault: Fault) -> None:
     member = cluster.member(fault.target)
     if member is cluster.host or member.down or not member.starts:
         return
+    stalled = _link_to_a_backup(member) if fault.stalls else None
+    if stalled is not None:
+        cluster.fabric.silent.add(stalled)
+        await asyncio.sleep(STALL)
     member.crash(silently=fault.other == "host")
     try:
         await asyncio.sleep(fault.seconds)
     finally:
+        if stalled is not None:
+            cluster.fabric.heal(stalled)
         member.start()
+
+
+def _link_to_a_backup(member: Member) -> tuple[str, str] | None:
+    """Return the names of a member and its successor in a slice's chain that it heads, if any."""
+    if member.peer is not None:
+        cluster_map = member.peer.view.map
+        for run in cluster_map.runs:
+            for chain in cluster_map.chains_of_run(run)[1:]:
+                if len(chain.members) > 1 and chain.members[0].id == member.peer.me:
+                    return chain.members[0].name, chain.members[1].name
+    return None
 
 
 async def _slow_disk(cluster: Cluster, fault: Fault) -> None:

@@ -176,13 +176,12 @@ def _with_serial_crashes(rng: Random, scenario: Scenario) -> Scenario:
     """Crash shards one after another, leaving time for replica catch-up in between."""
     members = [(True, True)] * rng.choice((2, 3, 4)) + [(True, False)] * rng.choice((0, 1))
     faults: list[Fault] = []
-    at = 0.0
+    at, in_bsp = 0.0, scenario.spec.table.consistency == "bsp"
     for _ in range(rng.choice((1, 2, 3))):
         at += rng.uniform(0.2, 6.0)
         target = f"peer-{rng.randrange(len(members))}"
-        faults.append(
-            Fault("crash", at, rng.uniform(0.1, 3.0), target, rng.choice(("host", target)))
-        )
+        seconds, other = rng.uniform(0.1, 3.0), rng.choice(("host", target))
+        faults.append(Fault("crash", at, seconds, target, other, stalls=in_bsp))
         at += faults[-1].seconds + CATCH_UP_TIME
     spec = scenario.spec.model_copy(
         update={"min_workers": 1, "min_shards": len(members), "epochs": 3}
@@ -211,7 +210,7 @@ def _with_resizing(rng: Random, scenario: Scenario) -> Scenario:
             kind,
             rng.choice((*joins, *drains))[0] + rng.uniform(0.0, MOVES_DURATION),
             rng.choice((0.1, 0.5, 2.0)) * scenario.spec.timeout * rng.uniform(0.5, 1.0),
-            *rng.sample(["host", *names], 2),
+            *_two_of(rng, ["host", *names]),
         )
         for kind in kinds
         if kind != "old map"  # it could leave the driver as the only peer with the newest map
@@ -284,5 +283,10 @@ def _draw_faults(rng: Random, members: int, timeout: float) -> list[Fault]:
         if faults and rng.random() < CORRELATION:
             at = faults[-1].at + rng.uniform(0.0, MAX_CORRELATED_GAP)
         seconds = rng.choice((0.1, 0.5, 2.0)) * timeout * rng.uniform(0.5, 1.0)
-        faults.append(Fault(rng.choice(WEIGHTED_KINDS), at, seconds, *rng.sample(names, 2)))
+        faults.append(Fault(rng.choice(WEIGHTED_KINDS), at, seconds, *_two_of(rng, names)))
     return faults
+
+
+def _two_of(rng: Random, names: list[str]) -> tuple[str, str]:
+    first, second = rng.sample(names, 2)
+    return first, second
