@@ -108,11 +108,12 @@ class Arithmetic:
     def evaluate(
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
-        """Report every example as correct; in BSP, verify that the weights are final."""
+        """Report every example as correct; in BSP, verify that the weights end an epoch."""
         if weights is not None:
             self._weights = weights.copy()
         if self._spec.table.consistency == "bsp":
-            self._check(self._spec.epochs, 0)
+            done = int(counts(self._spec, self._weights).min())
+            self._check(self._spec.epochs if split == "test" else max(done, 1), 0)
         return _result(stop - start)
 
     def _check(self, epoch: int, position: int) -> None:

@@ -29,7 +29,9 @@ CORRELATION, MAX_CORRELATED_GAP = 0.4, 0.05
 CATCH_UP_TIME = 8.0
 """Seconds from a member's restart until every slice is fully replicated again."""
 RUN_VARIANTS = 4
-"""One in this many seeds each uses a solver, elastic or many microbatches, or local steps (ASP)."""
+"""One in this many seeds each uses a solver, elastic or many microbatches, or local steps (ASP).
+Half as many validate after each epoch (BSP).
+"""
 SERIAL_CRASH_RATE = 0.2
 """Fraction of scenarios in which shards crash one after another."""
 RESIZE_EVERY = 5
@@ -101,6 +103,7 @@ class Scenario:
         spec = self.spec
         workers = sum(worker for _, worker in self.members)
         steps = spec.epochs * spec.examples / spec.batch_size
+        steps += 2 * spec.epochs * bool(spec.validation_examples)  # evaluate, and save the best
         rounds = -(-spec.table.microbatches // workers)
         replicas, messages, forwarded = min(self.replicas, self.shards), MESSAGES, BACKUP_MESSAGES
         if spec.uses_solver:
@@ -141,6 +144,8 @@ def generate_scenario(seed: int) -> Scenario:
         return _with_microbatches(scenario, 4 + rest % 4, elastic=False)
     if kind == 2 and consistency == "bsp":
         return _with_clipping(scenario)
+    if kind == 3 and consistency == "bsp" and rest % 2:
+        return replace(scenario, spec=scenario.spec.model_copy(update={"validation_examples": 16}))
     if kind == 1 and consistency == "asp":
         return _with_local_steps(scenario, 1 + rest % 2, 1 + rest % 5)
     return scenario
