@@ -60,7 +60,7 @@ async def train_on_cluster(
         members = peer.coordinator.members
         page.waits_for = lambda: missing_peers(members.current.values(), cluster.min_workers, 1)
         await _wait_for_peers(peer, plan)
-        present = members.current.values()
+        present = [member for member in members.current.values() if not member.leaving]
         workers = sum("worker" in member.roles for member in present)
         spec = plan.spec(workers=workers, min_workers=cluster.min_workers, min_shards=1)
         result.peers = sum(bool(member.roles) for member in present)
@@ -112,7 +112,7 @@ async def _wait_for_peers(peer: Peer, plan: Plan[RecipeTask]) -> None:
     members, cluster = peer.coordinator.members, plan.task.recipe.cluster
 
     def count(role: str) -> int:
-        return sum(role in member.roles for member in members.current.values())
+        return sum(role in one.roles and not one.leaving for one in members.current.values())
 
     def enough() -> bool:
         return count("worker") >= cluster.min_workers and count("shard") > 0

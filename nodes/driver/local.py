@@ -110,8 +110,9 @@ async def train_locally(
         result.peers = len(children.all)
 
         def begin(driver: Driver) -> None:
-            """Let an attempt start without the peers that could not be restarted."""
-            gone = replacer.gone.keys()
+            """Let an attempt start without the peers that were drained or could not be restarted."""
+            members = peer.coordinator.members.current
+            gone = replacer.gone.keys() | {name for name in members if members[name].leaving}
             driver.require_peers(
                 workers=max(len(peers.workers - gone), 1), shards=max(len(peers.shards - gone), 1)
             )

@@ -74,6 +74,10 @@ async def test_shard_drains_promptly_after_metadata_loss(tmp_path: Path) -> None
         await wipe(store)
         async with asyncio.timeout(6.0):
             await running.peers[1].drain()
+        assert not running.peers[1].store.tables
+        await training.wait_for_progress()
+        async with asyncio.timeout(6.0):
+            await running.peers[0].drain()  # the last shard
         result, _ = await training.task
         assert (result.status, result.checkpoint is not None) == ("stopped", True)
 

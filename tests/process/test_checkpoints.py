@@ -80,15 +80,14 @@ def test_twenty_kills_at_random_moments(tmp_path: Path, seed: int) -> None:
 
 
 def test_sigterm_to_the_last_replica_checkpoints_the_run(tmp_path: Path) -> None:
-    copies = ("--set", "cluster.replicas=1")
-    arguments = ["train", "digits", "--epochs", "100000", "--json", *copies]
+    arguments = ["train", "digits", "--epochs", "100000", "--json", "--peers", "1"]
     with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "step" in running.stderr)
-        os.kill(running.children()["peer-1"], signal.SIGTERM)
+        os.kill(running.children()["peer-0"], signal.SIGTERM)
         code, result = running.finish(20)
         said = running.stderr
     assert (code, result["status"]) == (75, "stopped"), said
-    assert "peer-1, which holds slices, is leaving" in result["stopped_because"]
+    assert "peer-0, which holds slices, is leaving" in result["stopped_because"]
     assert f"--resume {result['output']}" in said
     saved = load_latest(tmp_path / result["output"], print)
     assert saved.spec.name == result["run"]

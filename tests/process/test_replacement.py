@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import random
+import re
 import signal
 from pathlib import Path
 
@@ -82,14 +83,20 @@ def test_run_restarts_from_its_checkpoint_if_all_peers_die(
 
 
 @pytest.mark.long
-def test_restart_excludes_a_drained_peer(tmp_path: Path) -> None:
+@pytest.mark.parametrize("by_command", [False, True])
+def test_restart_excludes_a_drained_peer(tmp_path: Path, by_command: bool) -> None:
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
     checkpoints = ("--set", "checkpoint.every=0.3", "--output", "out")
     with Running("nodes", *arguments, *checkpoints, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: any((tmp_path / "out/checkpoints").glob("[!.]*")))
         peers = running.children()
-        os.kill(peers["peer-1"], signal.SIGTERM)
-        running.wait_until(lambda: not Path(f"/proc/{peers['peer-1']}").exists())
+        if by_command:
+            (name,) = set(re.findall(r"run (digits-[\w-]+):", running.stderr))
+            drained = run("nodes", "drain", "peer-1", "--run", name, cwd=tmp_path)
+            assert drained.stdout.endswith("it is safe to stop\n"), drained.stderr
+        else:
+            os.kill(peers["peer-1"], signal.SIGTERM)
+            running.wait_until(lambda: not Path(f"/proc/{peers['peer-1']}").exists())
         os.kill(peers["peer-0"], signal.SIGKILL)
         running.wait_until(lambda: "epoch " in running.stderr.partition("(restart 1/3)")[2])
         running.process.send_signal(signal.SIGINT)

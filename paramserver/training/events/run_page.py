@@ -113,7 +113,7 @@ def missing_peers(members: Iterable[MemberInfo], workers: int, shards: int) -> s
     Returns:
         A text such as "2 workers, has 1", or None if there are enough of both.
     """
-    present = Counter(role for member in members for role in member.roles)
+    present = Counter(role for member in members if not member.leaving for role in member.roles)
     missing = [
         f"{pluralize(required, role)}, has {present[role]}"
         for role, required in (("worker", workers), ("shard", shards))

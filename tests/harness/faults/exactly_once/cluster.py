@@ -124,7 +124,7 @@ class ShardCluster:
     def _is_healthy(self) -> bool:
         shards = self.shards
         return len(shards) == SHARDS and all(
-            chain.joining is None
+            not chain.in_transition
             and len(chain.members) == REPLICAS
             and shards.issuperset(one.id for one in chain.members)
             for chain in self.map.chains
