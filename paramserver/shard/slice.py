@@ -203,13 +203,11 @@ class Slice:
             self._retire(old)
 
     def free_oldest(self) -> None:
-        """Free the weights that the next step's will displace, once a push for the open step
-        arrives.
+        """Free the weights that the next step's will displace, once the open step has a push.
 
         Its worker had this step's weights from every slice, so all have applied the previous step.
-        Until
-        then, a worker may have died after pushing to only some slices, and its replacement needs the
-        same weights. The step's sums can use the freed memory.
+        Until then, a worker may have died after pushing to only some slices, and its replacement
+        needs the same weights. The step's sums can use the freed memory.
         """
         while len(self._previous) >= self.retained_steps:
             self._retire(self._previous.pop())

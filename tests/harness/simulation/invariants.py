@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 
 from paramserver.coordination.store.messages import Transact, TransactReply
+from paramserver.shard.table import ShardTable
 from paramserver.spec.run import RunSpec
+from paramserver.wire.messages.replication import ReplicateSlices
 from paramserver.wire.messages.scheduler import PullPermit, RequestPull
-from paramserver.wire.messages.shard import Pull, PullReply
+from paramserver.wire.messages.shard import Pull, PullReply, PushSums, PushSumsReply
 from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import InvariantViolation, Process
@@ -34,14 +36,34 @@ class InvariantChecker:
         self._violations = cluster.fabric.loop.violations
         self._next_repair_check = 0.0 if expects_repair else math.inf
         self._repair_deadline = math.inf
+        self._pushed_step = 0
+        cluster.fabric.request_hooks.append(self._on_request)
 
     def __repr__(self) -> str:
         return f"<InvariantChecker over {len(self._versions)} slices>"
+
+    def _on_request(self, request: object) -> None:
+        if isinstance(request, PushSums):
+            self._pushed_step = max(self._pushed_step, request.step)
+        elif isinstance(request, ReplicateSlices) and any(
+            batch.prev_index is None for batch in request.batches
+        ):
+            for peer in filter(None, (member.peer for member in self._cluster.members)):
+                for table in peer.store.tables.values():
+                    self._note_local_pushes(table)
+
+    def _note_local_pushes(self, table: ShardTable) -> None:
+        """Account for a worker's pushes to its own peer, which bypass the simulated network."""
+        for slice_ in table.slices.values():
+            pushed = slice_.step if slice_.sums.received else slice_.step - 1
+            self._pushed_step = max(self._pushed_step, pushed)
 
     def on_reply(self, client: Process, process: Process, request: object, reply: object) -> None:
         """Check a reply from ``process`` to ``client``."""
         if isinstance(reply, PullReply) and isinstance(request, Pull) and reply.ready:
             self._check_versions(process, request, reply)
+        elif isinstance(reply, PushSumsReply) and isinstance(request, PushSums) and reply.closed:
+            self._check_recomputable(process, request)
         elif isinstance(reply, PullPermit) and isinstance(request, RequestPull) and reply.ready:
             if reply.min_step < request.step - self._spec.staleness:
                 self._violations.append(
@@ -91,6 +113,23 @@ class InvariantChecker:
                 if n < before:
                     self._violations.append(f"slice {index} went back from update {before} to {n}")
                 self._versions[attempt, index] = chain_version, n
+
+    def _check_recomputable(self, process: Process, request: PushSums) -> None:
+        """Check that a slice is at most one step ahead of its backups, and retains enough weights.
+
+        A failover may send the workers back to the step before the latest one that they have pushed.
+        """
+        peer = self._cluster.member(process.name).peer
+        table = peer.store.tables.get(request.table) if peer is not None else None
+        if table is None or table.replication is None or not table.replication.has_backups:
+            return
+        self._note_local_pushes(table)
+        for slice_ in (table.slices[index] for index, _ in request.slices):
+            if slice_.committed is not None and slice_.step > slice_.committed.step + 1:
+                self._violations.append(f"{slice_} is two steps ahead of its backups")
+            oldest = slice_.step - len(slice_._previous)
+            if table.attempt == 1 and oldest > max(self._pushed_step - 1, 0):
+                self._violations.append(f"{slice_} has no weights before step {oldest}")
 
     def _check_fencing(self, client: Process, request: Transact) -> None:
         """Check that only the leader, the oldest election candidate, writes the cluster map."""

@@ -30,7 +30,7 @@ CATCH_UP_TIME = 8.0
 """Seconds from a member's restart until every slice is fully replicated again."""
 RUN_VARIANTS = 4
 """One in this many seeds each uses a solver, elastic or many microbatches, or local steps (ASP).
-Half as many validate after each epoch (BSP).
+Half as many validate after each epoch, and half as many clip their gradients (BSP).
 """
 SERIAL_CRASH_RATE = 0.2
 """Fraction of scenarios in which shards crash one after another."""
@@ -142,10 +142,10 @@ def generate_scenario(seed: int) -> Scenario:
         return _with_microbatches(scenario, 1, elastic=True)
     if kind == 2 and consistency == "bsp":
         return _with_microbatches(scenario, 4 + rest % 4, elastic=False)
-    if kind == 2 and consistency == "bsp":
-        return _with_clipping(scenario)
     if kind == 3 and consistency == "bsp" and rest % 2:
         return replace(scenario, spec=scenario.spec.model_copy(update={"validation_examples": 16}))
+    if kind == 3 and consistency == "bsp":
+        return _with_clipping(scenario)
     if kind == 1 and consistency == "asp":
         return _with_local_steps(scenario, 1 + rest % 2, 1 + rest % 5)
     return scenario
