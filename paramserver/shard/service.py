@@ -110,7 +110,8 @@ class Shard:
                     if position.awaits_handoff and i in table.slices
                 ]
             if refs:
-                self._store.assign(name, entry.spec, entry.attempt, refs)
+                table = self._store.assign(name, entry.spec, entry.attempt, refs)
+                table.in_transition = any(c.in_transition for c in cluster_map.chains_of(name))
             else:
                 self._store.drop(name)
         self._applier.published.notify()

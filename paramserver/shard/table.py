@@ -77,6 +77,8 @@ class ShardTable:
         self.dedup = DedupLog()
         self.replication: TableReplication | None = None
         """Replicates the slices to backups and joining replicas; None without a replicator."""
+        self.in_transition = False
+        """True while a replica of any slice of the table catches up, so a handoff may follow."""
         self.staleness = Histogram()
         self.applied = 0
         self.duplicates = 0
@@ -94,8 +96,13 @@ class ShardTable:
 
     @property
     def serves_uncommitted(self) -> bool:
-        """True if BSP workers may get weights before their commit, which needs a second old version."""
-        return self.has_steps and (self.replication is None or self.replication.has_backups)
+        """True if BSP workers may get weights before their commit.
+
+        That needs a second retained version. Near a handoff, it would also make the workers
+        recompute the step that the new primary lacks.
+        """
+        has_backups = self.replication is None or self.replication.has_backups
+        return self.has_steps and has_backups and not self.in_transition
 
     def add_slice(self, index: int, chain_version: int) -> None:
         """Add an uninitialized slice, or update the chain version of an existing one."""

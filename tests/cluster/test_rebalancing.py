@@ -99,3 +99,17 @@ async def test_a_joining_shard_compiles_its_kernels_before_it_serves() -> None:
             await until(lambda: "t" in late.store.tables)
             assert late._applier is not None
             assert [*late._applier._optimizers] == [*late.store.tables["t"].optimizers]
+
+
+async def test_bsp_weights_are_served_only_once_committed_while_slices_move() -> None:
+    def refuse(_: object) -> None:
+        raise NotReady("not now")
+
+    async with cluster(shards=2, replicas=2) as running, operator(running) as client:
+        await client.create_table("t", np.zeros(6144), microbatches=1, min_slice_bytes=4096)
+        tables = [peer.store.tables["t"] for peer in running.peers]
+        assert all(table.serves_uncommitted for table in tables)
+        async with late_shard(running) as late:
+            late.requests.handlers[ReplicateSlices] = refuse
+            await until(lambda: not any(table.serves_uncommitted for table in tables))
+        await until(lambda: all(table.serves_uncommitted for table in tables))

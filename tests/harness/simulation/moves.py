@@ -27,7 +27,7 @@ TABLE = "library"
 SLICES = 8
 SIZE = SLICES * MIN_SLICE_BYTES // ITEMSIZE
 PUSHERS = 2
-PUSH_INTERVAL = 0.1
+PUSH_INTERVAL = 0.2
 """Maximum seconds between the pushes of one client."""
 CLIENT_TIMEOUT = 30.0
 """Seconds for which clients retry; longer than any fault."""

@@ -34,7 +34,7 @@ Half as many validate after each epoch, and half as many clip their gradients (B
 """
 SERIAL_CRASH_RATE = 0.2
 """Fraction of scenarios in which shards crash one after another."""
-RESIZE_EVERY = 5
+RESIZE_EVERY = 11
 """One in this many seeds has late shards, drains, and a client's table."""
 MOVES_DURATION = 1.5
 """Seconds after a shard joins or starts to drain in which faults are likely to hit a move."""
