@@ -24,6 +24,9 @@ from paramserver.spec.clipping import global_norm
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import PushSums, PushSumsReply, SliceRef, Subtree
 
+MAX_SUMS_BYTES = 64 * 1024 * 1024
+"""Sums of one slice that exceed this are sent in several requests, to stay below the frame limit."""
+
 
 class PartialSum(NamedTuple):
     """The summed gradients of some microbatches of a BSP step.
@@ -53,6 +56,10 @@ class StepOutcome:
     committed: int
     held: float
     duplicate: bool
+
+
+class _ReplyOutdated(Exception):
+    """A primary that has replied was replaced, and its successor may lack the sums."""
 
 
 class StepPush:
@@ -91,7 +98,8 @@ class StepPush:
         )
         self._timeout = timeout
         self._bounded = False
-        self._open = set(range(spec.slices))
+        self._open: set[int] = set()
+        self._provisional: dict[int, int] = {}  # chain versions of replies that preceded the commit
         self._delivered: set[SliceRef] = set()  # the slices whose primaries have the sums
         self._squares: list[float | None] = [None] * spec.slices
         self._committed: list[int] = []
@@ -101,7 +109,17 @@ class StepPush:
 
     async def send(self, *, bounded: bool) -> StepOutcome:
         """Send the sums, and wait for the step: if ``bounded``, only for the timeout."""
-        self._bounded = bounded
+        self._bounded, message = bounded, self._message
+        while True:
+            try:
+                return await self._send_once()
+            except _ReplyOutdated:
+                self._message = message
+
+    async def _send_once(self) -> StepOutcome:
+        self._open = set(range(len(self._squares)))
+        self._provisional.clear()
+        self._committed.clear()
         if self._into is not None:
             self._into.steps.fill(-1)  # a failure may leave any slice partly overwritten
         held = await self._round()
@@ -140,10 +158,16 @@ class StepPush:
                     f"step {message.step} of table {message.table!r} is still missing microbatches "
                     f"after {self._timeout:g} s: push microbatch {message.subtrees[0].start} again"
                 )
+            newest = self._router.route()[0]
             # A deposed primary may go on replying, but only it has the sums.
-            if slice_refs(self._router.route()[0], group) != refs:
+            if slice_refs(newest, group) != refs:
                 raise Moved(f"the chains of table {self._message.table!r} have changed")
+            # The worker that this slice waits for may itself wait for our sums at a new primary.
+            if any(newest.chain_versions[i] != known for i, known in self._provisional.items()):
+                raise _ReplyOutdated
         self._held = held
+        if reply.committed <= self._message.step:
+            self._provisional.update(refs)
         for index, square in zip(group.indices, reply.squares, strict=False):
             self._squares[index] = square
         if reply.closed:
@@ -160,6 +184,18 @@ class StepPush:
         body = [partial.values[group.start : group.stop].data.cast("B") for partial in self._sums]
         if self._delivered.issuperset(refs):
             message, body = replace(message, subtrees=[]), []
+        count = max(MAX_SUMS_BYTES // len(body[0]), 1) if body else 0
+        while len(body) > count:
+            leading, rest = message.subtrees[:count], message.subtrees[count:]
+            await self._pool.request(
+                group.member.address,
+                replace(message, subtrees=leading, wait=0.0, return_weights=False),
+                body[:count],
+                timeout=timeout,
+                on_progress=retry.on_progress,
+                attempt=entry.attempt,
+            )
+            message, body = replace(message, subtrees=rest), body[count:]
         if self._bounded:
             timeout = min(timeout, retry.remaining + message.wait)
             message = replace(message, wait=min(message.wait, retry.remaining))

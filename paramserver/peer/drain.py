@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LEAVE_TIMEOUT, POLL_INTERVAL
+from paramserver.base.timing import LEAVE_TIMEOUT, MIN_RETRY_DELAY, POLL_INTERVAL
 from paramserver.base.wording import pluralize
 from paramserver.cluster.map import Chain, RunEntry
 from paramserver.cluster.map_view import MapView
@@ -176,16 +176,21 @@ class Drain:
     async def _stop(self, run: RunEntry) -> None:
         """Request that the scheduler stop a run, and wait until the driver has saved it."""
         log.info("stopping run %s: this peer holds the last replica of part of it", run.name)
-        reason = f"{self._me.name}, which holds slices, is leaving"
-        try:
-            await self._pool.request(
-                self._runs.address(run.name),
-                StopRun(run=run.name, reason=reason),
-                timeout=LEAVE_TIMEOUT,
-            )
-        except ParamserverError as error:
-            log.warning("failed to stop run %s: %s", run.name, error)
-            return
+        message = StopRun(run=run.name, reason=f"{self._me.name}, which holds slices, is leaving")
+        now = asyncio.get_running_loop().time
+        deadline = now() + LEAVE_TIMEOUT
+        while True:
+            try:
+                address = self._runs.address(run.name)
+                await self._pool.request(address, message, timeout=LEAVE_TIMEOUT)
+                break
+            except ParamserverError as error:
+                # The scheduler may be moving, because its own peer is leaving too.
+                may_move = self._coordinator.state == "connected" and self._is_needed(run)
+                if not may_move or now() > deadline:
+                    log.warning("failed to stop run %s: %s", run.name, error)
+                    return
+            await asyncio.sleep(MIN_RETRY_DELAY)
         await self._wait_until_saved(run)
 
     async def _wait_until_saved(self, run: RunEntry) -> None:

@@ -17,6 +17,7 @@ from paramserver.base.spans import Span
 from paramserver.client.capture import CaptureClient
 from paramserver.client.table import PartialSum, PulledTable, StepOutcome
 from paramserver.errors import RequestFailed, StepNotOpen
+from paramserver.peer.peer import Peer
 from paramserver.spec.reduction import subtrees
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
@@ -83,8 +84,8 @@ class Rig:
         await asyncio.sleep(1.0)
         await self.client().initialize(INITIAL)
 
-    def client(self) -> CaptureClient:
-        peer = self.peer
+    def client(self, peer: Peer | None = None) -> CaptureClient:
+        peer = peer or self.peer
         attempt = peer.view.map.tables["t"].attempt
         return CaptureClient(peer.pool, peer.maps, "t", attempt, PeerId("w", 1), timeout=TIMEOUT)
 
@@ -200,6 +201,21 @@ def test_requests_per_worker_and_step(optimizer: Optimizer, shards: int, request
     assert simulate(train, optimizer, shards=shards) == undisturbed(optimizer, 4)
 
 
+@EACH_OPTIMIZER
+def test_sums_that_exceed_a_frame_are_split(
+    optimizer: Optimizer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A worker sends a model to average once per microbatch, however many it has taken over."""
+
+    async def train(rig: Rig) -> bytes:
+        await asyncio.gather(rig.work(Span(0, 1), 2), rig.work(Span(1, 5), 2))
+        assert max(len(push.subtrees) for push in rig.pushes) == 1
+        return await rig.result(2)
+
+    monkeypatch.setattr("paramserver.client.steps.MAX_SUMS_BYTES", 1)
+    assert simulate(train, optimizer) == undisturbed(optimizer, 2)
+
+
 def test_only_an_early_reply_shows_an_uncommitted_step() -> None:
     async def test(rig: Rig) -> None:
         buffer, link = await rig.weights(0), rig.stall(0)
@@ -276,6 +292,38 @@ def test_primaries_are_lost_with_the_only_worker_that_had_their_early_reply(
         return await rig.result(5)
 
     assert simulate(train, optimizer, shards=3, replicas=3) == undisturbed(optimizer, 5)
+
+
+@EACH_OPTIMIZER
+def test_workers_that_each_lack_the_reply_of_another_lost_primary_do_not_deadlock(
+    optimizer: Optimizer,
+) -> None:
+    """Each new primary needs the sums of the worker that got its predecessor's reply."""
+
+    async def train(rig: Rig) -> bytes:
+        primaries = [rig.chain(0)[0], rig.chain(5)[0]]
+        workers = [rig.peer, await rig.cluster.members[0].running()]
+        for worker in workers:
+            await rig.client(worker).pull()  # connects
+        for index, primary, worker in zip((0, 5), primaries, workers, strict=True):
+            rig.stall(index)
+            rig.fabric.silent.add((primary.name, worker.me.name))
+
+        async def work(peer: Peer, share: Span) -> None:
+            sums = sums_of(INITIAL, 0, share)
+            for early in (True, False):
+                await rig.client(peer).push_sums(
+                    sums, step=0, microbatches=MICROBATCHES, into=None, early=early
+                )
+
+        pushes = asyncio.gather(*map(work, workers, (Span(0, 3), Span(3, 5))))
+        await asyncio.sleep(0.1)
+        for primary in primaries:
+            primary.crash(silently=False)
+        await asyncio.wait_for(pushes, 2 * TIMEOUT)
+        return await rig.result(1)
+
+    assert simulate(train, optimizer, replicas=3) == undisturbed(optimizer, 1)
 
 
 def test_push_to_an_undone_step_fails_at_once() -> None:

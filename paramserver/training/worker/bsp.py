@@ -84,6 +84,7 @@ class BspTrainer:
         self._meter = SpeedMeter()
         self._plan = StepPlan(0, 0, [], 0.0)
         self._step = self._committed = 0
+        self._last_early = -1  # the last step whose push asked for an early reply
         self._sums: dict[Span, PartialSum] = {}  # of step `_sums_step`
         self._sums_step = -1
         self._to_compute = 0
@@ -94,7 +95,7 @@ class BspTrainer:
         self.error: str | None = None
 
     def leave(self) -> None:
-        """Stop after the current step."""
+        """Stop after the current step, once the steps that had early replies are committed."""
         self._leaving = True
         if not self._pushing:
             self._interrupt()
@@ -114,7 +115,7 @@ class BspTrainer:
         self._plan, self._step = plan, self._floor(plan)
         reporting, completed = group.create_task(self._report_periodically()), False
         try:
-            while not self._leaving and (assigned := self._next_window()) is not None:
+            while (assigned := self._next_window()) is not None:
                 try:
                     await self._train_step(assigned)
                 except StepNotOpen as error:
@@ -153,11 +154,14 @@ class BspTrainer:
 
     def _next_window(self) -> AssignedWindow | None:
         """Advance to the next step that has work for this worker, and return its window."""
-        self._step = max(self._step, self._floor(self._plan))
+        floor = self._floor(self._plan)
+        # Only a following push would reveal an undone step. Without one, repeat what is uncommitted.
+        pauses = self._leaving or not self._ranges(self._step)
+        self._step = floor if pauses and not self._spec.uses_solver else max(self._step, floor)
         for assigned in self._plan.windows:
             if self._step < assigned.window.end:
                 self._step = max(self._step, assigned.window.step)
-                return assigned
+                return None if self._leaving and self._step > self._last_early else assigned
         return None
 
     def _ranges(self, step: int) -> Sequence[tuple[int, int]]:
@@ -315,6 +319,8 @@ class BspTrainer:
         The reply may precede the commit only if another push follows, which would reveal a loss.
         """
         early = bool(self._ranges(step + 1)) and not self._leaving
+        if early:
+            self._last_early = max(self._last_early, step)
         into = None if self._spec.uses_solver else self._prefetcher.back_buffer()
         push = self._table.push_sums(
             sums, step=step, microbatches=window.microbatches, into=into, early=early
