@@ -210,6 +210,8 @@ class Slice:
         needs the same weights. The step's sums can use the freed memory.
         """
         while len(self._previous) >= self.retained_steps:
+            if self._previous[-1] is self.committed:  # a client may push without waiting for it
+                break
             self._retire(self._previous.pop())
 
     def pin(self, step: int | None = None, *, uncommitted: bool = False) -> Weights:
