@@ -29,8 +29,11 @@ from paramserver_kernels.errors import DeviceError, KernelError
 
 THREAD_WAKE_NS = 15e3
 """Nanoseconds of overhead per kernel to wake PoCL's worker threads, which sleep between kernels."""
-MAX_INLINE_NS = 3e5
-"""Maximum nanoseconds of work to run in the calling thread, where it blocks other Python threads."""
+MAX_INLINE_NS = 1e7
+"""Maximum nanoseconds of work to run in the calling thread, where it blocks other Python threads.
+
+Only a device with one core gets near it; with more, the worker threads are faster much earlier.
+"""
 COPY_NS_PER_BYTE = 0.1
 """Estimated nanoseconds to copy one byte."""
 

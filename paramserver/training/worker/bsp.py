@@ -134,11 +134,11 @@ class BspTrainer:
     async def calibrate(self, work: Calibrate) -> None:
         """Measure this worker's speed on a microbatch whose result is discarded."""
         self._meter, self._to_compute = SpeedMeter(), 0
-        started = self._now()
-        await self._prefetcher.pull_latest()
-        self._meter.record_transfer(self._now() - started, self._now())
         out, started = self._acquire(), self._now()
-        for _ in range(MIN_SAMPLES):  # the first run may include compilation
+        for _ in range(MIN_SAMPLES):  # the first round may include connecting and compiling
+            pulling = self._now()
+            await self._prefetcher.pull_latest()
+            self._meter.record_transfer(self._now() - pulling, self._now())
             await self._compute_microbatch(work.window, work.window.step, 0, out, discarded=True)
             if self._now() - started > MAX_CALIBRATION_SECONDS:
                 break

@@ -8,11 +8,11 @@ from statistics import median_low
 from paramserver.wire.messages.scheduler import Speed
 
 MIN_SAMPLES, MAX_SAMPLES, SAMPLE_SECONDS = 3, 31, 2.0
-"""An estimate is the median of the samples of the last seconds, within these numbers of samples."""
+"""An estimate uses the samples of the last seconds, within these numbers of samples."""
 
 
-class _Median:
-    """The median of recent samples, which ignores one-time delays such as compilation."""
+class _Samples:
+    """Recent measurements. Their median ignores one-time delays such as compilation."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, float]] = deque(maxlen=MAX_SAMPLES)
@@ -24,8 +24,12 @@ class _Median:
             samples.popleft()
 
     @property
-    def value(self) -> float:
+    def median(self) -> float:
         return median_low([value for value, _ in self._samples] or [0.0])
+
+    @property
+    def minimum(self) -> float:
+        return min((value for value, _ in self._samples), default=0.0)
 
 
 class SpeedMeter:
@@ -35,7 +39,7 @@ class SpeedMeter:
     """
 
     def __init__(self) -> None:
-        self._example, self._transfer, self._step = _Median(), _Median(), _Median()
+        self._example, self._transfer, self._step = _Samples(), _Samples(), _Samples()
         self._changed = self._measured = False
         self._computing: tuple[float, int, int] | None = None
 
@@ -65,8 +69,12 @@ class SpeedMeter:
 
     @property
     def transfer(self) -> float:
-        """The estimated network time of one table-sized array."""
-        return self._transfer.value
+        """The estimated network time of one table-sized array.
+
+        It is the minimum, because a request to a peer that is busy computing also waits for that
+        peer. Counting this wait would penalize the faster worker.
+        """
+        return self._transfer.minimum
 
     def remaining(self, now: float) -> float | None:
         """Return the estimated seconds until the push, or None if no microbatch is in progress.
@@ -76,10 +84,10 @@ class SpeedMeter:
         if self._computing is None:
             return None
         started, examples, following = self._computing
-        expected, elapsed = self._example.value * examples, now - started
+        expected, elapsed = self._example.median * examples, now - started
         return abs(expected - elapsed) + following * max(expected, elapsed)
 
     def pop_speed(self) -> Speed | None:
         """Return the estimate if a microbatch has ended since the last call, else None."""
         changed, self._changed = self._changed, False
-        return Speed(self._example.value, self.transfer, self._step.value) if changed else None
+        return Speed(self._example.median, self.transfer, self._step.median) if changed else None

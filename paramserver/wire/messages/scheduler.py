@@ -144,7 +144,7 @@ class StepProgress(NamedTuple):
 
 
 class Speed(NamedTuple):
-    """A BSP worker's speed, as medians in seconds.
+    """A BSP worker's speed, estimated from its recent steps, in seconds.
 
     Attributes:
         example: Compute time per example.

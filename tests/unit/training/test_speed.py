@@ -64,3 +64,10 @@ def test_remaining_time_grows_once_a_microbatch_is_overdue() -> None:
     assert meter.remaining(compute(meter, 1.0)) is None
     meter.start_microbatch(4, 2, 10.0)
     assert [meter.remaining(now) for now in (10.0, 10.5, 11.0, 13.0)] == [3.0, 2.5, 2.0, 8.0]
+
+
+def test_transfers_that_waited_for_a_busy_peer_do_not_count() -> None:
+    meter = SpeedMeter()
+    for seconds in (0.9, 0.1, 0.8):
+        meter.record_transfer(seconds, 0.0)
+    assert meter.transfer == 0.1
