@@ -242,7 +242,9 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     worker.pushes += report.repeated > 0  # an abandoned push also used a sequence number
     if report.initialized:
         run.start_training(now)
-    worker.speed = report.speed or worker.speed
+    # A worker that lost its microbatches still reports a median from before it slowed down.
+    if calibrated or worker.speed is not None or run.step.has_work(worker.id):
+        worker.speed = report.speed or worker.speed
     if report.progress is not None and run.in_bsp:
         _record_steps(run, worker, report, report.progress, now)
     if report.ranges:

@@ -47,7 +47,7 @@ async def late_shard(running: Cluster) -> AsyncIterator[Peer]:
         yield peer
 
 
-@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("replicas", [pytest.param(1, marks=pytest.mark.long), 2])
 async def test_bsp_is_bit_identical_after_a_join_and_a_drain(tmp_path: Path, replicas: int) -> None:
     layers = [{"units": 80, "activation": "relu"}, {"units": 10}]
     recipe = recipe_of(train__epochs=100_000, train__microbatches=2, model__layers=layers)

@@ -16,18 +16,23 @@ from paramserver.training.events.run_page import RunPage
 from paramserver.training.events.stream import EventStream
 from paramserver.training.result import Result
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
-from tests.harness.computes import worker_role
+from tests.harness.computes import StartTogether, worker_role
 
 
 async def test_driver_status_page_follows_the_run(tmp_path: Path) -> None:
     plan = plan_of(recipe_of(train__epochs=2, data__validation=0.1))
     spec = plan.spec(workers=2, min_workers=2, min_shards=1)
     page = RunPage(Result(run=plan.run, recipe="test"))
+    start, stream = StartTogether(2), EventStream(page)
+
+    def on_progress(state: Any) -> None:
+        stream(state)
+        start.observe(state)
 
     def follow(driver: Driver) -> None:
         page.waits_for = driver.waits_for
 
-    async with cluster(both=1) as running:
+    async with cluster(both=1, wrap={"peer-0": start.wrap}) as running:
         host = running.host
 
         def shown() -> dict[str, Any]:
@@ -35,16 +40,14 @@ async def test_driver_status_page_follows_the_run(tmp_path: Path) -> None:
             return run
 
         async with page.attach(host):
-            task = asyncio.create_task(
-                running.train(plan, spec, tmp_path, EventStream(page), follow)
-            )
+            task = asyncio.create_task(running.train(plan, spec, tmp_path, on_progress, follow))
             await until(lambda: shown().get("waits_for") == "2 workers, has 1")
             assert "phase" not in shown()
             second = Peer(
                 host.config,
                 new_identity("second"),
                 SECRET,
-                role=worker_role("numpy"),
+                role=worker_role("numpy", start.wrap),
                 join=host.address,
             )
             async with second.running():

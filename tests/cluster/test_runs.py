@@ -21,7 +21,7 @@ from paramserver.errors import ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.training.task import Compute, StepResult
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
-from tests.harness.computes import Poisoned, worker_role
+from tests.harness.computes import Poisoned, StartTogether, Wrapped, worker_role
 from tests.harness.faults.proxy import Proxy
 
 
@@ -66,16 +66,25 @@ async def test_orphaned_run_does_not_block_the_next(tmp_path: Path) -> None:
 
 
 async def test_worker_joining_mid_run_gets_work(tmp_path: Path) -> None:
-    async with cluster(both=1) as running:
-        plan = plan_of(recipe_of(consistency="asp", train__epochs=12, train__batch_size=16))
+    seen: set[str] = set()
+    joined = threading.Event()
+
+    def on_progress(state: dict[str, Any]) -> None:
+        seen.update(state["workers"])
+        if "late" in seen:
+            joined.set()
+
+    def wait() -> None:
+        assert joined.wait(60)
+
+    wrap = {"peer-0": lambda inner: Wrapped(inner, wait, lambda: None)}
+    async with cluster(both=1, wrap=wrap) as running:
+        plan = plan_of(recipe_of(consistency="asp", train__epochs=2, train__batch_size=16))
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
-        seen: set[str] = set()
         async with running.another_worker("late", after_start_of=plan.run):
-            result, _ = await running.train(
-                plan, spec, tmp_path, lambda state: seen.update(state["workers"])
-            )
+            result, _ = await running.train(plan, spec, tmp_path, on_progress)
         assert result.status == "done"
-        assert result.examples == 12 * 1438
+        assert result.examples == 2 * 1438
         assert seen == {"peer-0", "late"}
 
 
@@ -99,12 +108,21 @@ async def test_evicted_worker_joins_the_next_run(tmp_path: Path) -> None:
         def gradient(self, weights: Floats | None, *where: Any) -> StepResult:
             return (super() if poison[0] else self._inner).gradient(weights, *where)
 
-    async with cluster(both=2, wrap={"peer-1": lambda inner: Once(inner, True)}) as running:
+    def on_progress(state: dict[str, Any]) -> None:
+        states.append(state)
+        start.observe(state)
+
+    states: list[dict[str, Any]] = []
+    wrap = {
+        "peer-0": lambda inner: start.wrap(inner),
+        "peer-1": lambda inner: start.wrap(Once(inner, True)),
+    }
+    async with cluster(both=2, wrap=wrap) as running:
         for number in range(2):
+            start = StartTogether(2)
             plan = plan_of(recipe_of(train__epochs=1))
             spec = plan.spec(workers=2, min_workers=2, min_shards=2)
-            states: list[dict[str, Any]] = []
-            result, _ = await running.train(plan, spec, tmp_path, states.append)
+            result, _ = await running.train(plan, spec, tmp_path, on_progress)
             assert result.status == "done"
             assert list(states[-1]["evicted"]) == ([] if number else ["peer-1"])
             poison[0] = False

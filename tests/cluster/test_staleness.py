@@ -13,7 +13,7 @@ import pytest
 from paramserver.training.task import Compute
 from paramserver.wire.messages.shard import Pull
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
-from tests.harness.computes import Poisoned, Wrapped
+from tests.harness.computes import Poisoned, StartTogether, Wrapped
 
 MAX_WAIT = 0.5
 """Seconds after which a blocked worker continues, since the others may have run out of work."""
@@ -111,22 +111,16 @@ async def test_worker_producing_nan_is_evicted_and_the_others_finish(
 ) -> None:
     recipe = recipe_of(consistency=consistency, train__epochs=1)
     states: list[dict[str, Any]] = []
-    all_joined = threading.Event()  # or this short run might end before peer-1 has any work
+    start = StartTogether(3)
 
     def on_progress(state: dict[str, Any]) -> None:
         states.append(state)
-        if len(state["workers"]) == 3:
-            all_joined.set()
-
-    def start_together(compute: Any) -> Any:
-        initial_weights = compute.initial_weights
-        compute.initial_weights = lambda seed: all_joined.wait(60) and initial_weights(seed)
-        return compute
+        start.observe(state)
 
     wrap = {
-        "peer-0": start_together,
-        "peer-1": lambda inner: start_together(Poisoned(inner, reports_nan)),
-        "peer-2": start_together,
+        "peer-0": start.wrap,
+        "peer-1": lambda inner: start.wrap(Poisoned(inner, reports_nan)),
+        "peer-2": start.wrap,
     }
     result, weights = await train(recipe, tmp_path, both=3, wrap=wrap, progress=on_progress)
     assert result.status == "done"

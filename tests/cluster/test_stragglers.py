@@ -11,7 +11,7 @@ import pytest
 
 from paramserver.transport.tcp import network
 from tests.harness.cluster import cluster, plan_of, recipe_of
-from tests.harness.computes import Wrapped
+from tests.harness.computes import StartTogether, Wrapped
 from tests.harness.faults.proxy import Proxy
 
 
@@ -53,7 +53,11 @@ async def test_work_is_reassigned_from_a_worker_cut_off_from_a_shard(
     def drop_replies() -> None:
         proxies[0].silent = True
 
-    wrap = {"worker-3": lambda inner: Wrapped(inner, drop_replies, lambda: None)}
+    start = StartTogether(2)
+    wrap = {
+        "worker-2": start.wrap,
+        "worker-3": lambda inner: start.wrap(Wrapped(inner, drop_replies, lambda: None)),
+    }
     async with cluster(shards=2, workers=2, timeout=1.0, wrap=wrap) as running:
         shard = running.peers[1].address
         proxy = ReplyDroppingProxy(shard)
@@ -67,6 +71,7 @@ async def test_work_is_reassigned_from_a_worker_cut_off_from_a_shard(
         monkeypatch.setattr(network, "connect", dial)
 
         def on_progress(state: dict[str, Any]) -> None:
+            start.observe(state)
             for event in state["events"]:
                 if event["kind"] in ("straggling", "evicted"):
                     named[event["worker"]] = event["reason"]

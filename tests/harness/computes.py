@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -27,6 +28,33 @@ def worker_role(
             return (wrap(compute) if wrap else compute), fingerprint
 
     return WorkerRole(Backend(DeviceConfig(select=device, tune=False)))
+
+
+class StartTogether:
+    """Delays a run's initial weights until ``workers`` have joined, so that each gets work.
+
+    Otherwise a short run may end before a worker that joins a moment later has trained.
+    """
+
+    def __init__(self, workers: int) -> None:
+        self._workers = workers
+        self._joined = threading.Event()
+
+    def observe(self, state: dict[str, Any]) -> None:
+        """Follow the run's progress; call this with each of its states."""
+        if len(state["workers"]) >= self._workers:
+            self._joined.set()
+
+    def wrap(self, compute: Any) -> Any:
+        """Make a `Compute` wait; apply this to that of every worker."""
+        initial_weights = compute.initial_weights
+
+        def delayed(seed: int) -> Any:
+            assert self._joined.wait(60), f"waited for {self._workers} workers to join"
+            return initial_weights(seed)
+
+        compute.initial_weights = delayed
+        return compute
 
 
 class Wrapped:

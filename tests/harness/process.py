@@ -16,10 +16,9 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[2]
 THROTTLE_PATH = str(ROOT / "tests/harness/throttled")
 """A PYTHONPATH entry that makes workers sleep after each gradient."""
-THROTTLED_ENV = {
-    "PYTHONPATH": os.pathsep.join([THROTTLE_PATH, str(ROOT)]),
-    "PARAMSERVER_DEVICE__SELECT": "numpy",
-}
+SLOW_WORKERS = {"PYTHONPATH": os.pathsep.join([THROTTLE_PATH, str(ROOT)])}
+"""Environment for a run that must not end before a test has disturbed it, on any device."""
+THROTTLED_ENV = {**SLOW_WORKERS, "PARAMSERVER_DEVICE__SELECT": "numpy"}
 """Environment for a long run that a test only observes; it keeps CPU usage low."""
 
 

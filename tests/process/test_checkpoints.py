@@ -16,7 +16,7 @@ from nodes.models.file import read_model
 from nodes.recipe.loading import load_recipe
 from paramserver.checkpoint.files import load_latest
 from tests.harness.cluster import train_reference
-from tests.harness.process import THROTTLED_ENV, Running, run, wait_for_exit
+from tests.harness.process import SLOW_WORKERS, THROTTLED_ENV, Running, run, wait_for_exit
 
 DIGITS = ["train", "digits", "--json", "--set", "train.microbatches=4"]
 TOPOLOGIES = (
@@ -46,7 +46,8 @@ def kill_and_resume(tmp_path: Path, seed: int, kills: int, epochs: int, max_dela
     killed = 0
     while True:
         topology = rng.choice(TOPOLOGIES)
-        with Running("nodes", *command, *topology, cwd=tmp_path) as running:
+        throttled = SLOW_WORKERS if killed < kills else {}
+        with Running("nodes", *command, *topology, cwd=tmp_path, **throttled) as running:
             if killed >= kills:
                 code, result = running.finish(400.0)
                 assert (code, result["status"]) == (0, "done"), running.stderr

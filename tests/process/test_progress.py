@@ -22,6 +22,7 @@ from tests.harness.process import THROTTLED_ENV, Running, environment, wait_for_
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 SIZE = ("COLUMNS", "LINES")  # these override the terminal's size
+BOTTLENECK = r"\d+ % of the time went to .*(\n.*)?"  # the last line of a run, which may wrap
 TOKENS = re.compile(r"\x1b\[([?\d;]*)([A-Za-z])|([\r\n])|([^\x1b\r\n])", re.DOTALL)
 
 
@@ -200,10 +201,9 @@ def test_terminal_shows_progress_until_the_run_ends(tmp_path: Path) -> None:
     assert frame[:2] == ["stopped in", f"loss {lines[start + 2].split()[1]}"]
     assert frame[2] == "1 worker,"
     assert lines[start + 4].startswith("stopped after ")
-    assert lines[-2:] == [
-        "model: out/model.safetensors",
-        "resume with: paramserver train --resume out",
-    ]
+    resume, *advice = lines[lines.index("model: out/model.safetensors") + 1 :]
+    assert resume == "resume with: paramserver train --resume out"
+    assert re.fullmatch(BOTTLENECK, "\n".join(advice))
     assert "\x1b[?25l" not in raw, "the cursor must never be hidden"
     events = [json.loads(line) for line in (tmp_path / "out/events.jsonl").read_text().splitlines()]
     epochs = [one["epoch"] for one in events if one["kind"] == "epoch"]

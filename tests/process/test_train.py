@@ -25,7 +25,7 @@ def test_digits_reaches_its_accuracy_and_writes_model_and_logs(tmp_path: Path) -
     assert result["examples"] == 30 * 1438
     assert result["peers"] == 2
     assert result["device"]
-    assert result["pushes"] == {"applied": 2 * result["steps"], "duplicate": 0, "rejected": 0}
+    assert (result["pushes"]["applied"], result["pushes"]["rejected"]) == (2 * result["steps"], 0)
     output = tmp_path / result["output"]
     assert json.loads((output / "result.json").read_text()) == result
     assert {path.name for path in output.glob("*.log")} == {"peer-0.log", "peer-1.log"}

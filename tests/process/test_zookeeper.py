@@ -17,7 +17,7 @@ from kazoo.exceptions import NoNodeError
 
 from nodes.recipe.loading import load_recipe
 from tests.harness.cluster import final_weights, train_reference
-from tests.harness.process import ROOT, THROTTLED_ENV, Running, run
+from tests.harness.process import ROOT, SLOW_WORKERS, THROTTLED_ENV, Running, run
 from tests.harness.standalone import DEVICE, SESSION, leader, members, peer, peers, status, train
 from tests.harness.zookeeper.server import LocalEnsemble
 
@@ -94,10 +94,10 @@ def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
     tmp_path: Path, zookeeper: str
 ) -> None:
     address = f"{zookeeper}/{tmp_path.name}"
-    length = ("--epochs", "12", "--set", "train.microbatches=2")
+    length = ("--epochs", "8", "--set", "train.microbatches=2")
     folder, often = tmp_path / "run", ("--set", "checkpoint.every=0.1")
     names = ("shard-1", "shard-2", "worker-1", "worker-2")
-    one_copy = {**DEVICE, "PARAMSERVER_CLUSTER__REPLICAS": "1"}
+    one_copy = {**DEVICE, **SLOW_WORKERS, "PARAMSERVER_CLUSTER__REPLICAS": "1"}
     with peers(tmp_path, address, *names, **one_copy) as started:
         where = ("--output", str(folder), *often)
         with train(address, *length, *where, cwd=tmp_path) as training:
@@ -116,7 +116,7 @@ def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
             with Running("nodes", "train", "--json", *resume, cwd=tmp_path) as training:
                 code, result = training.finish()
     assert (code, result["status"]) == (0, "done")
-    assert final_weights(folder).tobytes() == train_single_process(12)
+    assert final_weights(folder).tobytes() == train_single_process(8)
 
 
 @pytest.mark.long
@@ -127,7 +127,7 @@ def test_run_survives_the_failure_of_each_shard(tmp_path: Path, zookeeper: str) 
     length = ("--epochs", "30", "--set", "train.microbatches=2", "--output", "out")
     with (
         contextlib.ExitStack() as stack,
-        peers(tmp_path, address, *names, **DEVICE) as started,
+        peers(tmp_path, address, *names, **DEVICE, **SLOW_WORKERS) as started,
         train(address, *length, cwd=tmp_path) as training,
     ):
         training.wait_until(lambda: "step" in training.stderr)

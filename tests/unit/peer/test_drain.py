@@ -1,5 +1,6 @@
 """Which slices a draining peer hands off."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,9 +15,12 @@ from paramserver.spec.table import TableSpec
 ME, OTHER = (Member(name=name, incarnation=1, address=f"{name}:1") for name in ("me", "other"))
 
 
-@pytest.mark.parametrize(("copies", "gives"), [([1], False), ([2], True), ([1, 2], True)])
-def test_only_replicated_slices_are_handed_off(copies: list[int], gives: bool) -> None:
-    cluster_map, view, no = ClusterMap(), MapView(), None
+@pytest.mark.parametrize("other_leaves", [False, True])
+@pytest.mark.parametrize("copies", [[], [1], [2], [1, 2]], ids=str)
+def test_any_slice_is_handed_off_if_another_shard_stays(
+    copies: list[int], other_leaves: bool
+) -> None:
+    cluster_map, view = ClusterMap(), MapView()
     for replicas in copies:
         cluster_map = cluster_map.with_table(
             f"t{replicas}", TableSpec(size=9), [ME, OTHER], replicas=replicas
@@ -26,7 +30,9 @@ def test_only_replicated_slices_are_handed_off(copies: list[int], gives: bool) -
         MemberInfo(name=one.name, incarnation=1, address=one.address, roles=["shard"])
         for one in (ME, OTHER)
     ]
+    infos[1] = replace(infos[1], leaving=other_leaves)
     members = SimpleNamespace(current={info.name: info for info in infos})
     coordinator: Any = SimpleNamespace(state="connected", members=members)
-    drain = Drain(ME.id, None, view, no, no, coordinator, recovery_timeout=1.0)  # type: ignore[arg-type]
-    assert drain._can_hand_off() is gives
+    no: Any = None
+    drain = Drain(ME.id, no, view, no, no, coordinator, recovery_timeout=1, hosts_coordinator=False)
+    assert drain._can_hand_off() is (bool(copies) and not other_leaves)

@@ -21,7 +21,7 @@ from paramserver.scheduler.run import Run
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import TableSpec
 from paramserver.status.metrics import StatusCollector
-from paramserver.wire.messages.scheduler import Report
+from paramserver.wire.messages.scheduler import Report, StepProgress
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
@@ -76,6 +76,7 @@ def run_document() -> dict[str, Any]:
                 (0, 0, 16, {"loss": 8.0, "accuracy": 12}),
                 (0, 1, 16, {"loss": 24.0, "accuracy": 4}),
             ],
+            progress=StepProgress(step=1, committed=1, plan=None),
             pushes=(0, 1, 0),
         ),
         2.0,

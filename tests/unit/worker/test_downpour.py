@@ -26,7 +26,7 @@ class FakePrefetcher:
         self._fresh = False
         self.front = SimpleNamespace(versions=np.zeros(2))
 
-    async def next(self, step: int | None, iteration: int) -> None:
+    async def next(self, iteration: int) -> None:
         self.iteration, self.count, self._fresh = iteration, self.count + 1, True
         self.front.versions = self.front.versions + 10
 
