@@ -92,11 +92,12 @@ def _lines(document: dict[str, Any]) -> list[str]:
         f"run {state['run']}: {_progress(state)}",
         *_worker_times(state),
         *_worker_problems(state),
+        *([f"  waiting for {state['waits_for']}"] if state["waits_for"] else []),
     ]
 
 
 def _duties(peer: dict[str, Any]) -> str:
-    """Describe a peer's roles."""
+    """Describe a peer's roles, and whether it is giving them up."""
     work = []
     if "shard" in peer["roles"]:
         held = [pluralize(peer["slices"], "primary slice")] if peer["slices"] else []
@@ -106,6 +107,10 @@ def _duties(peer: dict[str, Any]) -> str:
         work.append(f"worker ({peer['device'] or 'unknown device'})")
     if peer["coordinator"]:
         work.append("coordinator")
+    if peer["driver"]:
+        work.append("driver")
+    if peer["leaving"]:
+        work.append("draining")
     return ", ".join(work) or "no role"
 
 
@@ -120,9 +125,8 @@ def _progress(state: RunDocument) -> str:
     if not is_training(state):
         return format_activity(state) or str(state["status"])
     parts = [format_epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
-    return ", ".join(
-        [*parts, f"{state['samples_per_second']:,.0f} examples/s", format_workers(state)]
-    )
+    speed = f"{state['samples_per_second']:,.0f} examples/s on average"
+    return ", ".join([*parts, speed, format_workers(state)])
 
 
 def _worker_times(state: RunDocument) -> list[str]:
@@ -133,9 +137,9 @@ def _worker_times(state: RunDocument) -> list[str]:
 
 
 def _worker_problems(state: RunDocument) -> list[str]:
-    """Return one line per straggler or evicted worker."""
+    """Return one line per straggler, evicted worker and worker that left."""
     return [
-        f"  {label} {name}: {reason}"
+        f"  {name} left" if name in state["left"] else f"  {label} {name}: {reason}"
         for label, workers in (("straggler", state["stragglers"]), ("evicted", state["evicted"]))
         for name, reason in sorted(workers.items())
     ]

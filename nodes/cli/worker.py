@@ -152,7 +152,7 @@ def worker_commands(
 
 def _run_workers(commands: Mapping[str, Sequence[str]]) -> NoReturn:
     """Run workers as child processes, and exit as the first one that fails does."""
-    code = run_loop(run_together("nodes", commands))
+    code = run_loop(run_together("paramserver", commands))
     if -code in TERMINATION_SIGNALS:
         exit_by_signal(signal.Signals(-code))
     raise typer.Exit(code if code >= 0 else 1)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:  # slow to import, and `paramserver status` imports this modul
 COMPUTE_BOUND = 0.7
 """The share of compute above which tuning the communication gains less than more workers do."""
 UNEQUAL = 0.2
-"""Workers are unequal if the least busy one waits this much more of its time than the busiest."""
+"""The share of its time that an unequal worker waits more, and computes less, than the busiest."""
 MIN_PRESENCE = 0.25
 """A worker is compared only if it trained this fraction of the time of the longest-serving one."""
 LARGE_MODEL = 2_000_000
@@ -51,7 +51,7 @@ def explain_speed(
     if share["network"] >= share["waiting"]:
         use = f"{_percent(share['network'])} of the time went to the network"
         options = [*_larger_batch(recipe), *_local_steps(recipe), *shards]
-    elif workers and workers[0]["waiting"] - workers[-1]["waiting"] >= UNEQUAL:
+    elif workers and _are_unequal(workers[0], workers[-1]):
         use = f"{_percent(share['waiting'])} of the time went to waiting, with unequal loads"
         options = _for_unequal_workers(recipe)
     else:
@@ -82,6 +82,15 @@ def format_shares(time: TimeDocument) -> tuple[str, str, str]:
 
 def _seconds(time: TimeDocument) -> float:
     return time["compute"] + time["network"] + time["waiting"]
+
+
+def _are_unequal(idlest: TimeDocument, busiest: TimeDocument) -> bool:
+    """Compare two workers' shares.
+
+    Waiting alone does not tell: a worker on the shard's own peer waits while the others transfer.
+    """
+    gaps = idlest["waiting"] - busiest["waiting"], busiest["compute"] - idlest["compute"]
+    return min(gaps) >= UNEQUAL
 
 
 def _percent(fraction: float) -> str:

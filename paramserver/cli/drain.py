@@ -47,8 +47,13 @@ def drain(
         short = sorted(
             {c.owner.name for c in cluster_map.chains if c.slices and len(c.members) < c.replicas}
         )
-        if short:
+        if short and "shard" in peer.roles:
             echo(f"warning: fewer replicas than configured for {', '.join(short):.200}")
+        if cluster_map.default_run is not None and _is_last_worker(peer, members):
+            echo(
+                f"warning: {name} was the last worker: the run fails unless another one joins "
+                "within cluster.recovery_timeout"
+            )
         if json_:
             document = {
                 "peer": name,
@@ -65,7 +70,8 @@ def drain(
             if after.hosts_coordinator
             else "it is safe to stop"
         )
-        print(f"drained {name}, which held {pluralize(before.slices, 'slice')}: {advice}")
+        held = f", which held {pluralize(before.slices, 'slice')}" if before.slices else ""
+        print(f"drained {name}{held}: {advice}")
 
     run_loop(run())
 
@@ -74,6 +80,11 @@ def _find(name: str, members: Sequence[MemberInfo]) -> MemberInfo:
     """Return the member with this name; raise `UserError` if there is none that can be drained."""
     peers = {member.name: member for member in members if not member.driver}
     if name not in peers:
-        hint = did_you_mean(name, [*peers]) or ": `paramserver status` lists them"
+        hint = did_you_mean(name, [*peers]) or f"; it has {', '.join(sorted(peers)):.200}"
         raise UserError(f"the cluster has no shard or worker named {name!r:.100}{hint}")
     return peers[name]
+
+
+def _is_last_worker(peer: MemberInfo, members: Sequence[MemberInfo]) -> bool:
+    """Return True if ``peer`` is the only member that still takes work."""
+    return [one.name for one in members if "worker" in one.roles and not one.leaving] == [peer.name]

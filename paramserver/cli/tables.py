@@ -119,5 +119,8 @@ def _print(documents: dict[str, TableDocument]) -> None:
         )
         replicas = pluralize(table["replicas"], "replica")
         slices = f"{pluralize(table['slices'], 'slice')}, {replicas}: {where}"
+        backups = [f"{one['backups']} at {one['name']}" for one in table["peers"] if one["backups"]]
+        if backups:
+            slices += f"; backups: {', '.join(backups)}"
         rows.append((name, pluralize(table["size"], "value"), table["optimizer"], slices))
     print("\n".join(format_columns(rows)))

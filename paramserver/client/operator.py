@@ -143,12 +143,12 @@ class Operator(Client):
                 least, progressed = min(least, _items_left(status)), now()
             if now() - progressed > patience:
                 raise NotReady(
-                    f"draining {peer.name} made no progress for {patience:g} s, with "
-                    f"{_describe(status)} left: check the other shards' logs; the drain continues"
+                    f"draining {peer.name} made no progress for {patience:g} s, and it still has "
+                    f"{_describe(status)}: check the other shards' logs; the drain continues"
                 )
             if now() >= next_report:
                 next_report = now() + max(now() - progressed, POLL_INTERVAL)
-                report(f"draining {peer.name}: {_describe(status)} left")
+                report(f"draining {peer.name}: it still has {_describe(status)}")
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
             status = await retry_until(self._maps, self._deadline(), attempt)
         return first, status
@@ -189,7 +189,7 @@ def _describe(status: DrainStatus) -> str:
     parts = {
         pluralize(status.slices, "slice"): status.slices,
         pluralize(status.schedulers, "scheduler replica"): status.schedulers,
-        "its worker": status.working,
+        "a running worker": status.working,
     }
     return ", ".join(text for text, count in parts.items() if count)
 

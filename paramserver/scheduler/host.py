@@ -112,8 +112,9 @@ class SchedulerHost:
         for name, hosted in list(self._hosted.items()):
             position, replica = self._position(name), hosted.replica
             deposed = replica is not None and replica.is_primary and not self.is_primary(name)
-            if position is None or deposed or not cluster_map.has_run(name, hosted.attempt):
-                if hosted.service is not None:
+            ended = not cluster_map.has_run(name, hosted.attempt)
+            if position is None or deposed or ended:
+                if hosted.service is not None and ended:  # otherwise it continues on another peer
                     self._last = {**hosted.service.describe(), "ended": time.time()}
                 self._hosted.pop(name).task.cancel()
                 self._link_monitor.forget(ChainOwner("run", name))

@@ -201,3 +201,17 @@ async def test_drain_hands_off_the_scheduler_and_its_worker_leaves_gracefully(
     assert run is not None
     assert f"{leaving.me.name} left" in str(run["events"])
     assert "registering again" not in caplog.text, "a worker that left must not rejoin"
+
+
+async def test_former_scheduler_does_not_report_its_last_state_as_the_outcome(
+    tmp_path: Path,
+) -> None:
+    async with training(tmp_path, shards=2, workers=1, replicas=2) as (running, task):
+        former = next(one for one in running.peers if is_scheduler(one))
+        successor = next(one for one in running.peers[:2] if one is not former)
+        await former.drain()
+        await until(lambda: is_scheduler(successor))
+        await successor.drain()  # the last shard stops the run
+        result: Result = (await task)[0]
+        await until(lambda: former.runs.last_document() is not None)
+        assert former.runs.last_document() == {"run": result.run, "at": successor.me.name}

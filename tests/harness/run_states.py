@@ -31,6 +31,8 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "time_breakdown": {"total": {"compute": 0, "network": 0, "waiting": 0}, "workers": {}},
         "stragglers": {},
         "evicted": {},
+        "left": [],
+        "waits_for": None,
         **changes,
     }
 

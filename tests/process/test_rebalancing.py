@@ -82,7 +82,7 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
         code, stdout, stderr = drain("b", "--json", *secret)
         result = json.loads(stdout)
         assert (code, result["slices"], result["safe_to_stop"]) == (0, 8, True)
-        assert "draining b: 8 slices left" in stderr
+        assert "draining b: it still has 8 slices" in stderr
         first.wait_until(lambda: shares() == dict.fromkeys("ac", (6, 6)))
         assert second.process.poll() is None
         second.signal(signal.SIGKILL)

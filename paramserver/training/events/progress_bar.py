@@ -248,9 +248,9 @@ def _wrap(fields: list[Text], width: int) -> list[list[Text]]:
 
 def _workers_text(run: RunDocument) -> Text:
     text = Text(format_workers(run))
-    if run["evicted"]:
+    if evicted := [name for name in run["evicted"] if name not in run["left"]]:
         text.append(", evicted ")
-        text.append(", ".join(run["evicted"]), style="yellow")
+        text.append(", ".join(evicted), style="yellow")
     return text
 
 

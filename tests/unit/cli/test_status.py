@@ -10,7 +10,15 @@ from tests.harness.run_states import state
 
 def peer(name: str, *roles: str, **more: Any) -> dict[str, Any]:
     known = {"address": "a:1", "status": "a:2", "device": "", "coordinator": False, "driver": False}
-    return {"name": name, "roles": roles, "slices": 0, "backups": 0, **known, **more}
+    return {
+        "name": name,
+        "roles": roles,
+        "slices": 0,
+        "backups": 0,
+        "leaving": False,
+        **known,
+        **more,
+    }
 
 
 def test_peers_and_progress_are_formatted() -> None:
@@ -33,8 +41,8 @@ def test_peers_and_progress_are_formatted() -> None:
         "  spare     a:1       shard (2 backup slices)                            http://a:2/",
         "  third     a:1       shard (1 primary slice, 2 backup slices)           http://a:2/",
         "  w         lab:7000  worker (abacus)                                    http://a:2/",
-        "run digits-1: epoch 3/3, step 1,234, loss 0.1234, accuracy 0.9721, 9,872 examples/s, "
-        "2 workers",
+        "run digits-1: epoch 3/3, step 1,234, loss 0.1234, accuracy 0.9721, "
+        "9,872 examples/s on average, 2 workers",
         "  straggler w: its device hangs",
     ]
 
@@ -80,3 +88,21 @@ def test_pending_run_is_shown() -> None:
     assert _lines(found)[-1] == "a run is waiting to start: see http://a:2/"
     found["peers"] = [peer("a")]
     assert _lines(found)[-1] == "no run in progress"
+
+
+def test_driver_and_drained_peers_are_marked() -> None:
+    peers = [peer("d", driver=True), peer("s", "shard", leaving=True)]
+    assert _lines({"cluster": "lab", "peers": peers, "run": None})[1:3] == [
+        "  d  a:1  driver                       http://a:2/",
+        "  s  a:1  shard (no slices), draining  http://a:2/",
+    ]
+
+
+def test_run_without_workers_says_where_they_went_and_that_it_waits() -> None:
+    evicted = {"a": "graceful shutdown", "b": "no heartbeat"}
+    run = state(run="r", workers={}, evicted=evicted, left=["a"], waits_for="a worker")
+    assert _lines({"cluster": "lab", "peers": [peer("a")], "run": run})[3:] == [
+        "  a left",
+        "  evicted b: no heartbeat",
+        "  waiting for a worker",
+    ]

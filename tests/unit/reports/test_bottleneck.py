@@ -70,6 +70,10 @@ def test_no_worker_is_blamed_if_all_wait_alike() -> None:
     assert "unequal" not in explain([(4, 1, 5), (1, 4, 5)])
 
 
+def test_loads_are_equal_if_one_worker_waits_for_the_transfers_of_another() -> None:
+    assert "unequal" not in explain([(41, 7, 52), (42, 33, 25)])
+
+
 def test_worker_that_barely_took_part_is_not_compared() -> None:
     assert "unequal" not in explain([(40, 10, 50), (1, 0, 0)])
 

@@ -122,7 +122,7 @@ def render(content: _Content, width: int) -> list[str]:
 
 def test_bar_fits_and_fills_the_width() -> None:
     content = _Content()
-    content.run = state(evicted={"worker-2": "gone"})
+    content.run = state(evicted={"worker-2": "gone", "drained": "shutdown"}, left=["drained"])
     narrow, wide = render(content, 80), render(content, 120)
     assert narrow[0].startswith("  epoch 3/30  ━━")
     assert narrow[0].rstrip().endswith("  6%  step 1,234  0:56 left")
