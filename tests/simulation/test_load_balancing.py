@@ -137,6 +137,36 @@ def test_hung_device_delays_one_step_by_less_than_two(train: Train) -> None:
     train(observe, 1, 1, microbatches=2)
 
 
+def test_device_that_hangs_while_releasing_buffers_is_taken_over(
+    train: Train, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def observe(run: Experiment) -> None:
+        take_time, hung = ComputeThread.run, []
+
+        async def hang(thread: ComputeThread, function: Callable[..., Any], *args: Any) -> Any:
+            name = asyncio.get_running_loop().running().name
+            if function.__name__ == "release_buffers" and name != "peer-3" and not hung:
+                hung.append(name)
+                await asyncio.sleep(1e6)
+            return await take_time(thread, function, *args)
+
+        await run.after_steps(5)
+        monkeypatch.setattr(ComputeThread, "run", hang)
+        run.cluster.member("peer-3").crash(silently=True)  # the takeover interrupts the pushes
+        await run.after_steps(8)
+        assert hung
+
+    train(observe, 1, 1, 1, microbatches=3)
+
+
+def test_equal_workers_without_faults_push_nothing_twice(train: Train) -> None:
+    async def observe(run: Experiment) -> None:
+        await run.after_steps(20)
+        assert run.state["pushes"]["duplicate"] == 0
+
+    train(observe, 1, 1, 1, microbatches=6)
+
+
 def test_late_worker_gets_work_within_seconds(train: Train) -> None:
     async def observe(run: Experiment) -> None:
         await run.after_steps(5)

@@ -21,7 +21,7 @@ from paramserver.base.timing import (
 from paramserver.base.waiting import Notifier
 from paramserver.cluster.map import Member
 from paramserver.cluster.map_view import MapView
-from paramserver.errors import NotReady, ParamserverError, UnknownTable, WrongAttempt
+from paramserver.errors import NotReady, ParamserverError, WrongAttempt
 from paramserver.scheduler.commands.events import (
     Disconnected,
     EvalStatsReceived,
@@ -315,13 +315,8 @@ class SchedulerService:
         """Return the run's status document."""
         return describe(self.run, self._replicated.time(self._now()))
 
-    def _check_run(self, name: str) -> None:
-        if name != self.spec.name:
-            raise UnknownTable(f"run {name!r} not found: this scheduler serves {self.spec.name!r}")
-
     def _check_worker(self, request: Request[Report | Heartbeat | RequestPull | Leave]) -> None:
-        """Reject a request from a worker that is on another run or attempt."""
-        self._check_run(request.message.run)
+        """Reject a request from a worker that is on another attempt of the run."""
         if request.attempt != self.spec.attempt:
             raise WrongAttempt(
                 f"run {self.spec.name} is at attempt {self.spec.attempt}, not {request.attempt}",
@@ -372,7 +367,6 @@ class SchedulerService:
     @handles(WatchRun)
     async def _watch_run(self, request: Request[WatchRun]) -> Response:
         query = request.message
-        self._check_run(query.run)
         await self._status_changes.until(lambda: self.run.revision > query.after, self._max_wait)
         silent = self._now() > self._driver_deadline
         status = RunStatus(self.run.revision, self.describe(), driver_silent=silent)
@@ -384,7 +378,6 @@ class SchedulerService:
     @handles(AwaitDirective)
     async def _await_directive(self, request: Request[AwaitDirective]) -> Response:
         query = request.message
-        self._check_run(query.run)
         await self._status_changes.until(lambda: self.run.revision > query.after, self._max_wait)
         directive = build_directive(self.run, self._replicated.time(self._now()))
         await (
@@ -398,7 +391,6 @@ class SchedulerService:
     @handles(AwaitSnapshot)
     async def _await_snapshot(self, request: Request[AwaitSnapshot]) -> Response:
         step = request.message.step
-        self._check_run(request.message.run)
         await self._snapshots.until(lambda: self.run.snapshot_at(step) is not None, self._max_wait)
         await self._wait_committed()
         return Response(self.run.snapshot_at(step) or SnapshotAt(step=step, state=None))
@@ -406,7 +398,6 @@ class SchedulerService:
     @handles(AwaitStep)
     async def _await_step(self, request: Request[AwaitStep]) -> Response:
         step = request.message.step
-        self._check_run(request.message.run)
         await self._status_changes.until(
             lambda: self.run.finished or self.run.step.number > step, self._max_wait
         )
@@ -418,14 +409,12 @@ class SchedulerService:
     @handles(FetchEvalStats)
     def _fetch_eval_stats(self, request: Request[FetchEvalStats]) -> Response:
         query = request.message
-        self._check_run(query.run)
         current = self.run.evaluations.current
         result = current.stats.get(query.start, b"") if current is not None else b""
         chunk = result[max(query.offset, 0) :][:MAX_CHUNK_BYTES]
         return Response(EvalStatsChunk(size=len(result), chunk=chunk))
 
     def _control(self, request: Request[ControlRequest]) -> HandlerResult:
-        self._check_run(request.message.run)
         return self._submit(request.message)
 
 

@@ -42,7 +42,7 @@ T = TypeVar("T")
 MAX_INLINE_ADD = 1 << 19
 """Largest table, in elements, whose gradients are added on the event loop (about 0.2 ms)."""
 MAX_CALIBRATION_SECONDS = 1.5
-"""A calibration does not repeat its microbatch after this long."""
+"""A calibration repeats its microbatch only if it is expected to end within this time."""
 
 
 class _Interrupted(Exception):
@@ -135,12 +135,12 @@ class BspTrainer:
         """Measure this worker's speed on a microbatch whose result is discarded."""
         self._meter, self._to_compute = SpeedMeter(), 0
         out, started = self._acquire(), self._now()
-        for _ in range(MIN_SAMPLES):  # the first round may include connecting and compiling
+        for done in range(1, MIN_SAMPLES + 1):  # the first round may include compiling
             pulling = self._now()
             await self._prefetcher.pull_latest()
             self._meter.record_transfer(self._now() - pulling, self._now())
             await self._compute_microbatch(work.window, work.window.step, 0, out, discarded=True)
-            if self._now() - started > MAX_CALIBRATION_SECONDS:
+            if (self._now() - started) * (done + 1) / done > MAX_CALIBRATION_SECONDS:
                 break
         self._free_buffers.append(out)
         self.error = None
@@ -363,7 +363,10 @@ class BspTrainer:
         self._sums.clear()
         self._buffers_in_flight = False
         self._prefetcher.upload_again()
+        # Reported like an empty microbatch, or a device that hangs here would seem to be waiting.
+        self._meter.start_microbatch(0, 0, self._now())
         await self._thread.run(self._thread.compute.release_buffers)
+        self._meter.end_microbatch(self._now(), typical=False)
 
 
 def _add(total: Floats, addend: Floats) -> bool:

@@ -42,6 +42,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         def on_cores(count: int, job: Job) -> SteadyRun:
             return SteadyRun(directory, settings, settings.cores[:count], job)
 
+        # The recipe's rate diverges at twice its batch size. The rate does not affect the speed.
+        lenet = lenet.with_keys({"train.learning_rate": 0.01})
         default, lenet_alone = on_cores(2, mnist), on_cores(1, _one_peer(lenet))
         groups = (
             (
