@@ -187,7 +187,11 @@ class TrainingSession:
         plan = task.plan(result.run, self._join)
         if recipe.model.weights is not None and checkpoint is None:
             weights = pretraining.initial_weights(recipe.seed)
-            notes.append(warm_start(model, recipe.model.weights, weights, dataset.transform))
+            notes.append(
+                warm_start(
+                    model, recipe.model.weights, weights, dataset.transform, dataset.class_names
+                )
+            )
             plan = replace(plan, weights=weights)
         if checkpoint is not None:
             plan = resume_plan(checkpoint, plan, self.directory)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import json
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +16,7 @@ from nodes.models.file import FACTOR, MEAN
 from nodes.models.graph import feature_indices
 from nodes.models.layers.dense import Dense
 from nodes.models.layers.merging import Slice
+from nodes.models.layers.sequences import Embedding
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
 from paramserver.base.files import regular_file_size
@@ -27,7 +29,9 @@ Beyond it, the loaded weights would be extrapolating far outside their training 
 """
 
 
-def warm_start(model: Model, path: Path, weights: Floats, transform: Transform) -> str:
+def warm_start(
+    model: Model, path: Path, weights: Floats, transform: Transform, classes: Sequence[str] = ()
+) -> str:
     """Load the tensors of a file that match the model's by name and shape.
 
     If both the file's model and the new data use standardized features, the dense layers that read
@@ -38,6 +42,8 @@ def warm_start(model: Model, path: Path, weights: Floats, transform: Transform) 
         path: A safetensors file.
         weights: The initial weights, float32 [model.size]; updated in place.
         transform: The preprocessing of the new data.
+        classes: The new data's class names. A language model's are its characters, whose weights
+            are matched by name.
 
     Returns:
         A log line that lists the randomly initialized layers, the frozen layers, and the layers
@@ -50,14 +56,24 @@ def warm_start(model: Model, path: Path, weights: Floats, transform: Transform) 
         regular_file_size(path)
         with safe_open(path, "numpy") as file:
             shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118
-            matched = [
-                tensor for tensor in model.layout if shapes.get(tensor.name) == list(tensor.shape)
-            ]
+            known = _class_indices(file.metadata() or {}) if model.positions > 1 else {}
+            axes = _class_axes(model) if known else {}
+            needed = {tensor.name: list(tensor.shape) for tensor in model.layout}
+            for name, axis in axes.items():
+                if needed[name][axis] == model.outputs:  # unless vocab_size reserves more rows
+                    needed[name][axis] = len(known)
+            matched = [t for t in model.layout if shapes.get(t.name) == needed[t.name]]
             for tensor in matched:
                 values = np.asarray(file.get_tensor(tensor.name), np.float32)
                 if not np.isfinite(values).all():
                     raise ModelError(f"model.weights: {path}: tensor {tensor.name} is not finite")
-                weights[tensor.span] = values.reshape(-1)
+                target = weights[tensor.span].reshape(tensor.shape)
+                if (axis := axes.get(tensor.name, -1)) < 0:
+                    target[...] = values
+                    continue
+                shared = [index for index, name in enumerate(classes) if name in known]
+                rows = [known[classes[index]] for index in shared]
+                np.moveaxis(target, axis, 0)[shared] = np.moveaxis(values, axis, 0)[rows]
             old = Transform()
             if shapes.get(MEAN) == shapes.get(FACTOR) == [model.inputs]:
                 old = Transform(mean=file.get_tensor(MEAN), factor=file.get_tensor(FACTOR))
@@ -66,7 +82,7 @@ def warm_start(model: Model, path: Path, weights: Floats, transform: Transform) 
     except OSError as error:
         text = error.strerror or error
         raise ModelError(f"model.weights: {path}: cannot be read: {text}") from None
-    except (SafetensorError, ValueError, TypeError) as error:
+    except (SafetensorError, ValueError, TypeError, IndexError) as error:
         raise ModelError(f"model.weights: {path}: not a valid safetensors file: {error}") from None
     if not matched:
         expected = ", ".join(
@@ -88,12 +104,34 @@ def warm_start(model: Model, path: Path, weights: Floats, transform: Transform) 
         f"warm start from {path}; randomly initialized: {_format_layers(missing)}; frozen: "
         f"{_format_layers(frozen)}"
     )
+    if axes and (new := [repr(name) for name in classes if name not in known]):
+        text += f"; new characters: {join_first(new, MAX_LISTED_NAMES)}"
     if unscaled := _rescale(model, weights, names, old, transform):
         text += (
             f"; features are scaled differently than in that file for {_format_layers(unscaled)}: "
             "scale them yourself, and set data.standardize = false"
         )
     return text
+
+
+def _class_indices(metadata: Mapping[str, str]) -> dict[str, int]:
+    """Return the index of each class of a model file; none for another program's file."""
+    if not metadata.get("format", "").startswith("paramserver-model/"):
+        return {}
+    names = dict(json.loads(metadata.get("model", "{}"))).get("class_names", ())
+    return {name: index for index, name in enumerate(names)}
+
+
+def _class_axes(model: Model) -> dict[str, int]:
+    """Return the axis that is indexed by class, for each tensor that has one."""
+    axes: dict[str, int] = {}
+    for index, vertex in enumerate(model.vertices):
+        tensors, layer = model.vertex_tensors[index], vertex.layer
+        if isinstance(layer, Dense) and index in model.output_vertices:
+            axes |= {tensor.name: len(tensor.shape) - 1 for tensor in tensors}
+        elif isinstance(layer, Embedding) and model.positions > 1:
+            axes[tensors[0].name] = 0
+    return axes
 
 
 def _rescale(

@@ -64,3 +64,23 @@ def test_same_standardization_leaves_weights_unchanged(tmp_path: Path, rows: np.
     weights = model.initial_weights(2)
     warm_start(model, tmp_path / "old.safetensors", weights, schema.transform)
     np.testing.assert_array_equal(weights, model.initial_weights(1))
+
+
+@pytest.mark.parametrize("vocabulary", ["!abc", "!abcd", "bd"])
+def test_characters_are_matched_by_name(tmp_path: Path, vocabulary: str) -> None:
+    layers = [{"type": "embedding", "units": 4}, {"type": "lstm", "units": 4}]
+    config = ModelConfig.model_validate({"layers": [*layers, {"time_distributed": True}]})
+    old, new = Model(config, (3,), 4, 3), Model(config, (3,), len(vocabulary), 3)
+    trained, weights = old.initial_weights(1) + np.float32(0.1), new.initial_weights(2)
+    schema = Schema("classification", (3,), 4, tuple("abcd"), positions=3)
+    write_model(tmp_path / "old.safetensors", trained, old, schema, "{}")
+    message = warm_start(new, tmp_path / "old.safetensors", weights, Transform(), tuple(vocabulary))
+
+    def logits(model: Model, values: np.ndarray, characters: str) -> np.ndarray:
+        a, b = (characters.index(name) for name in "abcd" if name in vocabulary[-2:])
+        outputs = HostForward(model, values)(np.array([[a, b, a]], np.float32))
+        return outputs.reshape(3, -1)[:, [a, b]]
+
+    np.testing.assert_allclose(logits(new, weights, vocabulary), logits(old, trained, "abcd"))
+    assert "randomly initialized: none" in message
+    assert message.endswith("new characters: '!'") == ("!" in vocabulary)
