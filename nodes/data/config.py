@@ -185,6 +185,8 @@ class DataConfig(Section):
         missing: How to handle missing values in a table. `"error"` rejects the file, `"drop"` drops
             the row, and `"mean"` imputes the column's training mean (all zeros for a categorical
             column).
+        on_error: What to do with malformed rows, invalid values and unreadable files. `"error"`
+            rejects the data and lists the bad files; `"skip"` leaves them out and says how many.
         delimiter: The CSV field delimiter. By default it is detected.
         decimal: The CSV decimal separator, `"."` or `","`. By default it is detected.
         encoding: The encoding of a CSV or text file; by default UTF-8. A byte order mark takes
@@ -227,6 +229,7 @@ class DataConfig(Section):
     columns: ColumnList | None = None
     drop: ColumnList = ()
     missing: MissingPolicy = "error"
+    on_error: Literal["error", "skip"] = "error"
     delimiter: Annotated[str, BeforeValidator(_delimiter)] | None = None
     decimal: Literal[".", ","] | None = None
     encoding: Annotated[str, BeforeValidator(_encoding)] | None = None

@@ -1,0 +1,1 @@
+"""Tables from files, data frames and SQL, as typed Arrow batches. Importing a module loads Arrow."""

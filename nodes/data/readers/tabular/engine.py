@@ -1,0 +1,78 @@
+"""Connections to DuckDB, and query results as Arrow batches of bounded size."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import duckdb
+import pyarrow as pa
+
+MEMORY_LIMIT = "400MB"
+"""Fixed, because the order of a result without ORDER BY can depend on when DuckDB spills."""
+MAX_THREADS = 2
+"""More would only wait for the consumer, and each needs buffers."""
+FETCH_ROWS = 2048
+BATCH_BYTES = 16 << 20
+
+
+@contextlib.contextmanager
+def connect(
+    scratch: Path | None = None, threads: int = MAX_THREADS
+) -> Iterator[duckdb.DuckDBPyConnection]:
+    """Open a private in-memory database that spills to a directory under ``scratch``."""
+    with tempfile.TemporaryDirectory(prefix="paramserver-", dir=scratch) as spill:
+        config: dict[str, str | bool | int | float | list[str]] = {
+            "autoinstall_known_extensions": False,
+            "autoload_known_extensions": False,
+            "python_enable_replacements": False,
+            "memory_limit": MEMORY_LIMIT,
+            "temp_directory": spill,
+            "threads": threads,
+        }
+        with duckdb.connect(config=config) as connection:
+            connection.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
+            yield connection
+
+
+def stream(connection: duckdb.DuckDBPyConnection, query: str) -> Iterator[pa.RecordBatch]:
+    """Run a query and yield its rows in order, in batches of about `BATCH_BYTES`.
+
+    Raises:
+        duckdb.Error: The query failed, possibly after some batches.
+    """
+    reader = connection.sql(query).to_arrow_reader(FETCH_ROWS)
+    try:
+        yield from coalesce(reader)
+    except (OSError, pa.ArrowException) as error:  # how Arrow passes on DuckDB's errors
+        raise duckdb.Error(str(error)) from None
+
+
+def coalesce(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Join consecutive batches until they reach `BATCH_BYTES`."""
+    pending, size = [], 0
+    for batch in batches:
+        pending.append(batch)
+        size += batch.get_total_buffer_size()
+        if size >= BATCH_BYTES:
+            joined, pending, size = pa.concat_batches(pending), [], 0
+            yield joined
+    if pending:
+        yield pa.concat_batches(pending)
+
+
+def literal(text: str) -> str:
+    """Quote a string for SQL."""
+    return "'" + text.replace("'", "''") + "'"
+
+
+def identifier(name: str) -> str:
+    """Quote a table or column name for SQL."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def summarize(error: Exception) -> str:
+    """Return the first paragraph of a DuckDB error as one line."""
+    return " ".join(str(error).partition("\n\n")[0].split())[:500]
