@@ -10,7 +10,7 @@ import typer
 from nodes.data.config import parse_column
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import load_recipe, recipe_name
-from nodes.reports.metrics_text import format_test_summary
+from nodes.reports.metrics_text import describe_baseline, format_test_summary, format_warnings
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import call_at_exit
@@ -170,13 +170,19 @@ def _print_result(result: Result) -> None:
     """Print a human-readable summary of a run."""
     if result.metrics:
         print(f"test {format_test_summary(result)}")
+    if "baseline" in result.metrics:
+        print(
+            ": ".join(describe_baseline(result.metrics)), *format_warnings(result.metrics), sep="\n"
+        )
     if result.validation is not None and result.validation["best"] is not None:
         best = result.validation["best"]
         kept = (
             read_validation(Path(result.output) / BEST_FILE) if result.output is not None else None
         )
         where = ""
-        if kept is not None:
+        if result.restored_epoch is not None:
+            where = f"; the model has the weights of epoch {result.restored_epoch}"
+        elif kept is not None:
             stale = kept["epoch"] != best["epoch"]  # the disk was full or the driver was down
             where = f" ({BEST_FILE} is from epoch {kept['epoch']})" if stale else f" ({BEST_FILE})"
         loss = f"{best['metrics']['loss']:.4f}"

@@ -19,8 +19,9 @@ from nodes.models.config import ModelConfig
 from nodes.recipe.config import Recipe, TrainConfig
 from nodes.recipe.loading import load_recipe, parse_path, recipe_name
 from nodes.reports.evaluation import LabeledData, evaluate_model
+from nodes.reports.metrics_text import format_warnings
 from nodes.reports.notebook import echo_for_notebooks, result_as_html
-from paramserver.base.wording import did_you_mean, pluralize, suppress_echo
+from paramserver.base.wording import did_you_mean, echo, pluralize, suppress_echo
 from paramserver.config.fields import list_keys, section_at
 from paramserver.config.layers import COMMAND_LINE
 from paramserver.errors import ConfigurationError, NotReady, UserError
@@ -49,6 +50,8 @@ class TrainResult(Result):
     def __repr__(self) -> str:
         accuracy = f", accuracy {self.accuracy:.4f}" if self.accuracy is not None else ""
         accuracy += f", R2 {r2:.4f}" if (r2 := self.metrics.get("r2")) is not None else ""
+        if "accuracy" in (baseline := self.metrics.get("baseline", {})):
+            accuracy += f" (baseline {baseline['accuracy']:.4f})"
         epochs = pluralize(self.epochs, "epoch")
         return f"<TrainResult {self.run}: {self.status} after {epochs}{accuracy}, {self.output}>"
 
@@ -127,6 +130,8 @@ def train(
                 _prepare(session, recipe, data, model, flags)
                 shown = open_progress(ProgressMode.AUTO if progress else ProgressMode.NONE)
                 got = run_in_thread(session, shown)
+                for line in format_warnings(result.metrics):
+                    echo(line)
         except KernelError as error:
             raise NotReady(str(error)) from error
     if got is not None:

@@ -25,7 +25,9 @@ MAX_PROBED_PARAMETERS = 1 << 22
 MAX_LISTED_NAMES = 5
 
 
-def untrained_loss(model: Model, dataset: Dataset, seed: int) -> float | None:
+def untrained_loss(
+    model: Model, dataset: Dataset, seed: int, class_weights: Floats | None = None
+) -> float | None:
     """Return the reference loss for divergence detection; None for unusual loss functions.
 
     It is the loss of the best constant prediction, or that of the initial weights if that is
@@ -37,7 +39,7 @@ def untrained_loss(model: Model, dataset: Dataset, seed: int) -> float | None:
     if others or not usual or head.weight * model.positions != 1:
         return None
     if dataset.task == "classification":
-        counts = dataset.class_counts()
+        counts = dataset.class_counts() * (1.0 if class_weights is None else class_weights)
         shares = counts[counts > 0] / counts.sum()
         constant = float(-(shares * np.log(shares)).sum())
     else:

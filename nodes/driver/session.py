@@ -176,10 +176,11 @@ class TrainingSession:
             dataset = replace(dataset, schema=schema)
         task = RecipeTask(recipe, dataset)
         pretraining, model = task.pretraining, task.model
-        if recipe.early_stopping.patience is not None and not len(dataset.validation_x):
-            raise ConfigurationError(
-                "early_stopping.patience: needs validation data: set data.validation, such as 0.1"
-            )
+        for key in ("patience", "restore_best"):
+            if getattr(recipe.early_stopping, key) and not len(dataset.validation_x):
+                raise ConfigurationError(
+                    f"early_stopping.{key}: needs validation data: set data.validation, such as 0.1"
+                )
         solves = recipe.train.solver is not None  # a solver's batch size is only an upper bound
         notes = check_data(dataset, recipe.train.batch_size if not solves else dataset.examples)
         solver_notes = check_solver(recipe, model, dataset) if solves else []
@@ -234,6 +235,7 @@ class TrainingSession:
         if plan is None:
             raise ValueError("prepare the session first")
         # Imported here so that the local peers start in parallel with these slow imports.
+        from nodes.driver.best_weights import restore_best_weights
         from nodes.driver.joined import train_on_cluster
         from nodes.driver.local import train_locally
         from paramserver.training.events.event_log import EVENTS_FILE, EventLog
@@ -268,6 +270,8 @@ class TrainingSession:
                         )
                         remedy = ("--set", found)
                     raise error_class(result.exit_code)(result.error or "the run failed")
+                if result.status == "done" and plan.task.recipe.early_stopping.restore_best:
+                    await restore_best_weights(plan.task, result, self.directory)
             except asyncio.CancelledError:
                 if not self._stop_requested:
                     raise

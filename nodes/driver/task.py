@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from nodes.data import Dataset
 from nodes.driver.sanity_checks import MAX_PROBED_PARAMETERS, sample_loss, untrained_loss
 from nodes.errors import DataError, ModelError
+from nodes.inference.baseline import find_warnings
 from nodes.inference.metric_state import deserialize_state, merge_states
 from nodes.inference.metrics import compute_metrics
 from nodes.models.file import read_model, write_model
@@ -18,6 +19,7 @@ from nodes.models.layers.normalization import BatchNorm
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import AUTH_FILE
+from nodes.worker.class_weights import resolve_class_weights
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import Checkpoint
 from paramserver.config.sections import MAX_MICROBATCHES
@@ -48,6 +50,7 @@ class RecipeTask:
         dataset: Its training, validation and test data.
         pretraining: Its layer-wise pretraining schedule, which may be empty.
         model: The model to train.
+        class_weights: The factor of each class in the loss, if the recipe sets any.
 
     Raises:
         UserError: The recipe's model does not fit the dataset.
@@ -58,11 +61,12 @@ class RecipeTask:
         self.dataset = dataset
         self.pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
         self.model = self.pretraining.model
+        self.class_weights = resolve_class_weights(recipe.train.class_weights, dataset)
 
     @cached_property
     def untrained_loss(self) -> float | None:
         """The reference loss for divergence detection; None if there is none."""
-        return untrained_loss(self.model, self.dataset, self.recipe.seed)
+        return untrained_loss(self.model, self.dataset, self.recipe.seed, self.class_weights)
 
     def plan(self, run: str, join: str | None = None) -> Plan[RecipeTask]:
         """Return the plan of a new run; ``join`` is the coordinator's address, if one was given."""
@@ -94,6 +98,7 @@ class RecipeTask:
         local = optimizer if recipe.mode in ("delta", "average") else None
         combine: Combine = "mean" if recipe.mode == "average" else "update"
         pull_every = train.pull_every or train.local_steps
+        stopping = recipe.early_stopping  # restored weights are tested by the driver
         return RunSpec(
             name=name,
             seed=recipe.seed,
@@ -115,9 +120,9 @@ class RecipeTask:
             epochs=train.epochs + self.pretraining.epochs,
             pretraining=self.pretraining.layers(),
             examples=examples,
-            test_examples=len(self.dataset.test_x),
+            test_examples=0 if stopping.restore_best else len(self.dataset.test_x),
             validation_examples=len(self.dataset.validation_x),
-            early_stopping=EarlyStoppingSpec(**recipe.early_stopping.model_dump()),
+            early_stopping=EarlyStoppingSpec(**stopping.model_dump(exclude={"restore_best"})),
             untrained_loss=self.untrained_loss,
             data_fingerprint=self.dataset.fingerprint(),
             timeout=recipe.cluster.timeout,
@@ -149,6 +154,13 @@ class RecipeTask:
                     f"train.batch_size: batch_norm needs 2 examples per microbatch, and {batch_size} "
                     f"in {microbatches} microbatches is fewer: set {2 * microbatches} or more, or "
                     "lower train.microbatches"
+                )
+            chunks = self.recipe.train.gradient_accumulation_steps
+            if batch_size < 2 * microbatches * chunks:
+                raise ConfigurationError(
+                    f"train.gradient_accumulation_steps: batch_norm needs 2 examples per chunk, and "
+                    f"{batch_size} in {microbatches * chunks} chunks is fewer: set "
+                    f"{batch_size // (2 * microbatches)} or less, or raise train.batch_size"
                 )
         chains = [rbm.chains.shape[0] for rbm in self.pretraining.stages if rbm.chains]
         if min(chains, default=microbatches) < microbatches:
@@ -186,7 +198,9 @@ class RecipeTask:
         state = merge_states([deserialize_state(payload, schema) for payload in payloads])
         if state.rows != examples * schema.positions:
             raise DataError(f"workers evaluated {state.rows:,} rows of {examples:,} test examples")
-        return without_long_tables(compute_metrics(schema, state))
+        metrics = compute_metrics(schema, state)
+        warnings = find_warnings(schema, metrics, weighted=self.class_weights is not None)
+        return without_long_tables(metrics) | {"warnings": warnings}
 
     def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> RunSolver | None:
         """Return the batch optimizer that ``train.solver`` names, if any."""

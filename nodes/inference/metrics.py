@@ -32,9 +32,12 @@ def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
     - `roc_auc`: The area under the ROC curve; for more than two classes, the one-vs-rest macro
       average over the classes that occur. None if only one class occurs, or if rows times classes
       exceeds `nodes.inference.metric_state.MAX_SCORES`.
-    - `majority`: The majority-class baseline: the `name` of the most frequent class in these rows,
-      and the `accuracy` of always predicting it.
-    - `classes`: Per class, its `name`, `rows` (support), `precision`, `recall` and `f1`.
+    - `balanced_accuracy`: The mean recall of the classes that occur as a label.
+    - `baseline`: The best constant prediction for these rows: the most frequent `class`, the
+      `accuracy` and `balanced_accuracy` of always predicting it, and the `loss` of predicting the
+      class frequencies.
+    - `classes`: Per class, its `name`, `rows` (support), the number of rows `predicted` as it,
+      `precision`, `recall` and `f1`.
     - `confusion`: The confusion matrix [true class][predicted class]; None for more than
       `MAX_CONFUSION_CLASSES` classes.
 
@@ -45,6 +48,7 @@ def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
       returns 0 or 1.
     - `loss`: The mean squared error on the scale used in training.
     - `targets`: The `mse`, `mae` and `r2` of each target.
+    - `baseline`: The `mse` and `loss` of always predicting the mean of these rows, whose `r2` is 0.
 
     Args:
         schema: The model's schema.
@@ -79,6 +83,7 @@ def _classification(schema: Schema, state: MetricState) -> dict[str, object]:
     f1 = _ratio(2 * correct, true + predicted)
     accuracy = int(correct.sum()) / rows
     present = true + predicted > 0
+    shares = true[true > 0] / rows
     confusion = None
     if classes <= MAX_CONFUSION_CLASSES:
         matrix = np.zeros((classes, classes), np.int64)
@@ -95,11 +100,18 @@ def _classification(schema: Schema, state: MetricState) -> dict[str, object]:
         "micro": dict.fromkeys(("precision", "recall", "f1"), accuracy),
         "mcc": _matthews(true.tolist(), predicted.tolist(), int(correct.sum())),
         "roc_auc": _roc_auc(state.scores, state.labels),
-        "majority": {"name": schema.labels[int(true.argmax())], "accuracy": int(true.max()) / rows},
+        "balanced_accuracy": float(recall[true > 0].mean()),
+        "baseline": {
+            "class": schema.labels[int(true.argmax())],
+            "accuracy": int(true.max()) / rows,
+            "balanced_accuracy": 1 / len(shares),
+            "loss": math.fsum(shares * np.log(1 / shares)),
+        },
         "classes": [
             {
                 "name": name,
                 "rows": int(true[code]),
+                "predicted": int(predicted[code]),
                 "precision": float(precision[code]),
                 "recall": float(recall[code]),
                 "f1": float(f1[code]),
@@ -145,13 +157,14 @@ def _binary_auc(scores: Doubles, positive: npt.NDArray[np.bool_]) -> float | Non
 def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
     rows = state.rows
     scale = schema.target.std if schema.target is not None else (1.0,) * schema.outputs
-    mse, mae, defined_r2 = [], [], []
+    mse, mae, variances, defined_r2 = [], [], [], []
     r2: list[float | None] = []
     for first in range(0, len(state.sums), 4):
         total, squares, squared_errors, absolute_errors = state.sums[first : first + 4]
         mse.append(mean(squared_errors, rows))
         mae.append(mean(absolute_errors, rows))
         variance = (rows * squares << FRACTION_BITS) - total**2
+        variances.append(max(variance, 0) / (rows**2 << 2 * FRACTION_BITS))
         if variance > 0:
             defined_r2.append((variance - (rows * squared_errors << FRACTION_BITS)) / variance)
         r2.append(defined_r2[-1] if variance > 0 else None)
@@ -160,6 +173,11 @@ def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
         "mse": _mean(mse),
         "mae": _mean(mae),
         "r2": _mean(defined_r2) if len(defined_r2) == len(r2) else None,
+        "baseline": {
+            "mse": _mean(variances),
+            "loss": _mean([error / std**2 for error, std in zip(variances, scale, strict=True)]),
+            "r2": 0.0,
+        },
         "targets": [
             dict(zip(("mse", "mae", "r2"), values, strict=True))
             for values in zip(mse, mae, r2, strict=True)

@@ -21,6 +21,7 @@ from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, GraphBuilder, Head, Sou
 from nodes.models.initialization import initialize
 from nodes.models.layers.interface import Layer, Shape, Weight
 from nodes.models.layers.merging import Slice
+from nodes.models.layers.normalization import BatchNorm
 from paramserver.base.arrays import Floats
 from paramserver_kernels.engine.interface import Array
 
@@ -160,6 +161,11 @@ class Model:
     def is_stochastic(self) -> bool:
         """True if training uses random numbers, as with dropout."""
         return any(layer.is_stochastic for layer in self.layers)
+
+    @property
+    def min_batch_rows(self) -> int:
+        """The fewest examples that a training pass needs: 2 with batch normalization, else 1."""
+        return 2 if any(isinstance(layer, BatchNorm) for layer in self.layers) else 1
 
     @property
     def is_sequential(self) -> bool:

@@ -7,6 +7,7 @@ also configure peers, and are defined in `paramserver.config.sections`.
 
 from __future__ import annotations
 
+from numbers import Real
 from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
@@ -32,6 +33,7 @@ from paramserver_kernels.optimizer import OptimizerName
 
 MAX_BATCH_SIZE = 1 << 20
 DEFAULT_BATCH_SIZE = 128
+MAX_CLASS_WEIGHT = 1e9
 DEFAULT_SOLVER_EPOCHS, DEFAULT_SOLVER_LOCAL_STEPS = 500, 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
 MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
@@ -60,6 +62,8 @@ class EarlyStoppingConfig(Section):
         mode: Whether lower (`"min"`) or higher (`"max"`) values of `metric` are better. Required
             unless the metric is `"loss"` or `"accuracy"`.
         max_seconds: Stop after this many seconds of training, not counting validation.
+        restore_best: When training is done, make the weights of the best validation the run's
+            model, and test those instead of the last ones. Requires validation data.
     """
 
     patience: PositiveInt | None = None
@@ -67,6 +71,7 @@ class EarlyStoppingConfig(Section):
     metric: MetricName = "loss"
     mode: Literal["min", "max"] | None = None
     max_seconds: Seconds | None = None
+    restore_best: bool = False
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -87,6 +92,26 @@ class CheckpointConfig(Section):
 
     every: Seconds = 60.0
     keep: PositiveInt = 3
+
+
+def _class_weights(value: object) -> object:
+    """Check the form of `train.class_weights`; integer classes are named by their digits."""
+    if value is None or value == "balanced":
+        return value
+    if not isinstance(value, dict) or not all(
+        isinstance(weight, Real) and 1 / MAX_CLASS_WEIGHT <= float(weight) <= MAX_CLASS_WEIGHT
+        for weight in value.values()
+    ):
+        raise ValueError(
+            'must be "balanced", or positive weights by class name, such as { fraud = 20 }, '
+            f"not {value!r:.80}"
+        )
+    return {str(name): float(weight) for name, weight in value.items()}
+
+
+ClassWeights = Annotated[
+    Literal["balanced"] | dict[str, float] | None, BeforeValidator(_class_weights)
+]
 
 
 class TrainConfig(Section, Hyperparameters):
@@ -110,7 +135,12 @@ class TrainConfig(Section, Hyperparameters):
             `local_steps`.
         gradient_accumulation_steps: Computes each gradient in this many sequential chunks to save
             device memory. It does not change the batch size. In SSP and ASP, clipping applies to
-            each chunk. Requires the mode `"gradient"`.
+            each chunk. Batch normalization uses the statistics of each chunk, which therefore needs
+            at least 2 examples. Requires the mode `"gradient"`.
+        class_weights: Weights each example's loss by its class: `"balanced"` (inversely to the
+            class's number of training rows), or a table by class name, such as `{ fraud = 20 }`, in
+            which other classes have weight 1. The weights are scaled to a mean of 1 over the
+            training rows. They apply to the training and validation losses, not to test metrics.
         optimizer: `"sgd"`, `"momentum"`, `"nesterov"`, `"adagrad"` (Duchi et al. 2011), `"rmsprop"`
             (Tieleman and Hinton 2012), `"adam"` (Kingma and Ba 2015) or `"adamw"` (Loshchilov and
             Hutter 2019). It runs on the shards, except in the modes `"delta"` and `"average"`.
@@ -151,6 +181,7 @@ class TrainConfig(Section, Hyperparameters):
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     gradient_accumulation_steps: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
+    class_weights: ClassWeights = None
     optimizer: OptimizerName = "momentum"
     solver: SolverName | None = None
     l2: Annotated[float, Field(ge=0, le=1e30)] = 0.0

@@ -21,6 +21,7 @@ from nodes.data.readers.rows import read_labeled
 from nodes.data.readers.tables import TABLE_SOURCES
 from nodes.data.types import Labels
 from nodes.errors import DataError
+from nodes.inference.baseline import find_warnings
 from nodes.inference.metric_state import MetricState, compute_state, merge_states
 from nodes.inference.metrics import compute_metrics
 from nodes.inference.trained import TrainedModel
@@ -60,7 +61,7 @@ def evaluate_model(
         data_root: Overrides the recipe's ``data.root`` when `data` is None.
 
     Returns:
-        ``model``, ``data``, ``device``, ``task``, ``rows``, and the metrics of
+        ``model``, ``data``, ``device``, ``task``, ``rows``, ``warnings``, and the metrics of
         `nodes.inference.metrics.compute_metrics`. Each position of a sequence counts as a row.
 
     Raises:
@@ -92,13 +93,17 @@ def evaluate_model(
             if line := progress.update(start + len(batch_targets), time.monotonic()):
                 echo(line)
     state = merge_states(states)
+    metrics = compute_metrics(schema, state)
+    train = trained.recipe.get("train")
+    weighted = isinstance(train, dict) and train.get("class_weights") is not None
     return {
         "model": str(trained.path),
         "data": str(data) if isinstance(data, str | Path) else None,
         "device": name,
         "task": schema.task,
         "rows": state.rows,
-        **compute_metrics(schema, state),
+        **metrics,
+        "warnings": find_warnings(schema, metrics, weighted=weighted),
     }
 
 

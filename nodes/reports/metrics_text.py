@@ -27,16 +27,32 @@ def summary_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
 
 def format_report(metrics: Mapping[str, Any]) -> str:
     """Format the result of `nodes.reports.evaluation.evaluate_model` as a multi-line report."""
-    return "\n".join(_regression(metrics) if "mse" in metrics else _classification(metrics))
+    lines = _regression(metrics) if "mse" in metrics else _classification(metrics)
+    return "\n".join([*lines, *format_warnings(metrics)])
+
+
+def describe_baseline(metrics: Mapping[str, Any]) -> tuple[str, str]:
+    """Return what the best constant prediction is, and its metrics, as text."""
+    baseline = metrics["baseline"]
+    if "mse" in baseline:
+        return "baseline (always the mean)", f"R2 0  mean squared error {baseline['mse']:.6g}"
+    return (
+        f"baseline (always {_display_name(baseline['class'])})",
+        f"accuracy {baseline['accuracy']:.4f}  loss {baseline['loss']:.4f}",
+    )
+
+
+def format_warnings(metrics: Mapping[str, Any]) -> list[str]:
+    """Return a line for each of the warnings in `metrics`."""
+    return [f"warning: {line}" for line in metrics.get("warnings", ())]
 
 
 def _classification(metrics: Mapping[str, Any]) -> list[str]:
-    rows, majority = metrics["rows"], metrics["majority"]
-    name = _display_name(majority["name"])
+    rows = metrics["rows"]
     lines = [
         f"rows {rows:,}  accuracy {metrics['accuracy']:.4f}  loss {metrics['loss']:.4f}",
         "  ".join(f"{name} {value:.4f}" for name, value in summary_metrics(metrics).items()),
-        f"majority-class baseline ({name}): accuracy {majority['accuracy']:.4f}",
+        ": ".join(describe_baseline(metrics)),
     ]
     classes = [{**entry, "name": _display_name(entry["name"])} for entry in metrics["classes"]]
     if len(classes) > MAX_LISTED:
@@ -89,7 +105,7 @@ def _regression(metrics: Mapping[str, Any]) -> list[str]:
             f"{number:>6}  {_r2(entry):>6}  {entry['mae']:>19.6g}  {entry['mse']:>18.6g}"
             for number, entry in enumerate(targets)
         ]
-    return [*lines, "R2 is 1 for perfect predictions, and 0 for always predicting the mean"]
+    return [*lines, ": ".join(describe_baseline(metrics))]
 
 
 def _r2(metrics: Mapping[str, Any]) -> str:
@@ -110,6 +126,7 @@ def main_metrics(result: Result) -> dict[str, float | None]:
         return {
             "R2": metrics["r2"],
             "mean absolute error": metrics["mae"],
+            "mean squared error": metrics["mse"],
             "loss": result.test_loss,
         }
     return dict(sorted(metrics.items()))
@@ -118,10 +135,14 @@ def main_metrics(result: Result) -> dict[str, float | None]:
 def format_test_summary(result: Result) -> str:
     """Return the main test metrics of an evaluated run as one line."""
     fields = [
-        f"{name} {value:{'.6g' if name == 'mean absolute error' else '.4f'}}"  # in target units
+        f"{name} {value:{'.6g' if name.endswith(' error') else '.4f'}}"  # in target units
         for name, value in main_metrics(result).items()
         if value is not None
     ]
     if "macro" in result.metrics:
-        return f"{'  test '.join(fields)}  macro F1 {result.metrics['macro']['f1']:.4f}"
+        summary = summary_metrics(result.metrics)
+        more = [
+            f"{name} {summary[name]:.4f}" for name in ("macro F1", "ROC AUC") if name in summary
+        ]
+        return "  ".join(["  test ".join(fields), *more])
     return "  ".join(fields)

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from html import escape
 
-from nodes.reports.metrics_text import main_metrics, summary_metrics
+from nodes.reports.metrics_text import describe_baseline, main_metrics, summary_metrics
 from paramserver.base.wording import pluralize, redirect_echo
 from paramserver.training.result import Result
 
@@ -47,9 +47,14 @@ def _table_rows(result: Result) -> Iterator[tuple[str, str]]:
     ):
         if value is not None:
             yield name, f"{value:.4f}"
+    if "macro" in result.metrics or "targets" in result.metrics:
+        yield describe_baseline(result.metrics)
+        yield from (("warning", line) for line in result.metrics.get("warnings", ()))
     if result.validation is not None and result.validation["best"] is not None:
         best = result.validation["best"]
         yield "best validation loss", f"{best['metrics']['loss']:.4f}, after epoch {best['epoch']}"
+    if result.restored_epoch is not None:
+        yield "weights", f"restored from epoch {result.restored_epoch}"
     if result.device is not None:
         yield "device", result.device
     if result.output is not None:

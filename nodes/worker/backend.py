@@ -9,6 +9,7 @@ from pathlib import Path
 from nodes.data import load_dataset
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
+from nodes.worker.class_weights import resolve_class_weights
 from nodes.worker.compute import ModelCompute
 from nodes.worker.options import GradientClip, LocalTraining
 from paramserver.base.wording import suppress_echo
@@ -97,6 +98,7 @@ class RecipeBackend:
             else GradientClip(train.clip_value, train.clip_norm),
             local=_local_training(spec),
             pretraining=pretraining,
+            class_weights=resolve_class_weights(train.class_weights, dataset),
         )
         return compute, fingerprint
 

@@ -43,6 +43,7 @@ class ModelCompute:
         clip: Gradient clipping.
         local: Settings for local steps, if the run takes them.
         pretraining: The layer-wise pretraining schedule.
+        class_weights: float32 [classes]; weights the training and validation losses.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class ModelCompute:
         clip: GradientClip | None = None,
         local: LocalTraining | None = None,
         pretraining: Pretraining | None = None,
+        class_weights: Floats | None = None,
     ) -> None:
         self._model = model
         self._pretraining = pretraining
@@ -69,7 +71,13 @@ class ModelCompute:
             -(-max_batch // accumulation_steps), model.max_batch_rows(min(EVAL_BATCH_SIZE, held))
         )
         self._learner = Learner(
-            engine, model, self._rows, clip=clip, local=local, pretraining=pretraining
+            engine,
+            model,
+            self._rows,
+            clip=clip,
+            local=local,
+            pretraining=pretraining,
+            class_weights=class_weights,
         )
         self._orders: OrderedDict[int, npt.NDArray[np.int64]] = OrderedDict()
         wanted = (
@@ -102,13 +110,14 @@ class ModelCompute:
         """
         if stop <= start:
             return self._empty_result(weights, out)
-        rows = -(-(stop - start) // self._accumulation_steps)
-        result = self._gradient(weights, epoch, Span(start, min(start + rows, stop)), out, info)
+        # A short minibatch takes fewer passes: batch normalization cannot use a single example.
+        passes = min(self._accumulation_steps, (stop - start) // self._model.min_batch_rows)
+        first, *others = Span(start, stop).split(max(passes, 1))
+        result = self._gradient(weights, epoch, first, out, info)
         info = info._replace(examples=0)  # advance persistent Gibbs chains only once
-        for first in range(start + rows, stop, rows):
+        for span in others:
             if self._partial is None:
                 self._partial = np.empty_like(out)
-            span = Span(first, min(first + rows, stop))
             result += self._gradient(None, epoch, span, self._partial, info)
             np.add(out, self._partial, out=out)
         return result
@@ -192,7 +201,9 @@ class ModelCompute:
             rows = last - first
             batch(first, last, self._x[:rows], self._y[:rows])
             outputs = np.empty((rows, self._model.width), np.float32) if split == "test" else None
-            total += self._learner.evaluate(weights, self._x[:rows], self._y[:rows], outputs)
+            total += self._learner.evaluate(
+                weights, self._x[:rows], self._y[:rows], outputs, weighted=split != "test"
+            )
             weights = None
             if outputs is not None and np.isfinite(outputs).all():
                 states.append(self._metric_state(outputs, self._y[:rows]))

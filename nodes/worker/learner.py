@@ -51,6 +51,7 @@ class Learner:
         clip: Gradient clipping, applied to every minibatch.
         local: Settings for `local_steps` and `accumulate`, which require it.
         pretraining: The layer-wise pretraining schedule of the first epochs.
+        class_weights: float32 [classes]; the factor of each class in the loss.
     """
 
     def __init__(
@@ -62,8 +63,10 @@ class Learner:
         clip: GradientClip | None = None,
         local: LocalTraining | None = None,
         pretraining: Pretraining | None = None,
+        class_weights: Floats | None = None,
     ) -> None:
         self._engine = engine
+        self._class_weights = class_weights
         self._pretraining = pretraining
         self._model = model
         self._stochastic = model.is_stochastic
@@ -209,17 +212,20 @@ class Learner:
         x: Floats,
         y: npt.NDArray[Any],
         outputs: Floats | None = None,
+        *,
+        weighted: bool = False,
     ) -> StepResult:
         """Run the forward pass and return the summed metrics; arguments as in `gradient`.
 
-        ``outputs`` [rows, width], if given, receives the model's outputs.
+        ``outputs`` [rows, width], if given, receives the model's outputs. The class weights apply
+        only if ``weighted`` is set.
         """
         rows, given = self._load(x, y), self._host.upload(weights)
 
         def compute() -> None:
-            self._forward(given, rows, 0, training=False)
+            self._forward(given, rows, 0, training=False, weighted=weighted)
 
-        self._replay(("evaluate", rows, id(given)), compute)
+        self._replay(("evaluate", weighted, rows, id(given)), compute)
         if outputs is not None:
             download_outputs(self._engine, self._activations.outputs(rows), outputs)
         return self._finish(rows, 1)
@@ -297,7 +303,7 @@ class Learner:
                 stage, x, self._activations, weights, gradient, stats, position.microbatch
             )
         else:
-            x = self._forward(weights, rows, step, training=True)
+            x = self._forward(weights, rows, step, training=True, weighted=True)
             self._activations.backward(x, weights, gradient)
             self._pretrainer.zero_frozen_gradients(gradient)
         # The gradient is a sum over the rows; the bounds apply to its mean.
@@ -363,16 +369,20 @@ class Learner:
         self._replays.clear()
         self._max_batch = 0  # nothing fits if one of these allocations fails
         self._input = engine.staging((rows, model.inputs))
-        self._targets = Targets(engine, model, rows)
+        self._targets = Targets(engine, model, rows, self._class_weights)
         self._activations = Activations(engine, model, plan_activations(model, rows, training=True))
         self._pretrainer = Pretrainer(engine, self._pretraining, rows)
         self._max_batch = rows
 
-    def _forward(self, weights: Parameters, rows: int, step: int, *, training: bool) -> Array:
+    def _forward(
+        self, weights: Parameters, rows: int, step: int, *, training: bool, weighted: bool
+    ) -> Array:
         """Enqueue the forward pass, the loss and ``grad_output``; return the inputs on the device."""
         x = self._input.array.view(0, (rows, self._model.inputs))
         outputs = self._activations.forward(x, weights, training=training)
-        self._targets.compute_loss(outputs, self._activations, self._stats_of(step))
+        self._targets.compute_loss(
+            outputs, self._activations, self._stats_of(step), weighted=weighted
+        )
         return x
 
     def _stats_of(self, step: int) -> Array:

@@ -11,6 +11,7 @@ import numpy.typing as npt
 from nodes.models import Model
 from nodes.models.config import CLASSIFICATION_LOSSES, Loss
 from nodes.models.execution import Activations
+from paramserver.base.arrays import Floats
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops import losses
 from paramserver_kernels.ops.merge import copy_columns
@@ -28,16 +29,22 @@ class Targets:
     """Device buffers for the labels or regression targets of up to ``rows`` examples.
 
     Labels have shape [rows, positions]. A model with several heads splits the target columns among
-    them.
+    them. ``class_weights`` [classes] are the factors of a weighted loss.
     """
 
-    def __init__(self, engine: Engine, model: Model, rows: int) -> None:
+    def __init__(
+        self, engine: Engine, model: Model, rows: int, class_weights: Floats | None = None
+    ) -> None:
         self._engine = engine
         self._model = model
         if model.loss in CLASSIFICATION_LOSSES:
             self._staged = engine.staging((rows, model.positions), np.int32)
         else:
             self._staged = engine.staging((rows, model.outputs))
+        self._class_weights: Array | None = None
+        if class_weights is not None:
+            self._class_weights = engine.empty(class_weights.shape)
+            engine.upload(self._class_weights, class_weights)
         self._work = losses.workspace(engine, rows * model.positions)
         several = model.heads if len(model.heads) > 1 else ()
         self._per_head = [engine.empty((rows, head.source.size)) for head in several]
@@ -47,7 +54,7 @@ class Targets:
         self._staged.put(y)
 
     def compute_loss(
-        self, outputs: Sequence[Array], activations: Activations, stats: Array
+        self, outputs: Sequence[Array], activations: Activations, stats: Array, *, weighted: bool
     ) -> None:
         """Enqueue each head's loss and its gradient with respect to the head's output.
 
@@ -74,4 +81,5 @@ class Targets:
                 stats.view(2 * index, (2,)),
                 self._work,
                 weight=head.weight,
+                class_weights=self._class_weights if weighted else None,
             )

@@ -52,6 +52,8 @@ class Result:
         resume: Command that resumes an unfinished run, or None without a checkpoint.
         stopped_because: Why training ended before the last epoch, or None.
         validation: The ``last`` and the ``best`` validation, or None without validation.
+        restored_epoch: The epoch whose weights the model and the test metrics are from, if the
+            best weights were restored; None if they are from the last weights.
         history: Per-epoch columns: ``epoch``, ``step``, ``seconds``, each training metric such
             as ``loss``, and each validation metric with the prefix ``val_``.
         settings: The recipe with all defaults filled in.
@@ -93,9 +95,15 @@ class Result:
     resume: str | None = None
     stopped_because: str | None = None
     validation: Validations | None = None
+    restored_epoch: int | None = None
     history: dict[str, list[Any]] = field(default_factory=dict)
     settings: dict[str, object] | None = None
     exit_code: int = 1
+
+    @property
+    def test_metrics(self) -> dict[str, float]:
+        """The test metrics that are single numbers."""
+        return {name: value for name, value in self.metrics.items() if isinstance(value, float)}
 
     def update(self, run: RunDocument) -> None:
         """Copy the current status of `run` into this result."""

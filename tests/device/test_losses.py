@@ -181,6 +181,21 @@ def test_softmax_is_stable(engine: Engine) -> None:
     assert (grad_output.tolist(), stats.tolist()) == ([[0], [0]], [0, 2])
 
 
+@pytest.mark.parametrize("dtype", [np.int32, np.float32])
+@pytest.mark.parametrize("name", LABELED)
+def test_class_weights_scale_each_example(engine: Engine, name: str, dtype: type) -> None:
+    output, labels = example(name, (129, 17), 2.0)
+    expected, rows = reference_result(name, output, labels)
+    weights = np.linspace(0.25, 8, 17, dtype=np.float32)
+    factors = weights[labels] * 0.5
+    labels[3], factors[3], rows[1, 3] = -1, 0, 0
+    grad, stats = engine.empty(output.shape), engine.empty((2,))
+    arrays = put(engine, output), put(engine, labels.astype(dtype)), grad, stats
+    getattr(losses, name)(engine, *arrays, losses.workspace(engine, 129), 0.5, put(engine, weights))
+    np.testing.assert_allclose(get(engine, grad), expected * factors[:, None], atol=1e-5)
+    np.testing.assert_allclose(get(engine, stats), [rows[0] @ factors, rows[1].sum()], rtol=1e-5)
+
+
 def test_invalid_shapes_are_rejected(engine: Engine) -> None:
     logits, stats = engine.empty((3, 4)), engine.empty((2,))
     rows, labels = losses.workspace(engine, 3), engine.empty((3,), np.int32)

@@ -189,6 +189,22 @@ LOSS(hinge, int)
   }
 }
 
+/* Multiply each row's loss and gradient by the weight of its class. */
+__kernel void weight_classes(
+  const __global int *target, ulong target_off, const __global float *weights, ulong weights_off,
+  __global float *grad, ulong grad_off, __global float *rows, ulong rows_off, int n,
+  int float_labels, ulong items, int per_thread)
+{
+  EACH_ITEM(row)
+  {
+    const int label = decode_label(target[target_off + row], float_labels);
+    if (label < 0 || label >= n) continue;
+    const float weight = weights[weights_off + label];
+    rows[rows_off + row] *= weight;
+    for (int c = 0; c < n; c++) grad[grad_off + row * n + c] *= weight;
+  }
+}
+
 /* Sum the losses and correctness flags of rows[2,count] sequentially, as a single item. The losses
  * use compensated summation (Kahan 1965), so that solvers can compare sums over many rows. */
 __kernel void sum_rows(

@@ -1,6 +1,6 @@
 """Loss functions, each fused with its gradient.
 
-All share the signature `loss(engine, output, target, grad, stats, rows, weight=1.0)`:
+All share the signature `loss(engine, output, target, grad, stats, rows, weight, class_weights)`:
 
 - `output`: [B,C], the model's output.
 - `target`: labels [B] or float32 targets [B,C], depending on the loss.
@@ -9,6 +9,8 @@ All share the signature `loss(engine, output, target, grad, stats, rows, weight=
 - `stats`: [2]; receives the sum of the losses and the number of correct predictions.
 - `rows`: Scratch from `workspace`; the next loss may reuse it.
 - `weight`: Multiplies the loss and the gradient, but not the count of correct predictions.
+- `class_weights`: [C], optional, for losses with labels; multiplies each example's loss and gradient
+  by the weight of its label.
 
 Labels are integers 0..C-1, stored as int32 or float32. An example labeled -1 (e.g. padding) is
 ignored: it has no loss or gradient and does not count as correct. Any other label gives NaN, as does
@@ -55,6 +57,7 @@ class Loss:
         stats: Array,
         rows: Array,
         weight: float = 1.0,
+        class_weights: Array | None = None,
     ) -> None:
         """Validate the arrays, then enqueue the per-example loss and its reduction."""
         count, columns = check_matrix("loss", output, grad)
@@ -69,9 +72,17 @@ class Loss:
             raise KernelError(
                 f"loss: the workspace holds {rows.size // 2} rows, but {count} are needed"
             )
+        if class_weights is not None:
+            if not self.labeled:
+                raise KernelError("loss: class weights need a loss with labels")
+            check_shapes("loss", (class_weights, (columns,)))
+            check_float32("loss", class_weights)
         scalars = (columns, weight, float_labels)
         grain = max(1, GRAIN // columns)
         engine.run(self.operation, (output, target, grad, rows), scalars, items=count, grain=grain)
+        if class_weights is not None:
+            arrays = (target, class_weights, grad, rows)
+            engine.run(WEIGHT_CLASSES, arrays, (columns, float_labels), items=count, grain=grain)
         engine.run(SUM_ROWS, (rows, stats), (count,), items=1)
 
 
@@ -152,6 +163,21 @@ def _store_rows(rows: np.ndarray, losses: np.ndarray, hits: np.ndarray) -> None:
     flat[count : 2 * count] = hits
 
 
+def weight_classes_reference(
+    labels: np.ndarray,
+    weights: np.ndarray,
+    grad: np.ndarray,
+    rows: np.ndarray,
+    classes: int,
+    _: int,
+) -> None:
+    """Multiply each example's loss and gradient by the weight of its class."""
+    valid = (labels >= 0) & (labels < classes)  # the other rows are already 0 or NaN
+    factors = weights[np.where(valid, labels, 0).astype(np.int32)]
+    rows.reshape(-1)[: len(labels)] *= factors
+    grad *= factors[:, None]
+
+
 def sum_rows_reference(rows: np.ndarray, stats: np.ndarray, count: int) -> None:
     """Sum the per-example losses and correctness flags in float64."""
     pairs = rows.reshape(-1)[: 2 * count].reshape(2, count)
@@ -217,4 +243,7 @@ Ties go to the first class. A prediction is correct if the argmax is the label.
 Source: Crammer and Singer 2001, "On the algorithmic implementation of multiclass kernel-based
 vector machines", as in scikit-learn and Keras.
 """
+WEIGHT_CLASSES = Operation(
+    "weight_classes", "losses.cl", 4, (np.int32, np.int32), weight_classes_reference
+)
 SUM_ROWS = Operation("sum_rows", "losses.cl", 2, (np.int32,), sum_rows_reference)

@@ -81,7 +81,9 @@ class EventLog:
         elif event["kind"] == "end":
             names = ("status", "error", "stopped_because", "seconds")
             end = {name: getattr(event["result"], name) for name in names}
-            self._write({"kind": "end", **end, "test_metrics": self._run.get("test_metrics")}, now)
+            # The driver, not the workers, tests weights that it restored.
+            tested = self._run.get("test_metrics") or event["result"].test_metrics
+            self._write({"kind": "end", **end, "test_metrics": tested}, now)
         else:
             self._pending.append(event)
 

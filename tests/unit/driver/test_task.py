@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from paramserver.errors import ConfigurationError
 from tests.harness.cluster import plan_of, recipe_of
 
 RBM = {"model__layers": [{"units": 16, "activation": "sigmoid"}, {}], "pretrain__method": "rbm"}
@@ -29,3 +30,14 @@ def test_microbatches_may_grow_only_if_that_changes_nothing_but_rounding(
     changes: dict[str, Any], grows: bool
 ) -> None:
     assert plan_of(recipe_of(**changes)).task.spec("run", 2, None).elastic_microbatches is grows
+
+
+def test_accumulation_must_leave_batch_norm_two_examples() -> None:
+    layers = [{"units": 16}, {"type": "batch_norm"}, {}]
+    recipe = recipe_of(
+        model__layers=layers, train__batch_size=16, train__gradient_accumulation_steps=8
+    )
+    task = plan_of(recipe).task
+    task.spec("run", 1, None)
+    with pytest.raises(ConfigurationError, match="16 in 16 chunks is fewer: set 4 or less"):
+        task.spec("run", 2, None)

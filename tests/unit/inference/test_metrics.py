@@ -51,7 +51,13 @@ def test_classification_metrics_match_scikit_learn(rng: np.random.Generator) -> 
     assert result["accuracy"] == pytest.approx((predicted == labels).mean())
     share = np.bincount(labels).max() / 200
     name = "abcdefg"[int(np.bincount(labels).argmax())]
-    assert result["majority"] == {"name": name, "accuracy": pytest.approx(share)}
+    prior = np.tile(np.bincount(labels) / 200, (200, 1))
+    assert result["baseline"] == {
+        "class": name,
+        "accuracy": pytest.approx(share),
+        "balanced_accuracy": 1 / 6,
+        "loss": pytest.approx(log_loss(labels, prior)),
+    }
     assert result["loss"] == pytest.approx(
         log_loss(labels, softmax(outputs), labels=classes), rel=1e-6
     )
@@ -109,6 +115,7 @@ def test_regression_metrics_match_scikit_learn(rng: np.random.Generator) -> None
     schema = Schema("regression", (3,), 2)
     result = measure(schema, outputs, targets)
     per_target = result.pop("targets")
+    assert result.pop("baseline")["r2"] == 0
     assert result == pytest.approx(
         {
             "loss": mean_squared_error(targets, outputs),

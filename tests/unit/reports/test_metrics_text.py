@@ -25,7 +25,7 @@ def test_classification_report() -> None:
     assert format_report(classification_metrics("ab\n")).splitlines() == [
         "rows 12  accuracy 0.6667  loss 0.8848",
         "macro F1 0.5556  ROC AUC 0.7500  MCC 0.6124",
-        "majority-class baseline (a): accuracy 0.3333",
+        "baseline (always a): accuracy 0.3333  loss 1.0986",
         "class     rows  precision  recall      f1",
         "a            4     0.5000  1.0000  0.6667",
         "b            4     0.0000  0.0000  0.0000",
@@ -53,7 +53,7 @@ def test_regression_report_has_a_line_per_target() -> None:
         "target      R2  mean absolute error  mean squared error",
         "     0  0.6250                  0.5                0.25",
         "     1    none                    1                   1",
-        "R2 is 1 for perfect predictions, and 0 for always predicting the mean",
+        "baseline (always the mean): R2 0  mean squared error 0.333333",
     ]
 
 
@@ -61,6 +61,14 @@ def test_notebook_shows_summary_metrics() -> None:
     result = Result("x", "x", accuracy=0.6667, metrics=classification_metrics("abc"))
     assert ">macro F1</th>" in result_as_html(result)
     assert ">0.5556</td>" in result_as_html(result)
+
+
+def test_baseline_and_warnings_are_shown() -> None:
+    metrics = classification_metrics("abc", warnings=["never b"])
+    assert format_report(metrics).endswith("\nwarning: never b")
+    html = result_as_html(Result("x", "x", metrics=metrics))
+    assert ">baseline (always a)</th>" in html
+    assert ">never b</td>" in html
 
 
 def test_custom_metrics_are_shown() -> None:
