@@ -33,6 +33,7 @@ nav:
       - concepts/scaling.md
       - concepts/failures.md
       - concepts/replication.md
+      - concepts/data-delivery.md
       - concepts/performance.md
       - concepts/code-walkthrough.md
   - Reference:

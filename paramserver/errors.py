@@ -32,6 +32,7 @@
     │   ├── TableExists
     │   ├── UnknownTable
     │   ├── Fenced
+    │   ├── BlobUnavailable
     │   └── Unsupported
     └── StoreError                              a coordination store operation failed
         ├── InvalidDocument
@@ -211,6 +212,10 @@ class UnknownTable(Rejected):
 
 class Fenced(Rejected):
     """A leader or primary of an earlier term tried to write."""
+
+
+class BlobUnavailable(Rejected):
+    """A blob is not part of the run, or the driver's copy is unreadable or damaged."""
 
 
 class Unsupported(Rejected):

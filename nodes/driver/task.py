@@ -169,6 +169,10 @@ class RecipeTask:
                 "raise it, or lower train.microbatches"
             )
 
+    def blobs(self) -> Mapping[str, Path]:
+        """Return the files that workers may download; see `Task.blobs`."""
+        return {}
+
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
         """Write a model file with the recipe and the data schema; see `Task.save`."""
         recipe = json.dumps(self.recipe.dump_for_model())

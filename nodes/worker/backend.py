@@ -18,7 +18,7 @@ from paramserver.config.untrusted import parse_strict
 from paramserver.errors import ConfigurationError
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import optimizer_spec
-from paramserver.training.task import Compute, ReportActivity
+from paramserver.training.task import BlobFetcher, Compute, ReportActivity
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
@@ -63,7 +63,9 @@ class RecipeBackend:
             on_progress=progress,
         )
 
-    def build(self, spec: RunSpec, report: ReportActivity) -> tuple[Compute, str]:
+    def build(
+        self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+    ) -> tuple[Compute, str]:
         """Load the recipe's data and allocate its model on the device; see `Backend.build`."""
         recipe = parse_strict(Recipe, spec.recipe)
         data, train = recipe.data, recipe.train

@@ -16,6 +16,7 @@ from paramserver.base.timing import (
     STORE_CONNECT_TIMEOUT_FRACTION,
 )
 from paramserver.base.waiting import root_cause
+from paramserver.blobs.relay import BlobRelay
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.leader import Leader
 from paramserver.cluster.map import initial_map, removed_members
@@ -113,6 +114,7 @@ class Peer:
         )
         self.pool = ConnectionPool(self._network)
         self._probe_pool = ConnectionPool(self._network)  # probes bypass all other traffic
+        self.blob_pool = ConnectionPool(self._network)  # no other traffic queues behind blobs
         self.requests = RequestRouter(me, self.roles, self.view, self.pool, timeout=timeout)
         self.store = SliceStore()
         monitor = LinkMonitor(clock)
@@ -138,6 +140,7 @@ class Peer:
                 clock=clock,
             )
             self.requests.add(self._replicator.handlers)
+            self.requests.add(BlobRelay(self.view, wait=LONG_POLL_FRACTION * timeout).handlers)
         self.runs = SchedulerHost(
             me,
             self.pool,
@@ -203,6 +206,7 @@ class Peer:
         raise_open_file_limit()
         stack.push_async_callback(self.pool.close)
         stack.push_async_callback(self._probe_pool.close)
+        stack.push_async_callback(self.blob_pool.close)
         if self._applier is not None:
             await self._applier.prepare()
         if self._role is not None:

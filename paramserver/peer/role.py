@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Protocol
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.map_view import LocalMap
+from paramserver.cluster.map_view import LocalMap, MapView
+from paramserver.coordination.coordinator import Coordinator
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.transport.pool import ConnectionPool
 
@@ -24,6 +25,18 @@ class RoleHost(Protocol):
     @property
     def pool(self) -> ConnectionPool:
         """The peer's connections to other peers."""
+
+    @property
+    def blob_pool(self) -> ConnectionPool:
+        """Separate connections for blobs."""
+
+    @property
+    def coordinator(self) -> Coordinator:
+        """The client of the coordinator, which lists the cluster's members."""
+
+    @property
+    def view(self) -> MapView:
+        """The current cluster map."""
 
     @property
     def maps(self) -> LocalMap:

@@ -7,6 +7,9 @@ examples. A kind of model plugs in by implementing three protocols:
 - `Backend`, on each worker: owns the device, and builds a `Compute` for each run.
 - `Compute`, on each worker: computes gradients and evaluates.
 
+Data travels as blobs, immutable files named by their SHA-256: `Task.blobs` offers them, and each
+worker downloads those that it needs with a `BlobFetcher`.
+
 The built-in OpenCL models are `nodes.driver.task.RecipeTask`, `nodes.worker.backend.RecipeBackend`
 and `nodes.worker.compute.ModelCompute`.
 """
@@ -170,6 +173,27 @@ class Compute(Protocol):
         """Return the metrics summed over examples ``[start, stop)`` of the validation or test split."""
 
 
+class BlobFetcher(Protocol):
+    """A worker's access to the blobs of one run. It works until the worker leaves that run.
+
+    A worker that waits for a blob is not taken for hung as long as bytes keep arriving.
+    """
+
+    def fetch(self, digest: str) -> bytearray:
+        """Download a blob from the driver and verify it. Blocks; thread-safe; caches nothing.
+
+        Args:
+            digest: A key of `Task.blobs`.
+
+        Raises:
+            BlobUnavailable: The run has no such blob, or the driver's copy is damaged.
+            TryAgain: Nothing arrived for ``recovery_timeout`` seconds, or the run has ended.
+        """
+
+    def record_progress(self, size: int) -> None:
+        """Report that ``size`` bytes have arrived from another source, such as an object store."""
+
+
 class Backend(Protocol):
     """A worker's device, and the factory of its `Compute` objects.
 
@@ -187,7 +211,9 @@ class Backend(Protocol):
     def open(self) -> None:
         """Initialize the device. Called once; an exception terminates the peer."""
 
-    def build(self, spec: RunSpec, report: ReportActivity) -> tuple[Compute, str]:
+    def build(
+        self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+    ) -> tuple[Compute, str]:
         """Load the data and build the model of a run.
 
         An exception excludes this worker from the run; the driver shows its message.
@@ -195,6 +221,7 @@ class Backend(Protocol):
         Args:
             spec: The run; ``spec.recipe`` is the payload that `Task.spec` put there.
             report: Called at the start of each slow stage.
+            blobs: Downloads the run's blobs. The `Compute` may keep it, to fetch them on demand.
 
         Returns:
             The compute object and the fingerprint of this worker's data.
@@ -232,7 +259,7 @@ class RunSolver(Protocol):
 
 
 class Task(Protocol):
-    """What a run trains, as its driver sees it. Methods other than `spec` and `solver` may block."""
+    """What a run trains, as its driver sees it. All but `spec`, `blobs` and `solver` may block."""
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Describe the run: its table, optimizer, dataset sizes and data fingerprint.
@@ -245,6 +272,13 @@ class Task(Protocol):
 
         Raises:
             ConfigurationError: The task cannot be trained with these settings.
+        """
+
+    def blobs(self) -> Mapping[str, Path]:
+        """Return the files that workers may download, by the hexadecimal SHA-256 of their content.
+
+        Each has at most 1 GiB, and must stay in place until the run ends. Return an empty mapping
+        if the workers have their own data.
         """
 
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:

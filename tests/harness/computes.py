@@ -13,7 +13,7 @@ from paramserver.base.arrays import Floats
 from paramserver.config.sections import DeviceConfig
 from paramserver.scheduler.evaluation import Split
 from paramserver.spec.run import RunSpec
-from paramserver.training.task import Compute, ReportActivity, StepResult
+from paramserver.training.task import BlobFetcher, Compute, ReportActivity, StepResult
 from paramserver.training.worker.role import WorkerRole
 
 
@@ -23,8 +23,10 @@ def worker_role(
     """Return a worker for the built-in models; ``wrap`` replaces the `Compute` of each run."""
 
     class Backend(RecipeBackend):
-        def build(self, spec: RunSpec, report: ReportActivity) -> tuple[Compute, str]:
-            compute, fingerprint = super().build(spec, report)
+        def build(
+            self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+        ) -> tuple[Compute, str]:
+            compute, fingerprint = super().build(spec, report, blobs)
             return (wrap(compute) if wrap else compute), fingerprint
 
     return WorkerRole(Backend(DeviceConfig(select=device, tune=False)))

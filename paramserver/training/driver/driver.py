@@ -12,6 +12,7 @@ from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import PROBE_TIMEOUT
 from paramserver.base.waiting import root_cause
 from paramserver.base.wording import echo, pluralize
+from paramserver.blobs.server import BlobServer
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import (
@@ -152,7 +153,9 @@ class Driver:
             self._solver = self.plan.task.solver(self._spec, self._peer, checkpoint)
             saver = RunSaver(self.plan, self._spec, self._peer, self.output, self._solver)
             async with asyncio.TaskGroup() as group:
+                serving = group.create_task(self._serve_blobs())
                 state = await self._follow(result, saver, group)
+                serving.cancel()
                 if self._solving is not None:
                     await self._finish_solver(self._solving, state)
             await self._finish(result, state, saver)
@@ -161,6 +164,13 @@ class Driver:
         finally:
             await self._withdraw()
         return result
+
+    async def _serve_blobs(self) -> None:
+        """Serve the task's blobs, if it has any, until cancelled."""
+        peer, spec = self._peer, self._spec
+        if blobs := self.plan.task.blobs():
+            server = BlobServer(spec, blobs, peer.blob_pool, lambda: peer.runs.address(spec.name))
+            await server.run(peer.requests.handlers)
 
     async def _finish(self, result: Result, state: RunDocument, saver: RunSaver) -> None:
         """Complete the result of a finished run, and save the best weights that it left."""

@@ -8,6 +8,7 @@ from concurrent.futures import Executor
 
 from paramserver.base.timing import LEAVE_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.base.waiting import root_cause
+from paramserver.blobs.client import BlobClient
 from paramserver.client.table import TableClient
 from paramserver.errors import Evicted, NonFinite, ParamserverError, TryAgain
 from paramserver.spec.run import RunSpec
@@ -40,6 +41,7 @@ class RunWorker:
         table: This incarnation's client of the run's weights.
         compute: Does the numerical work.
         executor: The single thread on which ``compute`` is called.
+        blobs: Downloads the data that ``compute`` may be waiting for.
     """
 
     def __init__(
@@ -49,7 +51,9 @@ class RunWorker:
         table: TableClient,
         compute: Compute,
         executor: Executor,
+        blobs: BlobClient,
     ) -> None:
+        self._blobs = blobs
         self._spec = spec
         self._table = table
         self._compute = compute
@@ -147,7 +151,9 @@ class RunWorker:
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
-                sending = self._reporter.send_heartbeats(lambda: self._table.transferred)
+                sending = self._reporter.send_heartbeats(
+                    lambda: self._table.transferred + self._blobs.transferred
+                )
                 heartbeats = group.create_task(sending)
                 try:
                     return await self._loop()

@@ -225,8 +225,8 @@ class Reporter:
         A failed heartbeat is retried at once, because it has used up much of the eviction timeout.
 
         Args:
-            transferred: Returns a byte count that grows while the worker's own pulls and pushes
-                make progress. Other traffic of its peer must not count: it would hide a hung device.
+            transferred: Returns a byte count that grows while the worker's own pulls, pushes and
+                downloads make progress. Other traffic of its peer would hide a hung device.
         """
         delay = interval = self._spec.heartbeat_interval
         progress = transferred()

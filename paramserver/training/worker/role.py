@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import POLL_INTERVAL
 from paramserver.base.waiting import Notifier, cancel_and_wait
+from paramserver.blobs.client import BlobClient
 from paramserver.client.table import TableClient
 from paramserver.errors import Banned, ParamserverError, TryAgain
 from paramserver.peer.role import RoleHost
@@ -102,7 +104,8 @@ class WorkerRole:
                 return
             if (spec := await peer.runs.spec(run)) is not None:
                 try:
-                    await self._work(peer, spec)
+                    async with _blob_client(peer, spec) as blobs:
+                        await self._work(peer, spec, blobs)
                 except Banned as error:
                     if "shard" not in peer.roles:
                         raise
@@ -111,7 +114,7 @@ class WorkerRole:
                     log.error("stopped computing for run %s: %s", run.name, error)
             done = (run.name, run.attempt)
 
-    async def _work(self, peer: RoleHost, spec: RunSpec) -> None:
+    async def _work(self, peer: RoleHost, spec: RunSpec, blobs: BlobClient) -> None:
         """Work on one run until it leaves the cluster map.
 
         A live worker that was evicted, or that lost contact with the scheduler, rejoins as a new
@@ -121,7 +124,7 @@ class WorkerRole:
         Raises:
             Banned: It was evicted for a fault of its own.
         """
-        if (built := await self._build(peer, spec)) is None:
+        if (built := await self._build(peer, spec, blobs)) is None:
             return
         compute, fingerprint = built
         me, failures = peer.me, 0
@@ -132,7 +135,7 @@ class WorkerRole:
             )
             try:
                 await self._train(
-                    peer, spec, RunWorker(spec, reporter, table, compute, self._thread)
+                    peer, spec, RunWorker(spec, reporter, table, compute, self._thread, blobs)
                 )
                 return
             except Banned:
@@ -150,7 +153,9 @@ class WorkerRole:
                     await peer.runs.wait_for_end(spec.name, spec.attempt)
                     return
 
-    async def _build(self, peer: RoleHost, spec: RunSpec) -> tuple[Compute, str] | None:
+    async def _build(
+        self, peer: RoleHost, spec: RunSpec, blobs: BlobClient
+    ) -> tuple[Compute, str] | None:
         """Prepare for a run while heartbeats report the progress; None if this worker cannot train."""
         loop = asyncio.get_running_loop()
         reporter = self._reporter(peer.me, peer, spec, "")
@@ -159,7 +164,7 @@ class WorkerRole:
         try:
             await asyncio.shield(self._opening)
             return await loop.run_in_executor(
-                self._thread, self._backend.build, spec, reporter.set_activity
+                self._thread, self._backend.build, spec, reporter.set_activity, blobs
             )
         except Exception as error:  # a run's recipe is untrusted input and must not end this peer
             if self._opening.exception() is error:
@@ -191,3 +196,24 @@ class WorkerRole:
                 await cancel_and_wait(task)
             self._worker = None
             self._idle.notify()
+
+
+@contextlib.asynccontextmanager
+async def _blob_client(peer: RoleHost, spec: RunSpec) -> AsyncIterator[BlobClient]:
+    """Yield the client of a run's blobs; its downloads fail as soon as the run is withdrawn."""
+
+    def driver() -> str | None:
+        member = peer.coordinator.members.current.get(spec.driver[0]) if spec.driver else None
+        return member.address if member is not None else None
+
+    def abort_if_ended() -> None:
+        if not peer.view.map.has_run(spec.name, spec.attempt):
+            client.abort()
+
+    client = BlobClient(spec, peer.blob_pool, driver, lambda: peer.runs.address(spec.name))
+    unsubscribe = peer.view.changes.subscribe(abort_if_ended)
+    try:
+        yield client
+    finally:
+        unsubscribe()
+        await client.close()

@@ -15,15 +15,18 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
+from paramserver.blobs.client import BlobClient
 from paramserver.scheduler.evaluation import Split
 from paramserver.spec.run import RunSpec
 from paramserver.training.task import (
     FULL_BATCH,
+    BlobFetcher,
     Compute,
     MicrobatchInfo,
     ReportActivity,
     StepResult,
 )
+from tests.harness.simulation.blobs import BlobCache
 
 INITIAL_WEIGHT = 64.0
 """The initial value of every weight."""
@@ -41,8 +44,9 @@ class WrongWeights(AssertionError):
 class Arithmetic:
     """The `Compute` of one run. In BSP it also verifies the weights that it receives."""
 
-    def __init__(self, spec: RunSpec) -> None:
+    def __init__(self, spec: RunSpec, cache: BlobCache) -> None:
         self._spec = spec
+        self._cache = cache
         self._weights = np.empty(0, np.float32)
 
     def __repr__(self) -> str:
@@ -66,6 +70,8 @@ class Arithmetic:
     ) -> StepResult:
         """Write 1 to the elements of examples ``start`` to ``stop``, and 0 elsewhere."""
         spec = self._spec
+        if stop > start:
+            self._cache.require(start)
         if weights is not None:
             self._weights = weights.copy()
         if spec.table.consistency == "bsp" and not info.discarded:
@@ -136,7 +142,7 @@ def _result(examples: int) -> StepResult:
 
 @dataclass(frozen=True, slots=True)
 class ArithmeticBackend:
-    """A backend that needs no device and no data."""
+    """A backend that needs no device."""
 
     device = "arithmetic"
     kind = ""
@@ -144,7 +150,10 @@ class ArithmeticBackend:
     def open(self) -> None:
         """Do nothing: there is no device to open."""
 
-    def build(self, spec: RunSpec, report: ReportActivity) -> tuple[Compute, str]:
+    def build(
+        self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+    ) -> tuple[Compute, str]:
         """Return the run's exact arithmetic."""
         report("loading data")
-        return Arithmetic(spec), "numbers"
+        assert isinstance(blobs, BlobClient)
+        return Arithmetic(spec, BlobCache(spec, blobs)), "numbers"

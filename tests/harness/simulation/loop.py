@@ -34,6 +34,13 @@ class InvariantViolation(AssertionError):
     """A simulation violated an invariant."""
 
 
+class WouldBlock(Exception):
+    """Raised by a call in an executor instead of blocking: it is repeated once ``future`` is done."""
+
+    def __init__(self, future: asyncio.Future[Any]) -> None:
+        self.future = future
+
+
 class Process:
     """A simulated process: a queue of callbacks that do not run while it is frozen.
 
@@ -178,16 +185,18 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         early = start == self._now and self.random.random() < 0.5
         result = _outcome(func, args) if early else None
 
-        def finish() -> None:
+        def finish(result: tuple[T | None, Exception | None] | None) -> None:
             outcome = result or _outcome(func, args)
             if future.cancelled():
                 return
-            if isinstance(outcome[1], BaseException):
+            if isinstance(outcome[1], WouldBlock):
+                outcome[1].future.add_done_callback(lambda _: finish(None))
+            elif isinstance(outcome[1], BaseException):
                 future.set_exception(outcome[1])
             else:
                 future.set_result(outcome[0])  # type: ignore[arg-type]
 
-        self.call_at(start + duration, finish)
+        self.call_at(start + duration, finish, result)
         return future
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:

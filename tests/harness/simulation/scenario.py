@@ -10,6 +10,7 @@ from paramserver.base.identity import Consistency
 from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
+from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.faults import KINDS, Fault
 from tests.harness.simulation.network import MAX_SLOW_LATENCY
 
@@ -36,6 +37,8 @@ SERIAL_CRASH_RATE = 0.2
 """Fraction of scenarios in which shards crash one after another."""
 RESIZE_EVERY = 11
 """One in this many seeds has late shards, drains, and a client's table."""
+BLOBS_EVERY = 7
+"""In one of this many seeds, unless it is fault-free, workers fetch blobs from the driver."""
 MOVES_DURATION = 1.5
 """Seconds after a shard joins or starts to drain in which faults are likely to hit a move."""
 MAX_WORK = 0.3
@@ -134,6 +137,9 @@ def generate_scenario(seed: int) -> Scenario:
         scenario = _with_serial_crashes(rng, scenario)
     if seed % RESIZE_EVERY == RESIZE_EVERY - 1:
         scenario = _with_resizing(rng, scenario)
+    if seed % BLOBS_EVERY == BLOBS_EVERY - 1 and not scenario.is_fault_free:
+        recipe = SimulatedData(4, relayed=seed % 2 == 0).recipe()
+        scenario = replace(scenario, spec=scenario.spec.model_copy(update={"recipe": recipe}))
     kind, rest = seed % RUN_VARIANTS, seed // RUN_VARIANTS
     consistency = scenario.spec.table.consistency
     if kind == 0 and consistency == "bsp":

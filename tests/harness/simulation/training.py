@@ -22,6 +22,7 @@ from paramserver.training.driver.restarts import drive, latest_resume
 from paramserver.training.result import Result
 from paramserver.training.task import RunSolver, SolverOutcome
 from paramserver.wire.messages.run_document import RunDocument
+from tests.harness.simulation.blobs import SimulatedData
 
 MAX_RESTARTS = 1000
 
@@ -29,12 +30,17 @@ MAX_RESTARTS = 1000
 class ArithmeticTask:
     """A task with a fixed specification, whose model file is the flat weight vector."""
 
-    def __init__(self, spec: RunSpec) -> None:
+    def __init__(self, spec: RunSpec, directory: Path) -> None:
         self._spec = spec
+        self._blobs = SimulatedData.of(spec).write(directory)
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Return the fixed specification."""
         return self._spec
+
+    def blobs(self) -> Mapping[str, Path]:
+        """Return the files of the run's data."""
+        return self._blobs
 
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
         """Write the weights as one tensor."""
@@ -114,9 +120,14 @@ class SimulatedRun:
 
     def __init__(self, peer: Peer, spec: RunSpec, output: Path, interval: float) -> None:
         self._peer, self._spec, self._output = peer, spec, output
-        self._plan = Plan(ArithmeticTask(spec), spec.name, interval, keep_checkpoints=2)
+        self._plan = Plan(ArithmeticTask(spec, output), spec.name, interval, keep_checkpoints=2)
         self._driver: Driver | None = None
         self.state: RunDocument | None = None
+
+    @property
+    def spec(self) -> RunSpec:
+        """The specification of the current attempt."""
+        return self._driver._spec if self._driver is not None else self._spec
 
     @property
     def attempt(self) -> int:

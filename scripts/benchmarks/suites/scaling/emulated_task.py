@@ -24,6 +24,7 @@ from paramserver.spec.run import MAX_EXAMPLES, RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.training.task import (
     FULL_BATCH,
+    BlobFetcher,
     Compute,
     MicrobatchInfo,
     ReportActivity,
@@ -74,6 +75,10 @@ class EmulatedTask:
             data_fingerprint=FINGERPRINT,
         )
 
+    def blobs(self) -> Mapping[str, Path]:
+        """Return no blobs: the workers need no data."""
+        return {}
+
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
         """Write the weights."""
         temporary = path.with_suffix(".tmp")
@@ -113,7 +118,9 @@ class EmulatedDevice:
     def open(self) -> None:
         """Do nothing."""
 
-    def build(self, spec: RunSpec, report: ReportActivity) -> tuple[Compute, str]:
+    def build(
+        self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+    ) -> tuple[Compute, str]:
         """Return this device."""
         self._size = spec.table.size
         return cast(Compute, self), FINGERPRINT
