@@ -8,13 +8,17 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from nodes.data.blocks.manifest import SPLITS, SplitName
 from nodes.data.config import DataConfig
 from nodes.data.dataset import PIXEL_SCALE, Dataset
-from nodes.data.sampling import TEST_SPLIT_STREAM, VALIDATION_SPLIT_STREAM, hold_out
+from nodes.data.encoded import Encoded
+from nodes.data.progress import Progress
 from nodes.data.schema import Schema
+from nodes.data.splitting import TRAIN, Splitter
 from nodes.data.tables.features import FLOAT32_MAX, TableFeatures
-from nodes.data.transforms.scaling import Transform
+from nodes.data.transforms.scaling import Transform, chunks
 from nodes.data.types import Labels, RawFeatures
+from nodes.data.writer import BlockWriter
 from nodes.errors import DataError
 
 
@@ -38,13 +42,29 @@ def fits_float32(values: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
     return np.asarray(np.abs(values) <= FLOAT32_MAX)
 
 
-def _split(
-    rows: Examples, config: DataConfig, fraction: float, stream: int
-) -> tuple[Examples, Examples]:
-    """Split examples into (kept, held out), stratified by class in a classification; see `hold_out`."""
-    labels = rows.y if config.task == "classification" else None
-    kept, held = hold_out(labels, len(rows.x), fraction, stream, config.split_seed)  # type: ignore[arg-type]
-    return Examples(rows.x[kept], rows.y[kept]), Examples(rows.x[held], rows.y[held])
+@dataclass(frozen=True, eq=False)
+class _Selection:
+    """Some rows of raw features, which are copied only when they are read."""
+
+    x: RawFeatures
+    rows: npt.NDArray[np.intp]
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return len(self.rows), self.x.shape[1]
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        return self.x.dtype
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, rows: Any, /) -> Any:
+        return self.x[self.rows[rows]]
+
+    def __array__(self) -> npt.NDArray[Any]:
+        return np.asarray(self[:])
 
 
 def assemble(
@@ -60,11 +80,13 @@ def assemble(
     fill: bool = False,
     class_names: tuple[str, ...] = (),
     scale: float = PIXEL_SCALE,
+    **details: Any,
 ) -> Dataset:
-    """Hold out the missing splits, fit the feature transform and build the dataset.
+    """Hold out the missing splits, fit the feature transform and write the dataset to the cache.
 
     Features stay uint8 if all splits are uint8 and are not standardized; they are then scaled per
-    minibatch. Otherwise they are preprocessed here and stored as float32.
+    minibatch. Otherwise they are preprocessed here and stored as float32. They are read in chunks,
+    so they may be mapped from a file that is larger than memory.
 
     Args:
         name: The dataset's name, for messages.
@@ -78,42 +100,63 @@ def assemble(
         fill: Impute NaN with the feature's training mean.
         class_names: The class names; empty if the classes are integers from 0.
         scale: The factor for pixels.
+        **details: Further fields of the `Schema`.
 
     Raises:
         DataError: The training split or the requested validation split is empty.
+        NotReady: The cache cannot be written.
     """
-    if test is None:
-        train, test = _split(train, config, config.test, TEST_SPLIT_STREAM)
-    if validation is None and config.validation:
-        train, validation = _split(train, config, config.validation, VALIDATION_SPLIT_STREAM)
-        if not len(validation.x):
-            raise DataError(
-                f"{name}: data.validation = {config.validation:g} gives an empty validation split: "
-                "increase it"
-            )
-    elif validation is None:
-        validation = Examples(train.x[:0], train.y[:0])
-    if not len(train.x):
+    classes = config.task == "classification"
+    splitter = Splitter(
+        name,
+        config,
+        np.bincount(train.y) if classes else [len(train.y)],
+        test=test is None,
+        validation=validation is None,
+    )
+    if not splitter.sizes["train"]:
         raise DataError(f"{name}: the training split is empty: add rows, or lower data.test")
-    splits: list[Any] = [train.x, validation.x, test.x]
+    splits = splitter.assign(train.y.astype(np.int32, copy=False) if classes else len(train.y))
+    fitted = _Selection(train.x, np.flatnonzero(splits == TRAIN))
     if pixels:
-        imputer = Transform.fit(train.x, standardize=False, fill=fill)
-        transform = replace(imputer, scale=scale)
+        transform = replace(Transform.fit(fitted, standardize=False, fill=fill), scale=scale)
     else:
         one_hot = train.x.one_hot if isinstance(train.x, TableFeatures) else None
         transform = Transform.fit(
-            train.x, standardize=config.standardize, fill=fill, one_hot=one_hot
+            fitted, standardize=config.standardize, fill=fill, one_hot=one_hot
         )
-    if transform.mean is not None or any(x.dtype != np.uint8 for x in splits):
-        splits = [transform.apply(x) for x in splits]
-    train_x, validation_x, test_x = (np.ascontiguousarray(x) for x in splits)
-    return Dataset(
-        name=name,
-        schema=Schema(config.task, shape, outputs, class_names, transform),
-        train_x=train_x,
-        train_y=train.y,
-        validation_x=validation_x,
-        validation_y=validation.y,
-        test_x=test_x,
-        test_y=test.y,
-    )
+    del fitted
+    named: dict[SplitName, Examples | None] = {
+        "train": train,
+        "validation": validation,
+        "test": test,
+    }
+    given = {split: rows for split, rows in named.items() if rows is not None}
+    raw = transform.mean is None and all(rows.x.dtype == np.uint8 for rows in given.values())
+    schema = Schema(config.task, shape, outputs, class_names, transform, **details)
+    with BlockWriter(name, config, schema) as writer:
+        with Progress(f"preparing {name}", sum(len(rows.y) for rows in given.values())) as progress:
+            for split, rows in given.items():
+                for start, x in chunks(rows.x):
+                    span = slice(start, start + len(x))
+                    encoded = Encoded(x if raw else transform.apply(x))
+                    writer.add(splits[span] if split == "train" else split, encoded, rows.y[span])
+                    progress.advance(len(x))
+        return writer.finish()
+
+
+def from_arrays(name: str, schema: Schema, **splits: tuple[Any, Any]) -> Dataset:
+    """Write examples that are already split and preprocessed to the cache.
+
+    Args:
+        name: The dataset's name, for messages.
+        schema: The description of the examples.
+        **splits: ``train``, and optionally ``validation`` and ``test``, each with features [rows,
+            features] and labels or unscaled targets.
+    """
+    config = DataConfig(source="digits", standardize_target=False)
+    with BlockWriter(name, config, schema) as writer:
+        for split in SPLITS:
+            if split in splits:
+                writer.add(split, Encoded(splits[split][0]), splits[split][1])
+        return writer.finish()

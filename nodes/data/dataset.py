@@ -1,16 +1,22 @@
-"""An in-memory dataset, and minibatch extraction from it."""
+"""A prepared dataset, and minibatch extraction from it."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-import xxhash
 
+from nodes.data.blocks.cache import Cache
+from nodes.data.blocks.manifest import Manifest
+from nodes.data.blocks.order import EpochOrder
+from nodes.data.blocks.split import Split
+from nodes.data.blocks.store import BlockStore, Fetch
 from nodes.data.config import Task
-from nodes.data.sampling import permutation
 from nodes.data.schema import Schema
 from nodes.data.transforms.scaling import Transform
 from nodes.data.types import Features, Labels
@@ -18,47 +24,125 @@ from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import pluralize
 
 PIXEL_SCALE = 1.0 / 255.0
+MAX_CACHED_EPOCH_ORDERS = 3
+
+Augment = Callable[[Floats, int, int, npt.NDArray[np.int64]], None]
+"""Changes preprocessed training features [rows, features] in place.
+
+Its other arguments are the seed, the epoch and each row's index in the training split. A row's
+result must depend on nothing else, so that it is the same on whichever worker computes it.
+"""
 
 
 @dataclass(frozen=True, repr=False, eq=False)
 class Dataset:
-    """Training, validation and test splits in memory. All values are finite and all labels in range.
+    """Training, validation and test splits, read on demand from blocks in the data cache.
 
-    Features are [rows, features]. They are either float32 and already preprocessed, or uint8 and
-    preprocessed per minibatch; all splits have the same dtype. Labels are int32 class indices
-    [rows], or [rows, positions] for sequences. Regression targets are float32 [rows, outputs],
-    standardized if `schema.target` is set.
+    All values are finite and all labels in range. Labels are int32 class indices [rows], or [rows,
+    positions] for sequences. Regression targets are float32 [rows, outputs], standardized if
+    `schema.target` is set. In a text, there is a training row for every offset, and the label at
+    each position is the next character.
+
+    `train_x`, `train_y` and their like read a whole split into memory. The features are then
+    [rows, features]: either float32 and preprocessed, or integers to be multiplied by `scale`.
+    Training rows that fill more than one block are not in the order of the source.
 
     Attributes:
         name: The name used in messages.
         schema: The shapes, class names and preprocessing.
-        train_x: Training features.
-        train_y: Training labels or targets.
-        validation_x: Validation features; may have no rows.
-        validation_y: Validation labels or targets.
-        test_x: Test features; may have no rows.
-        test_y: Test labels or targets.
+        store: The blocks.
+        augment: Applied to every training minibatch.
     """
 
     name: str
     schema: Schema
-    train_x: Features
-    train_y: Labels
-    validation_x: Features
-    validation_y: Labels
-    test_x: Features
-    test_y: Labels
+    store: BlockStore
+    augment: Augment | None = None
+    _orders: OrderedDict[tuple[int, int], EpochOrder] = field(
+        default_factory=OrderedDict, init=False
+    )
+
+    @staticmethod
+    def open(digest: str, fetch: Fetch | None = None, name: str = "data") -> Dataset:
+        """Open a dataset that was prepared on this or on another machine.
+
+        Args:
+            digest: Its `fingerprint`.
+            fetch: Provides the manifest and the blocks that this machine's cache lacks.
+            name: The name used in messages.
+
+        Raises:
+            DataError: The manifest is invalid, or is not available.
+            NotReady: The cache is not writable.
+        """
+        store = BlockStore(Cache.default(), digest, fetch)
+        return Dataset(name, store.manifest.data_schema, store)
 
     def __repr__(self) -> str:
+        train, validation, test = len(self.train), len(self.validation), len(self.test)
+        if self.manifest.windows is not None:
+            sizes = (("validation", validation), ("test", test))
+            return (
+                f"<Dataset {self.name}: {train + self.features:,} training characters, "
+                f"vocabulary size {self.outputs:,}, {pluralize(self.examples, 'window')} of "
+                f"{self.features} per epoch{''.join(f', {n:,} for {s}' for s, n in sizes if n)}>"
+            )
         nouns = ("class", "classes") if self.task == "classification" else ("target",)
-        held_out = f"{len(self.test_x):,} test rows"
-        if len(self.validation_x):
-            held_out = f"{len(self.validation_x):,} validation and {held_out}"
-        separator = ", " if len(self.validation_x) else " and "
+        middle = f", {validation:,} validation" if validation else ""
         return (
-            f"<Dataset {self.name}: {len(self.train_x):,} training{separator}{held_out}, "
+            f"<Dataset {self.name}: {train:,} training{middle} and {test:,} test rows, "
             f"{pluralize(self.features, 'feature')}, {pluralize(self.outputs, *nouns)}>"
         )
+
+    @property
+    def manifest(self) -> Manifest:
+        """The list of the blocks, and statistics of the data."""
+        return self.store.manifest
+
+    @cached_property
+    def train(self) -> Split:
+        """The training split."""
+        return Split(self.store, "train")
+
+    @cached_property
+    def validation(self) -> Split:
+        """The validation split; may have no rows."""
+        return Split(self.store, "validation")
+
+    @cached_property
+    def test(self) -> Split:
+        """The test split; may have no rows."""
+        return Split(self.store, "test")
+
+    @property
+    def train_x(self) -> Features:
+        """All training features, read into memory."""
+        return self.train.features()
+
+    @property
+    def train_y(self) -> Labels:
+        """All training labels or targets, read into memory."""
+        return self.train.labels()
+
+    @property
+    def validation_x(self) -> Features:
+        """All validation features, read into memory."""
+        return self.validation.features()
+
+    @property
+    def validation_y(self) -> Labels:
+        """All validation labels or targets, read into memory."""
+        return self.validation.labels()
+
+    @property
+    def test_x(self) -> Features:
+        """All test features, read into memory."""
+        return self.test.features()
+
+    @property
+    def test_y(self) -> Labels:
+        """All test labels or targets, read into memory."""
+        return self.test.labels()
 
     @property
     def task(self) -> Task:
@@ -93,7 +177,7 @@ class Dataset:
     @property
     def examples(self) -> int:
         """The number of training examples per epoch."""
-        return len(self.train_x)
+        return self.manifest.windows or len(self.train)
 
     @property
     def test_targets(self) -> Labels | Doubles:
@@ -104,15 +188,15 @@ class Dataset:
     @property
     def scale(self) -> float:
         """The factor applied to the stored features per minibatch; 1 unless they are uint8."""
-        return self.transform.scale if self.train_x.dtype == np.uint8 else 1.0
+        return self.train.scale
 
     def class_counts(self) -> npt.NDArray[np.int64]:
         """Return the number of training examples per class."""
-        return np.bincount(self.train_y, minlength=self.outputs)
+        return self.train.class_counts()
 
     def order(self, seed: int, epoch: int) -> npt.NDArray[np.int64]:
-        """Return an epoch's shuffled training row indices, which depend only on seed and epoch."""
-        return permutation(seed, epoch, self.examples)
+        """Return the indices of all of an epoch's training rows, in the order of `minibatch`."""
+        return self._order(seed, epoch).rows(0, self.examples)
 
     def buffers(self, rows: int) -> tuple[Floats, Labels]:
         """Allocate zeroed feature and label arrays for a minibatch of ``rows`` examples.
@@ -121,49 +205,57 @@ class Dataset:
             float32 features [rows, features], and labels or targets with the dtype and trailing
             shape described in `Dataset`.
         """
-        x = np.zeros((rows, self.features), np.float32)
-        if self.task == "regression":
-            return x, np.zeros((rows, self.outputs), np.float32)
-        positions = self.schema.positions
-        return x, np.zeros(rows if positions == 1 else (rows, positions), np.int32)
+        return self.train.buffers(rows)
+
+    def minibatch(
+        self, seed: int, epoch: int, start: int, stop: int, x: Floats, y: npt.NDArray[Any]
+    ) -> None:
+        """Copy the training rows at positions ``[start, stop)`` of an epoch into ``x`` and ``y``.
+
+        The result depends only on the arguments and the manifest, and takes the same time at any
+        position. The blocks that follow are loaded in the background.
+
+        Raises:
+            DataError: A block is missing or damaged, and cannot be fetched.
+            IndexError: A position is beyond the epoch.
+        """
+        order = self._order(seed, epoch)
+        rows, blocks = order.rows(start, stop), self.train.blocks
+        if len(blocks) > 1 and (ahead := order.take_blocks_ahead()):
+            self.store.prefetch(blocks[number] for number in ahead)
+        self.train.gather(rows, x, y)
+        if self.augment is not None:
+            self.augment(x, seed, epoch, rows)
+            if self.manifest.reconstruct:
+                y[...] = x
 
     def batch(self, indices: npt.NDArray[np.int64], x: Floats, y: npt.NDArray[Any]) -> None:
-        """Copy the preprocessed training rows ``indices`` into ``x``, and their labels into ``y``.
+        """Copy the training rows ``indices``, preprocessed but not augmented, into ``x`` and ``y``.
 
         Raises:
             IndexError: An index is out of range.
         """
-        np.take(self.train_y, indices, axis=0, out=y)
-        if self.train_x.dtype == np.uint8:
-            self.transform.apply(np.take(self.train_x, indices, axis=0), x)
-        else:
-            np.take(self.train_x, indices, axis=0, out=x)
+        self.train.gather(indices, x, y)
 
     def validation_batch(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> None:
         """Copy the preprocessed validation rows ``[start, stop)`` into ``x`` and ``y``."""
-        y[...] = self.validation_y[start:stop]
-        self._prepare(self.validation_x[start:stop], x)
+        self.validation.read(start, stop, x, y)
 
     def test_batch(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> None:
         """Copy the preprocessed test rows ``[start, stop)`` into ``x`` and ``y``."""
-        y[...] = self.test_y[start:stop]
-        self._prepare(self.test_x[start:stop], x)
-
-    def _prepare(self, rows: Features, x: Floats) -> None:
-        if rows.dtype == np.uint8:
-            self.transform.apply(rows, x)
-        else:
-            x[...] = rows
+        self.test.read(start, stop, x, y)
 
     def fingerprint(self) -> str:
-        """Return a hex xxh3-128 hash of all splits, used to check that two runs have the same data."""
-        digest = xxhash.xxh3_128()
-        digest.update(f"{self.task} {self.outputs} {self.shape} {self.scale!r}".encode())
-        for array in (
-            *(self.train_x, self.train_y),
-            *(self.validation_x, self.validation_y),
-            *(self.test_x, self.test_y),
-        ):
-            digest.update(f"{array.dtype} {array.shape}".encode())
-            digest.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
-        return digest.hexdigest()
+        """Return the manifest's content hash, which covers the schema and every row."""
+        return self.store.digest
+
+    def _order(self, seed: int, epoch: int) -> EpochOrder:
+        order = self._orders.get((seed, epoch))
+        if order is None:
+            sizes = [block.rows for block in self.train.blocks]
+            order = self._orders[seed, epoch] = EpochOrder(
+                seed, epoch, sizes, self.manifest.windows
+            )
+            if len(self._orders) > MAX_CACHED_EPOCH_ORDERS:
+                self._orders.popitem(last=False)
+        return order

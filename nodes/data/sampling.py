@@ -1,4 +1,4 @@
-"""Deterministic shuffling and train/test splitting.
+"""Deterministic shuffling and sampling.
 
 All randomness comes from Philox4x32-10 (Salmon et al. 2011) rather than a library's shuffle, so
 results are identical on every machine and numpy version.
@@ -16,6 +16,10 @@ EPOCH_STREAM = 1
 TEST_SPLIT_STREAM = 2
 WEIGHTS_STREAM = 3
 VALIDATION_SPLIT_STREAM = 4
+SCATTER_STREAM = 8
+BLOCK_ORDER_STREAM = 9
+MAX_PHILOX_KEYS = 4096
+"""Larger shuffles expand one Philox key with SplitMix64, which is 20 times as fast in NumPy."""
 _MASK = 0xFFFFFFFF
 
 
@@ -38,8 +42,8 @@ def random_words(seed: int, stream: int, index: int, count: int) -> npt.NDArray[
 
 
 def permutation(seed: int, epoch: int, n: int) -> npt.NDArray[np.int64]:
-    """Return an epoch's permutation of ``range(n)``, which depends only on seed and epoch."""
-    return _shuffle(seed, EPOCH_STREAM, epoch, n)
+    """Return the order in which an epoch visits ``n`` rows that are stored in a single block."""
+    return shuffle(seed, EPOCH_STREAM, epoch, n)
 
 
 def sample_with_replacement(
@@ -49,46 +53,27 @@ def sample_with_replacement(
     return (_keys(seed, EPOCH_STREAM, epoch, n) % np.uint64(population)).astype(np.int64)
 
 
-def _shuffle(seed: int, stream: int, index: int, n: int) -> npt.NDArray[np.int64]:
-    # 64-bit keys almost never tie, and the stable sort keeps ties deterministic.
-    keys = _keys(seed, stream, index, n)
-    return np.argsort(keys, kind="stable").astype(np.int64, copy=False)
+def shuffle(seed: int, stream: int, index: int, n: int) -> npt.NDArray[np.int64]:
+    """Return a permutation of ``range(n)``; see `random_words` for the other arguments."""
+    if n <= MAX_PHILOX_KEYS:
+        # 64-bit keys almost never tie, and the stable sort keeps ties deterministic.
+        return np.argsort(_keys(seed, stream, index, n), kind="stable").astype(np.int64, copy=False)
+    # SplitMix64 (Steele, Lea and Flood 2014).
+    rows = np.arange(n, dtype=np.uint64)
+    keys = rows * np.uint64(0x9E3779B97F4A7C15)
+    keys += _keys(seed, stream, index, 1)
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+        keys ^= keys >> np.uint64(shift)
+        keys *= np.uint64(factor)
+    # With the row in their low bits the keys are distinct, so any fast sort gives the same result.
+    low = np.uint64((1 << n.bit_length()) - 1)
+    keys &= ~low
+    keys |= rows
+    keys.sort()
+    keys &= low
+    return keys.view(np.int64)
 
 
 def _keys(seed: int, stream: int, index: int, n: int) -> npt.NDArray[np.uint64]:
     pairs = random_words(seed, stream, index, 2 * n).astype(np.uint64)
     return (pairs[0::2] << np.uint64(32)) | pairs[1::2]
-
-
-def hold_out(
-    labels: npt.NDArray[np.integer] | None,
-    n: int,
-    fraction: float,
-    stream: int = TEST_SPLIT_STREAM,
-    seed: int = 0,
-) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """Split ``n`` rows into a training set and a held-out set.
-
-    Args:
-        labels: Class indices [n] to stratify by, or None. Each class keeps at least one training row.
-        n: The number of rows.
-        fraction: The fraction to hold out.
-        stream: Makes the test and validation splits independent.
-        seed: `data.split_seed`. It is not the run's seed, so that runs are compared on the same rows.
-
-    Returns:
-        The training row indices and the held-out row indices, both ascending.
-    """
-    if labels is None:
-        groups = [np.arange(n, dtype=np.int64)]
-    else:
-        groups = [np.flatnonzero(labels == label) for label in sorted(set(labels.tolist()))]
-    counts = [min(round(len(rows) * fraction), max(len(rows) - 1, 0)) for rows in groups]
-    held = [
-        rows[_shuffle(seed, stream, index, len(rows))[:count]]
-        for index, (rows, count) in enumerate(zip(groups, counts, strict=True))
-    ]
-    out = np.sort(np.concatenate(held)) if held else np.empty(0, np.int64)
-    kept = np.ones(n, bool)
-    kept[out] = False
-    return np.flatnonzero(kept), out

@@ -45,6 +45,8 @@ class TableLayout:
 class Schema:
     """The shape and preprocessing of a model's inputs, and the meaning of its outputs.
 
+    A dataset's manifest stores it as JSON, so pydantic must be able to serialize every field.
+
     Attributes:
         task: Classification or regression.
         shape: The shape of one example before flattening.

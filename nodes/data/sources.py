@@ -5,7 +5,6 @@ from __future__ import annotations
 import gzip
 import io
 from collections.abc import Callable
-from dataclasses import replace
 from importlib import resources
 from importlib.resources.abc import Traversable
 from pathlib import Path
@@ -15,41 +14,48 @@ import numpy as np
 from nodes.data.assemble import Examples, assemble
 from nodes.data.config import PATH_KEYS, DataConfig
 from nodes.data.dataset import Dataset
+from nodes.data.prepared import identify_files, load_prepared
+from nodes.data.readers.idx import find_images_file, find_labels_file
 from nodes.data.readers.images import load_images
-from nodes.data.readers.mnist import load_mnist
+from nodes.data.readers.mnist import find_mnist, load_mnist
 from nodes.data.readers.npz import load_npz
 from nodes.data.readers.tables import load_table
 from nodes.data.text.reader import load_text
-from nodes.data.transforms.reconstruction import with_reconstruction_targets
-from nodes.data.transforms.shifts import add_shifts
-from nodes.data.transforms.target import TargetScale
+from nodes.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
 
 DIGITS_SCALE = 1.0 / 16.0
 
 
 def load_dataset(config: DataConfig) -> Dataset:
-    """Read, validate, split and preprocess a dataset.
+    """Return a dataset from the cache, or else read, validate, split and preprocess it.
 
     Args:
         config: A recipe's `data` section.
 
     Returns:
-        The dataset, in memory.
+        The dataset. Its rows are read from the cache on demand.
 
     Raises:
         DataError: The data is missing or invalid. The message names the file and the line or row.
-        NotReady: The format needs an optional package that is not installed.
+        NotReady: The format needs an optional package that is not installed, or the cache cannot
+            be written.
     """
     config = resolve_paths(config)
-    dataset = _LOADERS[config.kind](config)
-    if config.shift_augmentation is not None:
-        dataset = add_shifts(dataset, config.shift_augmentation)
-    if config.reconstruct:
-        return with_reconstruction_targets(dataset)
-    if config.task == "regression" and config.standardize_target:
-        return _standardize_target(dataset)
-    return dataset
+    return load_prepared(config, lambda: _identify(config), lambda: _LOADERS[config.kind](config))
+
+
+def _identify(config: DataConfig) -> object:
+    """Return the identity of the files that a loader reads; see `load_prepared`."""
+    path = config.path
+    if config.kind == "mnist":
+        path = find_mnist(config)
+    elif config.kind == "text" and path is None:
+        path = find_shakespeare(config.root)
+    paths = [path, config.test_path, config.validation_path]
+    if config.kind == "mnist" and config.validation_path is not None:
+        paths.append(find_labels_file(find_images_file(config.validation_path)))
+    return identify_files(path for path in paths if path is not None)
 
 
 def resolve_paths(config: DataConfig) -> DataConfig:
@@ -81,18 +87,6 @@ def _not_found_message(path: Path, root: Path | None) -> str:
         return f"{name}: no such file in the current directory or in {root}"
     return (
         f"{name}: no such file: set PARAMSERVER_DATA to the directory that contains {name.parent}/"
-    )
-
-
-def _standardize_target(dataset: Dataset) -> Dataset:
-    """Standardize the regression targets of all splits with the training split's statistics."""
-    scale = TargetScale.fit(dataset.train_y)
-    return replace(
-        dataset,
-        schema=replace(dataset.schema, target=scale),
-        train_y=scale.apply(dataset.train_y),
-        validation_y=scale.apply(dataset.validation_y),
-        test_y=scale.apply(dataset.test_y),
     )
 
 

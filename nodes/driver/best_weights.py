@@ -40,7 +40,7 @@ async def restore_best_weights(task: RecipeTask, result: Result, directory: Path
 
 async def _evaluate(task: RecipeTask, weights: Floats) -> list[bytes]:
     """Return the metric states of the test split; the task can be cancelled between ranges."""
-    examples, payloads = len(task.dataset.test_x), []
+    examples, payloads = len(task.dataset.test), []
     engine = open_engine("numpy")
     compute = ModelCompute(engine, task.model, task.dataset, seed=task.recipe.seed, max_batch=1)
     for start in range(0, examples, EVAL_RANGE_SIZE):

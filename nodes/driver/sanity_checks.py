@@ -43,7 +43,7 @@ def untrained_loss(
         shares = counts[counts > 0] / counts.sum()
         constant = float(-(shares * np.log(shares)).sum())
     else:
-        constant = float(dataset.train_y.var(axis=0, dtype=np.float64).mean())
+        constant = float(np.mean(dataset.manifest.targets.variance))
     if model.size > MAX_PROBED_PARAMETERS:
         return constant
     found = max(constant, sample_loss(model, dataset, model.initial_weights(seed)))
@@ -51,8 +51,9 @@ def untrained_loss(
 
 
 def sample_loss(model: Model, dataset: Dataset, weights: Floats) -> float:
-    """Return the mean loss of ``weights`` on `SAMPLE_ROWS` evenly spaced training rows."""
-    rows = np.linspace(0, len(dataset.train_x) - 1, min(SAMPLE_ROWS, len(dataset.train_x)))
+    """Return the mean loss of ``weights`` on `SAMPLE_ROWS` rows of the first training block."""
+    available = dataset.train.blocks[0].rows
+    rows = np.linspace(0, available - 1, min(SAMPLE_ROWS, available))
     x, y = dataset.buffers(len(rows))
     dataset.batch(rows.astype(np.int64), x, y)
     with np.errstate(all="ignore"):
@@ -100,20 +101,20 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
             "data.label the right column?"
         )
     if dataset.task == "regression":
-        constant = dataset.train_y.min(axis=0) == dataset.train_y.max(axis=0)
+        constant = np.equal(dataset.manifest.targets.minimum, dataset.manifest.targets.maximum)
         if constant.any():
             which = join_first(
                 [str(number) for number in np.flatnonzero(constant)], MAX_LISTED_NAMES
             )
             lines.append(f"{name}: target {which} is the same in every training row")
-    elif dataset.schema.positions == 1 and 2 * dataset.outputs > max(len(dataset.train_x), 20):
+    elif dataset.schema.positions == 1 and 2 * dataset.outputs > max(len(dataset.train), 20):
         lines.append(
-            f"{name}: the label has {dataset.outputs:,} classes in {len(dataset.train_x):,} training "
+            f"{name}: the label has {dataset.outputs:,} classes in {len(dataset.train):,} training "
             'rows: if it is continuous, set data.task = "regression"'
         )
-    elif len(dataset.test_x) and dataset.schema.positions == 1:
+    elif len(dataset.test) and dataset.schema.positions == 1:
         rows = dataset.class_counts()
-        tested = np.bincount(dataset.test_y, minlength=dataset.outputs)
+        tested = dataset.test.class_counts()
         few = np.flatnonzero((rows > 0) & (tested == 0))
         if len(few):
             named = join_first([dataset.schema.labels[code] for code in few], MAX_LISTED_NAMES)
@@ -138,8 +139,8 @@ def _constant_label(dataset: Dataset) -> str | None:
     if dataset.task == "classification":
         there = np.flatnonzero(dataset.class_counts())
         return dataset.schema.labels[int(there[0])] if len(there) == 1 else None
-    labels, target = dataset.train_y, dataset.schema.target
-    if (labels.min(axis=0) < labels.max(axis=0)).any():
+    targets, scale = dataset.manifest.targets, dataset.schema.target
+    if targets.minimum != targets.maximum:
         return None
-    own = labels[0] if target is None else target.inverse(labels[0])
+    own = targets.minimum if scale is None else scale.inverse(np.array(targets.minimum))
     return ", ".join(f"{value:g}" for value in own)

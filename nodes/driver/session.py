@@ -177,7 +177,7 @@ class TrainingSession:
         task = RecipeTask(recipe, dataset)
         pretraining, model = task.pretraining, task.model
         for key in ("patience", "restore_best"):
-            if getattr(recipe.early_stopping, key) and not len(dataset.validation_x):
+            if getattr(recipe.early_stopping, key) and not len(dataset.validation):
                 raise ConfigurationError(
                     f"early_stopping.{key}: needs validation data: set data.validation, such as 0.1"
                 )

@@ -120,8 +120,8 @@ class RecipeTask:
             epochs=train.epochs + self.pretraining.epochs,
             pretraining=self.pretraining.layers(),
             examples=examples,
-            test_examples=0 if stopping.restore_best else len(self.dataset.test_x),
-            validation_examples=len(self.dataset.validation_x),
+            test_examples=0 if stopping.restore_best else len(self.dataset.test),
+            validation_examples=len(self.dataset.validation),
             early_stopping=EarlyStoppingSpec(**stopping.model_dump(exclude={"restore_best"})),
             untrained_loss=self.untrained_loss,
             data_fingerprint=self.dataset.fingerprint(),
@@ -196,7 +196,7 @@ class RecipeTask:
 
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
         """Return the metrics of `nodes.inference.metrics` on the test set; see `Task.test_report`."""
-        schema, examples = self.dataset.schema, len(self.dataset.test_x)
+        schema, examples = self.dataset.schema, len(self.dataset.test)
         if not all(payloads):
             raise DataError("no worker reported statistics for some test examples")
         state = merge_states([deserialize_state(payload, schema) for payload in payloads])

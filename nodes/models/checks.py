@@ -83,8 +83,8 @@ def check_data(vertices: Sequence[Vertex], heads: Sequence[Head], dataset: Datas
         expects = "model.loss: binary_cross_entropy expects targets in [0, 1]"
         if schema.target is not None:
             raise ModelError(f"{expects}: set data.standardize_target = false")
-        targets = dataset.train_y[:, start:stop]
-        low, high = targets.min(), targets.max()
+        targets = dataset.manifest.targets
+        low, high = min(targets.minimum[start:stop]), max(targets.maximum[start:stop])
         if low < 0 or high > 1:
             raise ModelError(f"{expects}, but found {low if low < 0 else high:g}")
     for vertex in vertices:
@@ -100,7 +100,9 @@ def check_data(vertices: Sequence[Vertex], heads: Sequence[Head], dataset: Datas
                 )
         if isinstance(layer, Embedding) and schema.positions == 1:
             columns = feature_indices(vertices, vertex.sources[0])
-            if columns is not None and not _valid_ids(dataset.train_x[:1024, columns], layer):
+            if columns is not None and not _valid_ids(
+                dataset.train.features(1024)[:, columns], layer
+            ):
                 raise ModelError(
                     f"{where} expects integer ids from 0 to {layer.vocab_size - 1}, but the data has "
                     "other values: set data.standardize = false, or increase vocab_size"

@@ -375,21 +375,15 @@ def _visible_units(model: Model, vertex: Vertex, method: Method, dataset: Datase
     """Return the default visible unit type for a layer, based on its input."""
     source = vertex.sources[0].vertex
     if source == INPUT_VERTEX:
-        low, high = _feature_range(dataset)
+        low, high = dataset.manifest.feature_range
         return "binary" if low >= 0 and high <= 1 else "gaussian"
     units = VISIBLE_UNITS.get(model.layers[source].activation, "gaussian")
     return units if method == "rbm" or units == "binary" else "gaussian"
 
 
-def _feature_range(dataset: Dataset) -> tuple[float, float]:
-    """Return the minimum and maximum feature value of the training data."""
-    x, scale = dataset.train_x, dataset.scale
-    return float(x.min()) * scale, float(x.max()) * scale
-
-
 def _check_range(visible: UnitType, dataset: Dataset) -> None:
     """Raise ModelError if the training data is not within [0, 1], as `visible` units require."""
-    low, high = _feature_range(dataset)
+    low, high = dataset.manifest.feature_range
     if low < 0 or high > 1:
         raise ModelError(
             f'pretrain.visible: "{visible}" units expect values in [0, 1], but the data spans '

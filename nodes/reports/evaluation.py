@@ -111,8 +111,8 @@ def _test_outputs(
     trained: TrainedModel, data: Dataset, forward: Forward | None
 ) -> Iterator[Doubles]:
     """Yield the model's outputs for the test split of `data`, in batches."""
-    for start in range(0, len(data.test_x), MAX_BATCH_ROWS):
-        stop = min(start + MAX_BATCH_ROWS, len(data.test_x))
+    for start in range(0, len(data.test), MAX_BATCH_ROWS):
+        stop = min(start + MAX_BATCH_ROWS, len(data.test))
         x, y = data.buffers(stop - start)
         data.test_batch(start, stop, x, y)
         yield trained.run_preprocessed(x, forward, start)
@@ -212,7 +212,7 @@ def _load_recipe_dataset(trained: TrainedModel, root: Path | None) -> Dataset:
             f"{trained.path}: {dataset.name} changed since training (its features, "
             "their scale or its classes differ): pass DATA"
         )
-    if not len(dataset.test_x):
+    if not len(dataset.test):
         raise DataError(f"{trained.path}: its recipe has no test split: pass DATA")
     return dataset
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
@@ -22,7 +21,6 @@ from paramserver.scheduler.evaluation import Split
 from paramserver.training.task import FULL_BATCH, MicrobatchInfo, StepResult
 from paramserver_kernels.engine.interface import Engine
 
-MAX_CACHED_EPOCH_ORDERS = 3
 EVAL_BATCH_SIZE = 1024
 MAX_STAGED_BYTES = 16 << 20
 """Maximum host memory for minibatches of local steps that the device has not processed yet."""
@@ -64,7 +62,7 @@ class ModelCompute:
         self._pretraining = pretraining
         self._dataset = dataset
         self._seed = seed
-        held = max(len(dataset.test_x), len(dataset.validation_x), 1)
+        held = max(len(dataset.test), len(dataset.validation), 1)
         self._accumulation_steps = accumulation_steps
         self._partial: Floats | None = None
         self._rows = max(
@@ -79,7 +77,6 @@ class ModelCompute:
             pretraining=pretraining,
             class_weights=class_weights,
         )
-        self._orders: OrderedDict[int, npt.NDArray[np.int64]] = OrderedDict()
         wanted = (
             min(max_batch * local.local_steps, MAX_STAGED_BYTES // (4 * dataset.features))
             if local
@@ -129,10 +126,10 @@ class ModelCompute:
         rows = len(span)
         if rows > len(self._x):
             self._x, self._y = self._dataset.buffers(rows)
-        order = self._order(epoch)[span.start : span.stop]
-        self._dataset.batch(order, self._x[:rows], self._y[:rows])
+        x, y = self._x[:rows], self._y[:rows]
+        self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y)
         position = BatchPosition(self._seed, epoch, span.start, info)
-        return self._learner.gradient(weights, self._x[:rows], self._y[:rows], out, position)
+        return self._learner.gradient(weights, x, y, out, position)
 
     def train_locally(
         self,
@@ -174,7 +171,6 @@ class ModelCompute:
         self, epoch: int, batches: Sequence[Span]
     ) -> Iterator[tuple[Floats, npt.NDArray[Any], BatchPosition]]:
         """Gather each minibatch into host memory that the device is no longer reading."""
-        order = self._order(epoch)
         used = ahead = 0
         for span in batches:
             rows = len(span)
@@ -184,7 +180,7 @@ class ModelCompute:
             if rows > len(self._x):
                 self._x, self._y = self._dataset.buffers(rows)
             x, y = self._x[used : used + rows], self._y[used : used + rows]
-            self._dataset.batch(order[span.start : span.stop], x, y)
+            self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y)
             used += rows
             ahead += 1
             yield x, y, BatchPosition(self._seed, epoch, span.start)
@@ -214,12 +210,4 @@ class ModelCompute:
         schema, outputs = self._dataset.schema, self._model.predictions(outputs)
         if schema.target is not None:
             outputs, targets = schema.target.inverse(outputs), schema.target.inverse(targets)
-        return compute_state(schema, outputs, targets, len(self._dataset.test_x))
-
-    def _order(self, epoch: int) -> npt.NDArray[np.int64]:
-        order = self._orders.get(epoch)
-        if order is None:
-            order = self._orders[epoch] = self._dataset.order(self._seed, epoch)
-            if len(self._orders) > MAX_CACHED_EPOCH_ORDERS:
-                self._orders.popitem(last=False)
-        return order
+        return compute_state(schema, outputs, targets, len(self._dataset.test))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
@@ -63,7 +64,10 @@ def echo(text: str) -> None:
     Control characters are escaped, and stream errors such as a broken pipe are ignored. See also
     `redirect_echo`.
     """
-    sink, text = _sink.get(), escape_controls(text)
+    sink, record, text = _sink.get(), _record.get(), escape_controls(text)
+    if record is not None:
+        record.append(text)
+    draw_status("")
     with contextlib.suppress(OSError, ValueError):
         if sink is not None:
             sink(text)
@@ -71,7 +75,36 @@ def echo(text: str) -> None:
             print(text, file=sys.stderr, flush=True)
 
 
+def draw_status(text: str) -> bool:
+    """Show a line that the next one overwrites, such as a progress bar; "" erases it.
+
+    Returns:
+        False if nothing is shown because `echo` does not write to a terminal.
+    """
+    with contextlib.suppress(OSError, ValueError):
+        if (text or _status.get()) and _sink.get() is None and sys.stderr and sys.stderr.isatty():
+            width = os.get_terminal_size(sys.stderr.fileno()).columns or 80
+            sys.stderr.write(f"\r\x1b[K{escape_controls(text)[: width - 1]}")
+            sys.stderr.flush()
+            _status.set(text)
+            return True
+    return False
+
+
 _sink: ContextVar[Callable[[str], None] | None] = ContextVar("sink", default=None)
+_record: ContextVar[list[str] | None] = ContextVar("record", default=None)
+_status: ContextVar[str] = ContextVar("status", default="")
+
+
+@contextlib.contextmanager
+def record_echo() -> Iterator[list[str]]:
+    """Also collect `echo` output in a list. Only the innermost of nested contexts gets it."""
+    lines: list[str] = []
+    token = _record.set(lines)
+    try:
+        yield lines
+    finally:
+        _record.reset(token)
 
 
 @contextlib.contextmanager

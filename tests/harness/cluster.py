@@ -279,7 +279,7 @@ def train_reference(
     subtract = OptimizerRunner(engine, OptimizerSpec("sgd"))
     state = tuple(aligned(trainable) for _ in range(state_count(optimizer.name)))
     pushed, summed = aligned(plan.task.model.size), aligned(plan.task.model.size)
-    examples, stride = len(dataset.train_x), train.batch_size * train.local_steps
+    examples, stride = dataset.examples, train.batch_size * train.local_steps
     schedule = [
         (epoch, Span(start, min(start + stride, examples)))
         for epoch in range(spec.epochs)

@@ -200,8 +200,10 @@ def _await_chain(coroutine: object) -> list[str]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _isolate_state_directory(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Use a temporary XDG_STATE_HOME, so that commands under test do not see the user's own runs."""
+    """Use a temporary XDG_STATE_HOME and data cache, so that tests do not touch the user's own."""
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+    os.environ["PARAMSERVER_CACHE_DIR"] = str(tmp_path_factory.mktemp("data-cache"))
+    os.environ.pop("PARAMSERVER_CACHE_SIZE", None)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -49,7 +49,7 @@ def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:
         keys["data.standardize_target"] = False
         if data.task == "classification":
             keys["data.classes"] = data.outputs
-        if not len(data.test_x):
+        if not len(data.test):
             keys["data.test"] = 0.0  # the default would hold out a test split
     else:
         arrays = _validate_arrays(data)

@@ -38,11 +38,7 @@ def load_mnist(config: DataConfig) -> Dataset:
     Raises:
         DataError: A file is missing, corrupt or inconsistent with the others, or the download fails.
     """
-    directory = config.path
-    if directory is None and config.root is not None and (config.root / "mnist").is_dir():
-        directory = config.root / "mnist"
-    if directory is None:
-        directory = download(cache_directory())
+    directory = find_mnist(config)
     train = _read_split(directory, "train")
     test = _read_split(directory, "t10k")
     if train.x.shape[1:] != test.x.shape[1:]:
@@ -57,6 +53,15 @@ def load_mnist(config: DataConfig) -> Dataset:
     shape, pixels = tuple(train.x.shape[1:]), config.rescale_pixels is not False
     splits = _flatten(train), _flatten(test), validation
     return assemble("mnist", config, *splits, outputs=CLASSES, shape=shape, pixels=pixels)
+
+
+def find_mnist(config: DataConfig) -> Path:
+    """Return the directory with the MNIST files, downloading them if necessary; see `load_mnist`."""
+    if config.path is not None:
+        return config.path
+    if config.root is not None and (config.root / "mnist").is_dir():
+        return config.root / "mnist"
+    return download(cache_directory())
 
 
 def cache_directory() -> Path:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -83,7 +82,7 @@ def load_npz(config: DataConfig) -> Dataset:
     if pixels is None and (pixels := looks_like_pixels(x.values)):
         echo(f"{x.location} looks like images: dividing by 255 unless data.rescale_pixels = false")
     names = encoder.names if encoder is not None else ()
-    data = assemble(
+    return assemble(
         config.path.stem,
         config,
         train,
@@ -93,8 +92,8 @@ def load_npz(config: DataConfig) -> Dataset:
         shape=tuple(int(n) for n in x.values.shape[1:]) or (1,),
         pixels=bool(pixels),
         class_names=() if names == tuple(map(str, range(len(names)))) else names,
+        text_labels=y.values.dtype.kind in "US",
     )
-    return replace(data, schema=replace(data.schema, text_labels=y.values.dtype.kind in "US"))
 
 
 def find_arrays(path: Path) -> dict[str, str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -61,7 +60,7 @@ def load_tables(config: DataConfig, open_file: Opener) -> Dataset:
         label_column = label if file.named else config.label
         return read_labeled_table(other, columns, label_column, encoder, config.missing, layout)
 
-    data = assemble(
+    return assemble(
         dataset_name(config.path),
         config,
         train,
@@ -72,9 +71,10 @@ def load_tables(config: DataConfig, open_file: Opener) -> Dataset:
         pixels=config.rescale_pixels is True,
         fill=config.missing == "mean",
         class_names=encoder.names if encoder is not None else (),
+        columns=columns,
+        label=label if file.named else "",
+        layout=layout,
     )
-    schema = replace(data.schema, columns=columns, label=label if file.named else "", layout=layout)
-    return replace(data, schema=schema)
 
 
 def read_labeled_table(

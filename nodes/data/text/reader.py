@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
+from nodes.data.blocks.manifest import SPLITS
 from nodes.data.config import DataConfig
+from nodes.data.dataset import Dataset
+from nodes.data.encoded import Encoded
 from nodes.data.readers.csv.text import encoding_error, open_text
 from nodes.data.schema import Schema
 from nodes.data.text.shakespeare import find_shakespeare
-from nodes.data.text.windows import Codes, TextDataset, disjoint_windows, sliding_windows
+from nodes.data.transforms import scaling
+from nodes.data.writer import BlockWriter
 from nodes.errors import DataError
 
 DEFAULT_CONTEXT_LENGTH = 64
@@ -19,8 +25,11 @@ UNICODE_SIZE = 0x110000
 """The number of Unicode code points."""
 MAX_VOCAB_SIZE = 1 << 16
 
+Codes = npt.NDArray[Any]
+"""A text as vocabulary indices [characters], uint8 or uint16."""
 
-def load_text(config: DataConfig) -> TextDataset:
+
+def load_text(config: DataConfig) -> Dataset:
     """Load `data.path`: a text file, or a directory whose ``.txt`` files are concatenated by name.
 
     Without a path, Tiny Shakespeare is used. Line endings are normalized to newlines, and the
@@ -50,22 +59,23 @@ def load_text(config: DataConfig) -> TextDataset:
     ):
         if required or len(part):
             _check_length(part, context, location)
-    x, y = sliding_windows(train, context)
-    validation_x, validation_y = disjoint_windows(validation, context)
-    test_x, test_y = disjoint_windows(test, context)
-    return TextDataset(
-        name=path.stem,
-        schema=Schema(
-            "classification", (context,), len(vocabulary), tuple(vocabulary), positions=context
-        ),
-        train_x=x,
-        train_y=y,
-        validation_x=validation_x,
-        validation_y=validation_y,
-        test_x=test_x,
-        test_y=test_y,
-        windows=config.windows_per_epoch or (len(train) - 1) // context,
+    schema = Schema(
+        "classification", (context,), len(vocabulary), tuple(vocabulary), positions=context
     )
+    with BlockWriter(path.stem, config, schema) as writer:
+        writer.add_training_text(train, config.windows_per_epoch or (len(train) - 1) // context)
+        for split, part in zip(SPLITS[1:], (validation, test), strict=True):
+            x, y = disjoint_windows(part, context)
+            for start, rows in scaling.chunks(x):
+                writer.add(split, Encoded(rows), y[start : start + len(rows)])
+        return writer.finish()
+
+
+def disjoint_windows(text: Codes, context: int) -> tuple[Codes, Codes]:
+    """Return views [windows, context] of the non-overlapping input windows and their targets."""
+    windows = max(len(text) - 1, 0) // context
+    used = windows * context
+    return text[:used].reshape(windows, context), text[1 : used + 1].reshape(windows, context)
 
 
 def read_windows(path: Path, schema: Schema, config: DataConfig) -> tuple[Codes, Codes]:

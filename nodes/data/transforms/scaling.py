@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
@@ -10,11 +11,11 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.data.config import Standardize
-from nodes.data.types import RawFeatures
+from nodes.data.types import RawFeatures, StoredDoubles
 from paramserver.base.arrays import Doubles, Floats
 
-BLOCK_ROWS = 8192
-"""Rows processed at a time, to avoid a float64 copy of a whole table."""
+CHUNK_VALUES = 1 << 18
+"""Values processed at a time, to avoid a float64 copy of a whole table."""
 CONSTANT_TOLERANCE_EPS = 16
 """A feature is treated as constant if its range is at most this many epsilons of its magnitude."""
 
@@ -34,9 +35,9 @@ class Transform:
     """
 
     scale: float = 1.0
-    mean: Doubles | None = None
-    factor: Doubles | None = None
-    fill: Doubles | None = None
+    mean: StoredDoubles | None = None
+    factor: StoredDoubles | None = None
+    fill: StoredDoubles | None = None
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Transform):
@@ -103,8 +104,8 @@ class Transform:
         """
         if out is None:
             out = np.empty(x.shape, np.float32)
-        for start, block in _blocks(x):
-            self._apply(block, out[start : start + BLOCK_ROWS])
+        for start, block in chunks(x):
+            self._apply(block, out[start : start + len(block)])
         return out
 
     def _apply(self, x: npt.NDArray[Any], out: Floats) -> None:
@@ -118,9 +119,11 @@ class Transform:
         out[...] = values
 
 
-def _blocks(x: RawFeatures) -> Iterator[tuple[int, npt.NDArray[Any]]]:
-    for start in range(0, len(x), BLOCK_ROWS):
-        yield start, np.asarray(x[start : start + BLOCK_ROWS])
+def chunks(x: RawFeatures) -> Iterator[tuple[int, npt.NDArray[Any]]]:
+    """Yield the rows of ``x`` as arrays of about `CHUNK_VALUES` values, each after its first row."""
+    rows = max(CHUNK_VALUES // max(math.prod(x.shape[1:]), 1), 1)
+    for start in range(0, len(x), rows):
+        yield start, np.asarray(x[start : start + rows])
 
 
 def _moments(x: RawFeatures) -> tuple[Doubles, Doubles, Doubles, Doubles, npt.NDArray[np.bool_]]:
@@ -132,7 +135,7 @@ def _moments(x: RawFeatures) -> tuple[Doubles, Doubles, Doubles, Doubles, npt.ND
     count = np.zeros(x.shape[1])
     low, high = np.full(x.shape[1], np.inf), np.full(x.shape[1], -np.inf)
     total: Doubles | None = None
-    for _, block in _blocks(x):
+    for _, block in chunks(x):
         present = ~np.isnan(block)
         count += present.sum(axis=0)
         low = np.fmin(low, np.fmin.reduce(block, axis=0))
@@ -142,7 +145,7 @@ def _moments(x: RawFeatures) -> tuple[Doubles, Doubles, Doubles, Doubles, npt.ND
     count = np.maximum(count, 1.0)
     mean = total / count
     squares: Doubles | None = None
-    for _, block in _blocks(x):
+    for _, block in chunks(x):
         squares = _accumulate(squares, np.square(np.where(np.isnan(block), 0.0, block - mean)))
     assert squares is not None
     kind = x.dtype if x.dtype.kind == "f" else np.dtype(np.float64)

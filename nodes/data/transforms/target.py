@@ -23,14 +23,6 @@ class TargetScale:
     mean: tuple[float, ...]
     std: tuple[float, ...]
 
-    @classmethod
-    def fit(cls, y: npt.NDArray[Any]) -> TargetScale:
-        """Fit the scale to training targets [rows, targets]; a constant target maps to exactly 0."""
-        low, constant = y.min(axis=0), y.min(axis=0) == y.max(axis=0)
-        mean = np.where(constant, low, y.mean(axis=0, dtype=np.float64))
-        std = np.where(constant, 1.0, y.std(axis=0, dtype=np.float64))
-        return cls(tuple(mean.tolist()), tuple(std.tolist()))
-
     def apply(self, y: npt.NDArray[Any]) -> Floats:
         """Standardize targets [rows, targets]."""
         scaled: Floats = ((y - np.array(self.mean)) / np.array(self.std)).astype(np.float32)

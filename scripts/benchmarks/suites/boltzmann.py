@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from nodes.data import Dataset
+from nodes.data.assemble import from_arrays
 from nodes.data.schema import Schema
 from nodes.models import Model
 from nodes.pretraining.config import PretrainConfig
@@ -24,7 +24,7 @@ def build_pretraining(model: Model) -> Pretraining:
     """Return the RBM pretraining plan for a model's first layer, for inputs in [0, 1]."""
     x, y = np.zeros((1, model.inputs), np.float32), np.zeros(1, np.int32)
     schema = Schema("classification", (model.inputs,), model.outputs)
-    dataset = Dataset("random", schema, x, y, x[:0], y[:0], x[:0], y[:0])
+    dataset = from_arrays("random", schema, train=(x, y))
     config = PretrainConfig(method="rbm", epochs=(1,), visible=("binary",))
     return Pretraining(model.config, config, dataset)
 

@@ -8,7 +8,12 @@ from pydantic import ValidationError
 from sklearn.datasets import load_digits, load_iris
 
 from nodes.data import DataConfig, load_dataset
-from nodes.data.sampling import hold_out
+from nodes.data.splitting import TRAIN, Splitter
+
+
+def hold_out(labels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    splits = Splitter("rows", DataConfig(source="iris"), np.bincount(labels)).assign(labels)
+    return splits == TRAIN, splits != TRAIN
 
 
 def test_digits_matches_scikit_learn() -> None:
@@ -16,7 +21,7 @@ def test_digits_matches_scikit_learn() -> None:
     images, labels = load_digits(return_X_y=True)
     assert (len(data.train_x), len(data.test_x)) == (1438, 359)
     assert (data.shape, data.outputs, data.scale) == ((8, 8), 10, 1 / 16)
-    kept, held = hold_out(labels, len(labels), 0.2)
+    kept, held = hold_out(labels)
     for x, y, rows in ((data.train_x, data.train_y, kept), (data.test_x, data.test_y, held)):
         assert (x.dtype, y.dtype) == (np.uint8, np.int32)
         np.testing.assert_array_equal(x, images[rows])
@@ -31,7 +36,7 @@ def test_iris_matches_scikit_learn() -> None:
     assert (len(data.train_x), len(data.test_x), data.outputs) == (120, 30, 3)
     assert data.class_names == ("setosa", "versicolor", "virginica")
     assert np.bincount(data.test_y).tolist() == [10, 10, 10]
-    kept, held = hold_out(labels, len(labels), 0.2)
+    kept, held = hold_out(labels)
     for x, y, rows in ((data.train_x, data.train_y, kept), (data.test_x, data.test_y, held)):
         assert (x.dtype, y.dtype) == (np.float32, np.int32)
         np.testing.assert_array_equal(x, features[rows].astype(np.float32))

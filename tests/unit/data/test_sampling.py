@@ -1,9 +1,8 @@
 import numpy as np
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.data.sampling import EPOCH_STREAM, TEST_SPLIT_STREAM, hold_out, permutation, random_words
+from nodes.data.sampling import EPOCH_STREAM, TEST_SPLIT_STREAM, permutation, random_words
 
 
 @given(st.integers(0, 2**63 - 1), st.integers(0, 10_000), st.integers(0, 300))
@@ -36,25 +35,3 @@ def test_random_streams_do_not_overlap() -> None:
         for index in (0, 1, 2**33)
     ]
     assert len({word for stream in streams for word in stream.tolist()}) > 6 * 64 - 3
-
-
-def test_stratified_split_preserves_class_proportions() -> None:
-    labels = np.repeat(np.arange(3, dtype=np.int32), [100, 50, 10])
-    kept, held = hold_out(labels, 160, 0.2)
-    assert np.bincount(labels[held]).tolist() == [20, 10, 2]
-    assert sorted([*kept.tolist(), *held.tolist()]) == list(range(160))
-    again = hold_out(labels, 160, 0.2)
-    np.testing.assert_array_equal(held, again[1])
-
-
-@pytest.mark.parametrize("fraction", [0.2, 0.6, 0.95])
-def test_every_class_keeps_a_training_row(fraction: float) -> None:
-    labels = np.array([0, 1, 1, 2, 2, 2, 2, 2], np.int32)
-    kept, _ = hold_out(labels, 8, fraction)
-    assert set(labels[kept]) == {0, 1, 2}
-
-
-@pytest.mark.parametrize(("fraction", "count"), [(0.0, 0), (0.3, 30)])
-def test_unstratified_split(fraction: float, count: int) -> None:
-    kept, held = hold_out(None, 100, fraction)
-    assert (len(kept), len(held)) == (100 - count, count)

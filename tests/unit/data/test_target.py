@@ -7,7 +7,7 @@ import pytest
 
 import nodes
 from nodes.data import DataConfig, Dataset, load_dataset
-from nodes.data.transforms.target import TargetScale
+from nodes.data.blocks.statistics import Moments
 from nodes.models import Model
 from nodes.models.config import ModelConfig
 from nodes.models.file import write_model
@@ -54,5 +54,5 @@ def test_predictions_are_in_original_units(tmp_path: Path) -> None:
 def test_inverse_round_trips_at_any_magnitude() -> None:
     for size in (1e-30, 1.0, 1e30):
         y = (np.array([[1.0], [2.0], [4.0]]) * size).astype(np.float32)
-        scale = TargetScale.fit(y)
+        scale = Moments.of(y).scale()
         np.testing.assert_allclose(scale.inverse(scale.apply(y)), y, rtol=1e-6)

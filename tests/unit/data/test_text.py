@@ -6,10 +6,9 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from nodes.data import DataConfig, load_dataset
+from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.data.readers.rows import read_features, read_labeled
 from nodes.data.sampling import permutation
-from nodes.data.text.windows import TextDataset
 from nodes.errors import DataError
 from nodes.recipe.loading import load_recipe
 from paramserver.config.error_messages import format_first_error
@@ -23,13 +22,11 @@ def write_text(directory: Path, text: str | bytes = TEXT, name: str = "a.txt") -
     return path
 
 
-def load(path: Path, **keys: object) -> TextDataset:
-    data = load_dataset(DataConfig.model_validate({"source": "text", "path": path, **keys}))
-    assert isinstance(data, TextDataset)
-    return data
+def load(path: Path, **keys: object) -> Dataset:
+    return load_dataset(DataConfig.model_validate({"source": "text", "path": path, **keys}))
 
 
-def as_text(data: TextDataset, row: np.ndarray) -> str:
+def as_text(data: Dataset, row: np.ndarray) -> str:
     return "".join(data.class_names[int(code)] for code in row)
 
 
@@ -77,13 +74,9 @@ def test_non_text_datasets_use_a_permutation() -> None:
     assert (data.order(7, 3) == permutation(7, 3, len(data.train_x))).all()
 
 
-def test_windows_are_views_of_one_copy(tmp_path: Path) -> None:
+def test_the_training_text_is_stored_once(tmp_path: Path) -> None:
     data = load(write_text(tmp_path, TEXT * 100), context_length=64)
-    text = data.train_x.base
-    while text is not None and text.base is not None:
-        text = text.base
-    assert text is not None
-    assert text.nbytes == len(TEXT) * 100
+    assert sum(block.size for block in data.train.blocks) < len(TEXT) * 100
     assert data.class_counts().sum() == len(data.train_x)
 
 

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from nodes.data import DataConfig, Dataset, load_dataset
+from nodes.data.assemble import from_arrays
 from nodes.errors import DataError
 from nodes.inference.metric_state import deserialize_state
 from nodes.models import Model, ModelConfig
@@ -102,10 +103,13 @@ def test_a_worker_evaluates_the_split_it_is_asked_for() -> None:
     )
     assert whole.sums["accuracy"] == sum(microbatch.sums["accuracy"] for microbatch in microbatches)
     assert compute.evaluate(None, 0, 24).sums["loss"] != pytest.approx(whole.sums["loss"])
-    swapped = Dataset(
-        data.name, data.schema, data.train_x, data.train_y, data.test_x, data.test_y,
-        data.validation_x, data.validation_y,
-    )  # fmt: skip
+    swapped = from_arrays(
+        data.name,
+        data.schema,
+        train=(data.train_x, data.train_y),
+        validation=(data.test_x, data.test_y),
+        test=(data.validation_x, data.validation_y),
+    )
     tested = compute_on(swapped).evaluate(weights, 0, 24)
     assert deserialize_state(tested.measured, data.schema).rows == 24, (
         "only test examples are measured"

@@ -10,6 +10,7 @@ from pydantic import ValidationError
 
 import nodes
 from nodes.data import Dataset, Schema
+from nodes.data.assemble import from_arrays
 from nodes.data.transforms.scaling import Transform
 from nodes.data.transforms.target import TargetScale
 from nodes.errors import ModelError
@@ -373,7 +374,7 @@ def test_binary_cross_entropy_requires_unscaled_targets(rng: np.random.Generator
     config = ModelConfig.model_validate({"layers": [{}], "loss": "binary_cross_entropy"})
 
     def data(schema: Schema, y: Any) -> Dataset:
-        return Dataset("rows", schema, x, y, x[:0], y[:0], x[:0], y[:0])
+        return from_arrays("rows", schema, train=(x, y))
 
     with pytest.raises(ModelError, match=r"data\.standardize_target = false"):
         Model.for_dataset(config, data(schema, y[:, None]))
@@ -389,7 +390,7 @@ def test_embedding_ids_must_be_in_vocabulary(rng: np.random.Generator) -> None:
     config = ModelConfig.model_validate({"layers": layers})
     x, y = rng.integers(0, 6, (40, 3)).astype(np.float32), np.zeros(40, np.int32)
     x[0] = 5
-    data = Dataset("rows", Schema("classification", (3,), 2), x, y, x[:0], y[:0], x[:0], y[:0])
+    data = from_arrays("rows", Schema("classification", (3,), 2), train=(x, y))
     with pytest.raises(ModelError, match=r"integer ids from 0 to 4.*data\.standardize = false"):
         Model.for_dataset(config, data)
 
@@ -409,7 +410,7 @@ def test_standardized_masks_and_ids_are_rejected(rng: np.random.Generator) -> No
         transform = Transform.fit(x, one_hot=np.arange(9) < kept)
         ready = transform.apply(x)
         schema = Schema("classification", (9,), 2, transform=transform)
-        data = Dataset("rows", schema, ready, y, x[:0], y[:0], x[:0], y[:0])
+        data = from_arrays("rows", schema, train=(ready, y))
         if message is None:
             Model.for_dataset(config, data)
             continue

@@ -1,0 +1,108 @@
+"""A block of examples, and its file format.
+
+A block is a safetensors file (https://github.com/huggingface/safetensors#format) with the tensors
+``dense`` and ``labels``, and ``indptr``, ``indices`` and ``values`` if it has sparse features. A
+block of training text has only ``text``. The library is not used here, because it copies tensors
+instead of mapping them.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import mmap
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.data.blocks.manifest import Manifest
+from nodes.data.encoded import Encoded, Rows, Sparse, take
+
+Tensors = Mapping[str, npt.NDArray[Any]]
+
+_DTYPES = {"F32": "<f4", "U8": "u1", "U16": "<u2", "I32": "<i4", "I64": "<i8"}
+_DTYPE_NAMES = {np.dtype(code): name for name, code in _DTYPES.items()}
+_ALIGNMENT = 64
+
+
+@dataclass(frozen=True, eq=False)
+class Block:
+    """Examples in their stored form. ``block[rows]`` selects rows.
+
+    Attributes:
+        x: The features.
+        y: Class indices [rows] or [rows, positions], or unscaled float32 targets [rows, targets].
+    """
+
+    x: Encoded
+    y: npt.NDArray[Any]
+
+    def __len__(self) -> int:
+        return len(self.y)
+
+    def __getitem__(self, rows: Rows) -> Block:
+        return Block(self.x[rows], take(self.y, rows))
+
+    @property
+    def nbytes(self) -> int:
+        """The stored size of the rows in bytes; the sum over any division of them."""
+        sparse = self.x.sparse
+        entries = 0 if sparse is None else len(sparse) + len(sparse.values)
+        return self.x.dense.nbytes + self.y.nbytes + 8 * entries
+
+    @staticmethod
+    def concatenate(parts: Sequence[Block]) -> Block:
+        """Stack the rows of one or more blocks."""
+        x = Encoded.concatenate([part.x for part in parts])
+        return Block(x, np.concatenate([part.y for part in parts]))
+
+    def tensors(self) -> Tensors:
+        """Return the tensors of the block's file."""
+        tensors = {"dense": self.x.dense, "labels": self.y}
+        if (sparse := self.x.sparse) is not None:
+            tensors["indptr"] = sparse.indptr.astype(np.int64, copy=False)
+            tensors["indices"] = sparse.indices.astype(np.int32, copy=False)
+            tensors["values"] = sparse.values
+        return tensors
+
+    @staticmethod
+    def from_tensors(tensors: Tensors, manifest: Manifest) -> Block:
+        """Return the examples in a block's file, without copying them."""
+        if "text" in tensors:  # one window, and the characters that follow, for every offset
+            views, context = np.lib.stride_tricks.sliding_window_view, manifest.data_schema.features
+            text = tensors["text"]
+            return Block(Encoded(views(text[:-1], context)), views(text[1:], context))
+        sparse = None
+        if manifest.sparse_width:
+            indptr, indices, values = (tensors[name] for name in ("indptr", "indices", "values"))
+            sparse = Sparse(indptr, indices, values, manifest.sparse_width)
+        return Block(Encoded(tensors["dense"], sparse), tensors["labels"])
+
+
+def serialize(tensors: Tensors) -> bytes:
+    """Return tensors as a safetensors file, which depends on nothing else."""
+    header, parts, offset = {}, [], 0
+    # Wider types come first, so that every tensor is aligned.
+    for name in sorted(tensors, key=lambda name: (-tensors[name].itemsize, name)):
+        array = np.ascontiguousarray(tensors[name])
+        span = [offset, offset := offset + array.nbytes]
+        dtype = _DTYPE_NAMES[array.dtype]
+        header[name] = {"dtype": dtype, "shape": array.shape, "data_offsets": span}
+        parts.append(array.reshape(-1).view(np.uint8).data)
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-(8 + len(text)) % _ALIGNMENT)
+    return b"".join([len(text).to_bytes(8, "little"), text, *parts])
+
+
+def deserialize(content: bytes | mmap.mmap) -> Tensors:
+    """Return read-only views of the tensors in the result of `serialize`."""
+    start = 8 + int.from_bytes(content[:8], "little")
+    return {
+        name: np.frombuffer(
+            content, _DTYPES[t["dtype"]], math.prod(t["shape"]), start + t["data_offsets"][0]
+        ).reshape(t["shape"])
+        for name, t in json.loads(content[8:start]).items()
+    }

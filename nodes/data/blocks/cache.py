@@ -1,0 +1,226 @@
+"""The size-bounded cache of prepared datasets, shared by all of a user's processes.
+
+    datasets/HASH/manifest.json       HASH is the manifest's content hash
+    datasets/HASH/BLOCK.safetensors   BLOCK is the block's content hash
+    datasets/HASH/KEY.json            the name of a source, and the notes from preparing it
+    datasets/tmp-…/                   a preparation in progress, or a reader's temporary files
+    sources/KEY                       a link to that file; KEY is a hash of a source and its settings
+
+A process holds a shared lock on each directory that it uses, and eviction needs an exclusive one.
+The kernel releases locks, so a killed process leaves nothing that cannot be evicted. Files are not
+synced: checksums find what a power failure damaged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import secrets
+import shutil
+import time
+import weakref
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import ByteSize, TypeAdapter, ValidationError
+
+from paramserver.errors import ConfigurationError, NotReady
+from paramserver_kernels.device.cache import user_directory, write_atomic
+
+DIRECTORY_VARIABLE = "PARAMSERVER_CACHE_DIR"
+SIZE_VARIABLE = "PARAMSERVER_CACHE_SIZE"
+DEFAULT_SIZE = 32 << 30
+"""The default bound in bytes."""
+MIN_FREE_BYTES = 1 << 30
+"""Unused datasets are also evicted while the disk has less free space than this."""
+TRIM_BYTES = 1 << 20
+TRIM_INTERVAL = 60.0
+"""Adding less than `TRIM_BYTES` scans the cache only once in this many seconds."""
+LOCK_TIMEOUT = 30.0
+"""Seconds to wait for a directory that another process is evicting."""
+TEMPORARY_PREFIX = "tmp-"
+
+
+class Lease:
+    """A directory of the cache that is not evicted until `release` or garbage collection.
+
+    Attributes:
+        path: The directory, which is created if necessary.
+
+    Raises:
+        OSError: The directory cannot be created or locked.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        deadline = time.monotonic() + LOCK_TIMEOUT
+        while True:
+            path.mkdir(parents=True, exist_ok=True)
+            with contextlib.suppress(FileNotFoundError):
+                if (descriptor := _lock(path, fcntl.LOCK_SH)) is not None:
+                    break
+            if time.monotonic() > deadline:
+                raise OSError(errno.EBUSY, f"another process keeps {path.name} locked")
+            time.sleep(0.01)
+        self._close = weakref.finalize(self, os.close, descriptor)
+        with contextlib.suppress(OSError):
+            os.utime(path)  # the time of last use
+
+    def release(self) -> None:
+        """Allow the directory to be evicted."""
+        self._close()
+
+
+@dataclass(frozen=True)
+class Cache:
+    """The cache of prepared datasets. The least recently used ones are evicted first.
+
+    Attributes:
+        directory: Its location.
+        limit: Its bound in bytes. Only the datasets that are in use can exceed it.
+    """
+
+    directory: Path
+    limit: int = DEFAULT_SIZE
+
+    @staticmethod
+    def default() -> Cache:
+        """Return this machine's cache, as set by `DIRECTORY_VARIABLE` and `SIZE_VARIABLE`.
+
+        Raises:
+            ConfigurationError: The size is invalid.
+            NoWritableDirectory: No directory is set, and the default ones are not writable.
+        """
+        directory, size = os.environ.get(DIRECTORY_VARIABLE), os.environ.get(SIZE_VARIABLE)
+        try:
+            limit = int(TypeAdapter(ByteSize).validate_python(size)) if size else DEFAULT_SIZE
+        except ValidationError:
+            raise ConfigurationError(
+                f"{SIZE_VARIABLE}: must be a size such as 50GB, not {size!r}"
+            ) from None
+        if not directory:
+            return Cache(user_directory("cache", "data"), limit)
+        return Cache(Path(directory).expanduser().absolute(), limit)
+
+    def path(self, digest: str) -> Path:
+        """Return the directory of the dataset whose manifest has this hash; it may not exist."""
+        return self.directory / "datasets" / digest
+
+    def lease(self, digest: str) -> Lease:
+        """Create a dataset's directory if necessary, and protect it from eviction.
+
+        Raises:
+            NotReady: The cache is not writable.
+        """
+        with self.writing():
+            return Lease(self.path(digest))
+
+    @contextlib.contextmanager
+    def scratch(self) -> Iterator[Path]:
+        """Provide an empty directory for large temporary files, and delete it afterward.
+
+        Raises:
+            NotReady: The cache is not writable.
+        """
+        lease = self.lease(TEMPORARY_PREFIX + secrets.token_hex(8))
+        try:
+            yield lease.path
+        finally:
+            shutil.rmtree(lease.path, ignore_errors=True)
+            lease.release()
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[None]:
+        """Convert an `OSError`, such as that of a full disk, to `NotReady`."""
+        try:
+            yield
+        except OSError as error:
+            raise NotReady(
+                f"cannot write to the data cache {self.directory}: {error.strerror or error}: free "
+                f"some disk space, or set {DIRECTORY_VARIABLE} to another directory"
+            ) from None
+
+    def recall(self, key: str) -> tuple[str, bytes] | None:
+        """Return the hash and the record that `remember` stored under ``key``, or None."""
+        try:
+            path = (self.directory / "sources" / key).resolve()
+            return path.parent.name, path.read_bytes()
+        except OSError:
+            return None
+
+    def remember(self, key: str, digest: str, record: bytes) -> None:
+        """Link a source's key to a leased dataset. A failure only costs another preparation."""
+        link, path = self.directory / "sources" / key, self.path(digest) / f"{key}.json"
+        with contextlib.suppress(OSError):
+            write_atomic(path, record)
+            link.parent.mkdir(exist_ok=True)
+            link.unlink(missing_ok=True)
+            link.symlink_to(".." / path.relative_to(self.directory))
+
+    def make_room(self, needed: int) -> None:
+        """Evict unused datasets, and the files of killed processes, until ``needed`` bytes fit."""
+        stamp, now = self.directory / "trimmed", time.time()
+        with contextlib.suppress(OSError):
+            recent = 0 <= now - stamp.stat().st_mtime < TRIM_INTERVAL
+            if recent and needed < min(TRIM_BYTES, self.limit >> 10):
+                return
+        with contextlib.suppress(OSError):
+            entries = sorted(self._entries())
+            used, free = sum(size for *_, size in entries), shutil.disk_usage(self.directory).free
+            excess = needed + max(used - self.limit, MIN_FREE_BYTES - free)
+            for last_use, path, size in entries:
+                if (excess > 0 or not last_use) and _evict(path):
+                    excess -= size
+            stamp.touch()
+            for link in (self.directory / "sources").iterdir():
+                if link.is_symlink() and not link.exists():
+                    link.unlink()
+
+    def _entries(self) -> Iterator[tuple[float, Path, int]]:
+        """Yield each directory's time of last use (0 if it is temporary), path and size."""
+        for path in (self.directory / "datasets").iterdir():
+            temporary = path.name.startswith(TEMPORARY_PREFIX)
+            if not temporary and len(path.name) != 64:
+                continue  # not ours: the user may have chosen a directory with other files
+            size = 0
+            with contextlib.suppress(OSError), os.scandir(path) as files:
+                for file in files:
+                    with contextlib.suppress(OSError):
+                        size += file.stat().st_size
+                yield 0.0 if temporary else path.stat().st_mtime, path, size
+
+
+def _lock(path: Path, kind: int) -> int | None:
+    """Return a descriptor that locks a directory; None if it is locked, or was just replaced."""
+    # A file is locked instead of the directory, which NFS cannot open for writing.
+    descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT, 0o666)
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+        if os.path.samestat(os.fstat(descriptor), (path / "lock").stat()):
+            return descriptor
+    except (BlockingIOError, FileNotFoundError):
+        pass
+    except BaseException:
+        os.close(descriptor)
+        raise
+    os.close(descriptor)
+    return None
+
+
+def _evict(path: Path) -> bool:
+    """Delete a directory unless it is in use; return True if it was deleted."""
+    try:
+        descriptor = _lock(path, fcntl.LOCK_EX)
+        if descriptor is None:
+            return False
+        try:  # renamed first, so that a process that wants it need not wait for the deletion
+            doomed = path.rename(path.with_name(TEMPORARY_PREFIX + secrets.token_hex(8)))
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return False
+    shutil.rmtree(doomed, ignore_errors=True)
+    return True

@@ -1,0 +1,55 @@
+"""Shows the progress of a slow stage of data preparation."""
+
+from __future__ import annotations
+
+import time
+from typing import Self
+
+from paramserver.base.wording import draw_status, echo, record_echo
+
+DELAY = 1.0
+"""Seconds before a bar appears, so that small data shows none."""
+REDRAW_INTERVAL = 0.2
+LINE_INTERVAL = 10.0
+"""Seconds between progress lines if stderr is not a terminal."""
+BAR_WIDTH = 20
+
+
+class Progress:
+    """A progress bar on a terminal, and an occasional line elsewhere; a context manager.
+
+    Args:
+        stage: What is being done, such as "reading rows.csv".
+        total: The amount of work, if it is known.
+        unit: The plural noun for the amount.
+    """
+
+    def __init__(self, stage: str, total: int | None = None, unit: str = "rows") -> None:
+        self._stage, self._total, self._unit = stage, total, unit
+        self._done = 0
+        self._started = self._written_at = time.monotonic()
+        self._due = self._started + DELAY
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        draw_status("")
+
+    def advance(self, amount: int) -> None:
+        """Record that ``amount`` more work is done."""
+        self._done += amount
+        now = time.monotonic()
+        if now < self._due or not self._done:
+            return
+        self._due = now + REDRAW_INTERVAL
+        text, bar = f"{self._done:,} {self._unit}", ""
+        if self._total:
+            share = min(self._done / self._total, 1.0)
+            left = (now - self._started) * (1 - share) / share
+            text = f"{share:.0%} of {self._total:,} {self._unit}, about {left:,.0f} s left"
+            bar = f"[{'#' * round(share * BAR_WIDTH):<{BAR_WIDTH}}] "
+        if not draw_status(f"{self._stage} {bar}{text}") and now > self._written_at + LINE_INTERVAL:
+            self._written_at = now
+            with record_echo():  # hides the line from the notes that a cache hit repeats
+                echo(f"{self._stage}: {text}")
