@@ -6,6 +6,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from nodes.data.pipeline.config import Step
     from nodes.driver.library import TrainResult, evaluate, train
     from nodes.inference.trained import TrainedModel, load
     from nodes.models.api import Graph, Layer, Sequential
@@ -14,6 +15,7 @@ __all__ = [
     "Graph",
     "Layer",
     "Sequential",
+    "Step",
     "TrainResult",
     "TrainedModel",
     "evaluate",
@@ -25,6 +27,7 @@ _MODULES = {
     "Graph": "nodes.models.api",
     "Layer": "nodes.models.api",
     "Sequential": "nodes.models.api",
+    "Step": "nodes.data.pipeline.config",
     "TrainResult": "nodes.driver.library",
     "TrainedModel": "nodes.inference.trained",
     "evaluate": "nodes.driver.library",

@@ -15,6 +15,7 @@ __all__ = [
     "Layer",
     "Optimizer",
     "Sequential",
+    "Step",
     "SyncClient",
     "TrainResult",
     "TrainedModel",
@@ -36,7 +37,17 @@ _MODULES = {
 """The module that defines each public name. All other public names come from `nodes`."""
 
 if TYPE_CHECKING:
-    from nodes import Graph, Layer, Sequential, TrainedModel, TrainResult, evaluate, load, train
+    from nodes import (
+        Graph,
+        Layer,
+        Sequential,
+        Step,
+        TrainedModel,
+        TrainResult,
+        evaluate,
+        load,
+        train,
+    )
     from paramserver.client.connect import Client, connect
     from paramserver.client.sync import SyncClient, connect_sync
     from paramserver.spec.table import Optimizer

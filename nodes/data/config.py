@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field, Strict, model_validator
 
+from nodes.data.pipeline.config import StepConfig
 from paramserver.config.fields import parse_text
 from paramserver.config.sections import FilePath, Fraction, Section, field_error
 from paramserver.spec.run import MAX_EXAMPLES
@@ -182,6 +183,8 @@ class DataConfig(Section):
             train an autoencoder.
         columns: The feature columns of a table, by name or index. By default all but the label.
         drop: Columns of a table to exclude, by name or index.
+        pipeline: The preprocessing steps, in order. Columns that they leave unencoded get default
+            steps for their type.
         missing: How to handle missing values in a table. `"error"` rejects the file, `"drop"` drops
             the row, and `"mean"` imputes the column's training mean (all zeros for a categorical
             column).
@@ -228,6 +231,7 @@ class DataConfig(Section):
     reconstruct: bool = False
     columns: ColumnList | None = None
     drop: ColumnList = ()
+    pipeline: Annotated[tuple[StepConfig, ...], Strict(False)] = ()
     missing: MissingPolicy = "error"
     on_error: Literal["error", "skip"] = "error"
     delimiter: Annotated[str, BeforeValidator(_delimiter)] | None = None

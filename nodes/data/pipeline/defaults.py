@@ -1,0 +1,116 @@
+"""Chooses the steps for columns that no explicit step turned into features."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+
+from nodes.data.pipeline.config import DatePart, Step
+from nodes.data.pipeline.inference import FEW_VALUES
+from nodes.data.pipeline.operations.dates import DAY
+from nodes.data.pipeline.operations.lists import MAX_SCORE
+from nodes.data.pipeline.operations.numbers import is_constant
+from nodes.data.pipeline.values import Kind, Ragged, Strings, Value
+from paramserver.base.arrays import Doubles
+
+Scaling = bool | Literal["min_max"]
+
+MARGIN = 2.0
+"""Standard deviations beyond the training range up to which a number is extrapolated."""
+LONG_TAIL = 1.5
+"""A column is long-tailed if its standard deviation is this many times what its quartiles suggest."""
+MAX_LEVELS = 32
+"""Integers with up to this many distinct values, such as hours, are also one-hot encoded."""
+ROWS_PER_LEVEL = 30
+"""Training rows that such a value needs on average."""
+ROWS_PER_BIN = 250
+"""Training rows for each interval of a piecewise linear encoding; more intervals would overfit."""
+MIN_BINS, MAX_BINS = 4, 48
+MAX_EXTRA_FEATURES = 512
+MAX_EXTRA_CELLS = 1 << 26
+"""Limits on the piecewise linear features of a table, and on their number times its rows."""
+MAX_CATEGORIES = 1000
+MAX_TOKENS = 4096
+
+
+@dataclass(frozen=True)
+class Defaults:
+    """The rules for one table. They depend on its size, but never on its labels.
+
+    Attributes:
+        rows: The number of training rows, of which the fitted rows may be a sample.
+        columns: The number of input columns.
+        scaling: `data.standardize`. Unless it is True, each number becomes exactly one feature.
+    """
+
+    rows: int
+    columns: int
+    scaling: Scaling = True
+
+    def steps(self, name: str, kind: Kind, value: Value) -> list[Step]:
+        """Return steps that bring a column closer to features; their results get defaults too."""
+        match kind, value:
+            case "number", np.ndarray():
+                return self._number(name, np.asarray(value, np.float64))
+            case "date", np.ndarray():
+                return _date(name, np.asarray(value, np.float64))
+            case "category", Strings():
+                few = len(value.distinct().dictionary) <= FEW_VALUES
+                min_count = 1 if few else max(3, len(value.codes) // 5000)
+                return [Step("one_hot", name, min_count=min_count, max_features=MAX_CATEGORIES)]
+            case "text", _:
+                return [
+                    Step("tokenize", name, ngrams=[1, 2]),
+                    Step("tfidf", name, min_count=2, max_features=MAX_TOKENS),
+                ]
+            case "tokens", _:
+                return [Step("one_hot", name, min_count=2, max_features=MAX_TOKENS)]
+            case "list", Ragged():
+                lengths = np.unique(np.diff(value.indptr))
+                return [Step("vector" if np.count_nonzero(lengths) == 1 else "summarize", name)]
+        return [Step("sparse", name)]
+
+    def _number(self, name: str, value: Doubles) -> list[Step]:
+        known = value[~np.isnan(value)]
+        if not len(known) or (is_constant(known) and len(known) == len(value)):
+            return [Step("drop", name)]
+        if self.scaling is not True:
+            scale = Step("min_max" if self.scaling else "passthrough", name)
+            return [Step("impute", name, strategy="mean", indicator=False), scale]
+        impute = Step("impute", name)
+        if is_constant(known):  # only its presence says something
+            return [impute, Step("drop", name)]
+        distinct = np.unique(known)
+        low, high = float(distinct[0]), float(distinct[-1])
+        if len(distinct) == 2:  # standardizing would blow up a rare flag
+            return [impute, Step("clip", name, min=low, max=high), Step("min_max", name)]
+        steps = []
+        levels = len(distinct) <= min(MAX_LEVELS, len(known) // ROWS_PER_LEVEL)
+        if levels and (distinct == np.floor(distinct)).all():
+            steps.append(Step("one_hot", name, output="{}:value"))
+        elif (bins := self._bins) >= MIN_BINS:
+            steps.append(Step("piecewise_linear", name, output="{}:bins", bins=bins))
+        steps.append(impute)
+        mean, std = float(known.mean()), float(known.std())
+        first, third = np.quantile(known, [0.25, 0.75])
+        if std > LONG_TAIL * (third - first) / 1.349 and not levels:
+            steps.append(Step("quantile", name, output="{}:quantile"))
+        low = max(low - MARGIN * std, mean - MAX_SCORE * std)
+        high = min(high + MARGIN * std, mean + MAX_SCORE * std)
+        return [*steps, Step("clip", name, min=low, max=high), Step("standardize", name)]
+
+    @property
+    def _bins(self) -> int:
+        features = min(MAX_EXTRA_FEATURES, MAX_EXTRA_CELLS // self.rows)
+        return min(MAX_BINS, self.rows // ROWS_PER_BIN, features // self.columns)
+
+
+def _date(name: str, seconds: Doubles) -> list[Step]:
+    """Extract the calendar cycles that training covers; a later date would be new to the others."""
+    known = seconds[~np.isnan(seconds)]
+    days = np.ptp(known) / DAY if len(known) else 0.0
+    cycles: dict[DatePart, float] = {"month": 360, "weekday": 6, "hour": 0}
+    parts = ["elapsed", *(part for part, length in cycles.items() if days >= length)]
+    return [Step("date_parts", name, parts=parts)]

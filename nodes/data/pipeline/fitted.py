@@ -1,0 +1,322 @@
+"""A fitted pipeline: its stored form, its schema after every step, and the transform itself."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Annotated, Literal, Self
+
+import numpy as np
+import pyarrow as pa
+from pydantic import Field, ValidationError, model_validator
+from typing_extensions import override
+
+from nodes.data.encoded import Encoded, Sparse, offsets
+from nodes.data.error_messages import join_first
+from nodes.data.pipeline.inputs import FLOAT32_MAX, Input
+from nodes.data.pipeline.operations.categories import Hash, OneHot
+from nodes.data.pipeline.operations.dates import DateParts
+from nodes.data.pipeline.operations.interface import Operation
+from nodes.data.pipeline.operations.lists import SelectSparse, Summarize, Vector
+from nodes.data.pipeline.operations.numbers import (
+    Bucketize,
+    Clip,
+    Impute,
+    Log,
+    PiecewiseLinear,
+    Quantile,
+    Scale,
+)
+from nodes.data.pipeline.operations.text import TfIdf, Tokenize
+from nodes.data.pipeline.values import (
+    FEATURE_KINDS,
+    CellError,
+    Kind,
+    Ragged,
+    Report,
+    Value,
+)
+from nodes.errors import DataError
+from paramserver.base.arrays import Floats
+from paramserver.base.wording import format_columns, pluralize
+from paramserver.config.sections import Section
+
+MAX_WIDTH = 1 << 24
+"""The most features of a pipeline."""
+
+
+class Drop(Operation):
+    """Removes a column that earlier steps read or made."""
+
+    accepts = ("number", "category", "text", "date", "tokens", "list", "sparse", *FEATURE_KINDS)
+    type: Literal["drop"] = "drop"
+
+    @override
+    def outputs(self, kind: Kind) -> dict[str, Kind]:
+        return {}
+
+    @override
+    def apply(self, value: Value, report: Report) -> list[Value]:
+        return []
+
+
+AnyOperation = Annotated[
+    Drop | Impute | Log | Clip | Scale | Quantile | Bucketize | PiecewiseLinear | OneHot | Hash
+    | DateParts | Tokenize | TfIdf | Vector | Summarize | SelectSparse,
+    Field(discriminator="type"),
+]  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Column:
+    """A column of the schema between steps.
+
+    Attributes:
+        kind: Its type.
+        source: The input column that it derives from.
+        steps: The operations that led to it.
+    """
+
+    kind: Kind
+    source: str
+    steps: tuple[Operation, ...] = ()
+
+    @property
+    def width(self) -> int:
+        """The number of features; 0 if the column is not yet features."""
+        if self.kind in ("dense features", "sparse features"):
+            return self.steps[-1].width
+        return int(self.kind == "feature")
+
+
+def advance(schema: dict[str, Column], operation: Operation) -> list[str]:
+    """Update a schema in place to that after an operation, and return the names of its results.
+
+    Raises:
+        ValueError: The operation does not fit the schema.
+    """
+    column = schema.get(operation.column)
+    if column is None or column.kind not in operation.accepts:
+        raise ValueError(f"no column {operation.column!r} of type {operation.accepts[0]}")
+    if operation.output == operation.column:
+        del schema[operation.column]
+    outputs = operation.outputs(column.kind)
+    for name, kind in outputs.items():
+        if name in schema:
+            raise ValueError(f"a column named {name!r} exists already")
+        schema[name] = Column(kind, column.source, (*column.steps, operation))
+    return list(outputs)
+
+
+class Stage(Section):
+    """One step of `data.pipeline`, or all default steps, fitted to their columns."""
+
+    name: str
+    operations: tuple[AnyOperation, ...]
+
+
+class FittedPipeline(Section):
+    """Turns table rows into features, identically in training and prediction.
+
+    The model's input is the dense features followed by the sparse ones, each in column order.
+
+    Attributes:
+        version: The version of the stored form.
+        inputs: The source columns that it reads, by name.
+        stages: The fitted steps, in order.
+        notes: What the user should know about the inferred steps, such as columns left out.
+    """
+
+    version: Literal[1] = 1
+    inputs: tuple[Input, ...]
+    stages: tuple[Stage, ...]
+    notes: tuple[str, ...] = ()
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if len({source.name for source in self.inputs}) < len(self.inputs):
+            raise ValueError("an input column is listed twice")
+        for name, column in self.schemas[-1].items():
+            if column.kind not in FEATURE_KINDS:
+                raise ValueError(f"column {name!r} is not turned into features")
+        if not 0 < self.width <= MAX_WIDTH:
+            raise ValueError(f"{self.width:,} features are not between 1 and {MAX_WIDTH:,}")
+        return self
+
+    def to_json(self) -> str:
+        """Serialize the pipeline exactly; equal pipelines give equal text."""
+        return self.model_dump_json()
+
+    @classmethod
+    def from_json(cls, text: str | bytes) -> Self:
+        """Load and validate the untrusted result of `to_json`.
+
+        Raises:
+            DataError: It is not a valid pipeline of this version.
+        """
+        try:
+            return cls.model_validate_json(text)
+        except ValidationError as error:
+            first = error.errors()[0]
+            problem = f"{'.'.join(map(str, first['loc']))}: {first['msg']}".removeprefix(": ")
+            raise DataError(f"invalid pipeline: {' '.join(problem.split())[:300]}") from None
+
+    @property
+    def text_columns(self) -> list[str]:
+        """The inputs that a source must pass as text, so that 007 stays 007 and "$5" is no error."""
+        return [source.name for source in self.inputs if source.needs_text]
+
+    @property
+    def number_columns(self) -> list[str]:
+        """The inputs that a source can parse as numbers."""
+        return [s.name for s in self.inputs if s.kind == "number" and not s.needs_text]
+
+    @property
+    def date_formats(self) -> dict[str, str]:
+        """The inputs that a source can parse as dates, with their formats."""
+        return {s.name: s.format for s in self.inputs if s.kind == "date" and not s.needs_text}
+
+    @cached_property
+    def schemas(self) -> list[dict[str, Column]]:
+        """The columns before the first stage and after each stage, in the order of `inputs`."""
+        schema = {source.name: Column(source.kind, source.name) for source in self.inputs}
+        rank = {name: index for index, name in enumerate(schema)}
+        schemas = [dict(schema)]
+        for stage in self.stages:
+            for operation in stage.operations:
+                advance(schema, operation)
+            schemas.append(dict(sorted(schema.items(), key=lambda item: rank[item[1].source])))
+        return schemas
+
+    @cached_property
+    def _dense(self) -> dict[str, int]:
+        final = self.schemas[-1].items()
+        return {name: column.width for name, column in final if column.kind != "sparse features"}
+
+    @cached_property
+    def _sparse(self) -> dict[str, int]:
+        final = self.schemas[-1].items()
+        return {name: column.width for name, column in final if column.kind == "sparse features"}
+
+    @property
+    def dense_width(self) -> int:
+        """The number of dense features."""
+        return sum(self._dense.values())
+
+    @property
+    def width(self) -> int:
+        """The number of features, dense and sparse."""
+        return self.dense_width + sum(self._sparse.values())
+
+    def feature_names(self) -> list[str]:
+        """Return a unique name for each feature, such as "age", "age:missing" or "city=Oslo"."""
+        names: list[str] = []
+        for name in (*self._dense, *self._sparse):
+            column = self.schemas[-1][name]
+            names += [name] if column.kind == "feature" else column.steps[-1].feature_names()
+        seen: Counter[str] = Counter()
+        for index, name in enumerate(names):  # column "a=b" can collide with category b of "a"
+            seen[name] += 1
+            if seen[name] > 1:
+                names[index] = f"{name} ({seen[name]})"
+        return names
+
+    def describe(self) -> list[str]:
+        """Return the schema after every step as lines of a table: the columns that each changed."""
+        rows = [("step", "column", "type", "made by")]
+        for index, schema in enumerate(self.schemas):
+            label = self.stages[index - 1].name if index else "input"
+            before = self.schemas[index - 1] if index else {}
+            for name, column in schema.items():
+                if column is not before.get(name):
+                    steps = " > ".join(vars(step)["type"] for step in column.steps)
+                    count = f"{column.width:,} " if column.kind.endswith("features") else ""
+                    rows.append((label, name, f"{count}{column.kind}", steps))
+                    label = ""
+            for name in before:
+                if name not in schema:
+                    rows.append((label, name, "removed", ""))
+                    label = ""
+        total = f"{pluralize(self.width, 'feature')}, of which {self.dense_width:,} dense"
+        return [*format_columns(rows), total]
+
+    def transform(self, batch: pa.RecordBatch | pa.Table, report: Report | None = None) -> Encoded:
+        """Encode rows as features. A row's features depend on no other row.
+
+        Args:
+            batch: Rows with the columns `inputs`, in any order; other columns are ignored.
+            report: Collects counts of imputed, unseen and clipped values.
+
+        Raises:
+            CellError: Cells cannot be read or transformed. It has the rows' indices in ``batch``.
+            DataError: A column is absent, or has an incompatible type.
+        """
+        report = Report() if report is None else report
+        available = set(batch.schema.names)
+        if absent := [repr(source.name) for source in self.inputs if source.name not in available]:
+            raise DataError(f"missing columns that the model was trained on: {join_first(absent)}")
+        values = {source.name: source.read(batch[source.name], report) for source in self.inputs}
+        with np.errstate(all="ignore"):  # the features are checked at the end
+            for stage in self.stages:
+                for operation in stage.operations:
+                    apply_operation(operation, values, report)
+            dense = self._stack(values, len(batch))
+            return Encoded(dense, self._merge(values))
+
+    def _stack(self, values: dict[str, Value], rows: int) -> Floats:
+        by_feature = np.empty((self.dense_width, rows), np.float32)
+        first = 0
+        for name, width in self._dense.items():
+            value = values.pop(name)
+            assert isinstance(value, np.ndarray)
+            part = by_feature[first : first + width]
+            part[...] = value.T
+            if not np.isfinite(part).all():
+                raise _not_finite(name, np.flatnonzero(~np.isfinite(part).all(axis=0)))
+            first += width
+        dense = np.empty((rows, self.dense_width), np.float32)
+        for start in range(0, rows, 1024):  # transposing in tiles stays in the cache
+            dense[start : start + 1024] = by_feature[:, start : start + 1024].T
+        return dense
+
+    def _merge(self, values: dict[str, Value]) -> Sparse | None:
+        parts = []
+        for name, width in self._sparse.items():
+            part = values[name]
+            assert isinstance(part, Ragged)
+            if not (finite := np.abs(part.values) <= FLOAT32_MAX).all():
+                raise _not_finite(name, np.unique(part.rows[~finite]))
+            parts.append((part, width))
+        return _concatenate(parts) if self.width > self.dense_width else None
+
+
+def apply_operation(operation: Operation, values: dict[str, Value], report: Report) -> None:
+    """Apply an operation to the columns ``values`` in place."""
+    value = values[operation.column]
+    if operation.output == operation.column:
+        del values[operation.column]
+    names = operation.outputs(operation.accepts[0])
+    values.update(zip(names, operation.apply(value, report), strict=True))
+
+
+def _not_finite(name: str, rows: np.typing.NDArray[np.int64]) -> CellError:
+    return CellError(name, rows, "is too far outside the training range to be a finite float32")
+
+
+def _concatenate(parts: Sequence[tuple[Ragged, int]]) -> Sparse:
+    """Join sparse matrices, each with its width, side by side."""
+    lengths = [np.diff(part.indptr) for part, _ in parts]
+    indptr = offsets(np.add.reduce(lengths))
+    indices, values = np.empty(indptr[-1], np.int32), np.empty(indptr[-1], np.float32)
+    cursor, first = indptr[:-1].copy(), 0
+    for (part, width), length in zip(parts, lengths, strict=True):
+        targets = cursor
+        if not (length == 1).all():
+            targets = np.repeat(cursor - part.indptr[:-1], length) + np.arange(len(part.indices))
+        indices[targets] = part.indices + first
+        values[targets] = part.values
+        cursor += length
+        first += width
+    return Sparse(indptr, indices, values, first)

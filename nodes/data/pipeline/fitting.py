@@ -1,0 +1,256 @@
+"""Fits the steps of `data.pipeline`, and then the default steps, to training rows."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+
+import numpy as np
+import pyarrow as pa
+from pydantic import ValidationError
+
+from nodes.data.error_messages import join_first
+from nodes.data.pipeline import inference
+from nodes.data.pipeline.config import Step, StepConfig, StepType
+from nodes.data.pipeline.defaults import Defaults, Scaling
+from nodes.data.pipeline.fitted import (
+    Column,
+    Drop,
+    FittedPipeline,
+    Stage,
+    advance,
+    apply_operation,
+)
+from nodes.data.pipeline.inputs import Input, is_string, plain_array, read_strings
+from nodes.data.pipeline.operations import categories, dates, lists, numbers, text
+from nodes.data.pipeline.operations.interface import Operation
+from nodes.data.pipeline.values import FEATURE_KINDS, Report, Value
+from nodes.errors import DataError
+from paramserver.base.wording import did_you_mean
+
+FITTERS: dict[StepType, type[Operation]] = {
+    "drop": Drop,
+    "impute": numbers.Impute,
+    "log": numbers.Log,
+    "clip": numbers.Clip,
+    "standardize": numbers.Scale,
+    "min_max": numbers.Scale,
+    "robust_scale": numbers.Scale,
+    "passthrough": numbers.Scale,
+    "quantile": numbers.Quantile,
+    "bucketize": numbers.Bucketize,
+    "piecewise_linear": numbers.PiecewiseLinear,
+    "one_hot": categories.OneHot,
+    "hash": categories.Hash,
+    "date_parts": dates.DateParts,
+    "tokenize": text.Tokenize,
+    "tfidf": text.TfIdf,
+    "vector": lists.Vector,
+    "summarize": lists.Summarize,
+    "sparse": lists.SelectSparse,
+}
+"""The operation of each step type. `cast` has none: it changes how a column is read."""
+
+
+def text_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> list[str]:
+    """Return the columns among ``names`` that a source must pass as text, since a step casts them."""
+    patterns = [pattern for step in steps if step.type == "cast" for pattern in step.columns or ()]
+    return [name for name in names if any(name == p or fnmatchcase(name, p) for p in patterns)]
+
+
+def fit_pipeline(
+    steps: Sequence[StepConfig],
+    sample: pa.Table,
+    *,
+    rows: int | None = None,
+    scaling: Scaling = True,
+    date_formats: Mapping[str, str] | None = None,
+) -> FittedPipeline:
+    """Fit a pipeline. The same arguments always give the same result.
+
+    Invalid cells count as missing here; `FittedPipeline.transform` rejects them.
+
+    Args:
+        steps: The explicit steps. Whatever they leave unencoded gets the default steps.
+        sample: Training rows, or a uniform sample of them, without the label.
+        rows: The number of training rows, if ``sample`` has fewer. Large tables get fewer features.
+        scaling: `data.standardize`, for numbers that no step scales.
+        date_formats: The formats from which the source parsed dates, to read later ones alike.
+
+    Raises:
+        DataError: A step names no column or one of another type, or no usable column remains.
+    """
+    fitter = _Fitter(sample, date_formats or {})
+    stages = []
+    with np.errstate(all="ignore"):
+        for index, step in enumerate(steps):
+            try:
+                for name in fitter.select(step):
+                    fitter.add(step, name)
+            except DataError as error:
+                raise DataError(f"data.pipeline[{index}] ({step.type}): {error}") from None
+            stages.append((f"{index} {step.type}", fitter.take_operations()))
+        fitter.add_defaults(Defaults(max(rows or len(sample), 1), sample.num_columns, scaling))
+    stages.append(("defaults", fitter.take_operations()))
+    if not any(column.width for column in fitter.schema.values()):
+        reasons = f": {join_first(fitter.left_out, 5)}" if fitter.left_out else ""
+        raise DataError(f"no usable feature column remains{reasons}")
+    try:
+        return FittedPipeline(
+            inputs=tuple(
+                fitter.inputs[name] for name in sample.column_names if name in fitter.inputs
+            ),
+            stages=tuple(Stage.model_validate({"name": n, "operations": o}) for n, o in stages),
+            notes=fitter.notes(),
+        )
+    except ValidationError as error:
+        raise DataError(f"data.pipeline: {error.errors()[0]['msg']}") from None
+
+
+class _Fitter:
+    """The training rows as they pass through the steps.
+
+    A source column becomes an input when a step first reads it, so that the step can decide its type
+    and prediction needs no column that training left out.
+    """
+
+    def __init__(self, sample: pa.Table, date_formats: Mapping[str, str]) -> None:
+        self._date_formats = date_formats
+        self._sample = sample
+        self._names = frozenset(sample.column_names)
+        self._unread = {
+            name: inference.infer_column(name, sample[name]) for name in sample.column_names
+        }
+        self._values: dict[str, Value] = {}
+        self._operations: list[Operation] = []
+        self._remarks: list[str] = []
+        self.inputs: dict[str, Input] = {}
+        self.schema: dict[str, Column] = {}
+        self.left_out: list[str] = []
+
+    def take_operations(self) -> tuple[Operation, ...]:
+        """Return the operations added since the last call."""
+        operations, self._operations = self._operations, []
+        return tuple(operations)
+
+    def notes(self) -> tuple[str, ...]:
+        """Return the lines for the user."""
+        left_out = [f"left out: {join_first(self.left_out)}"] if self.left_out else []
+        return (*left_out, *self._remarks)
+
+    def select(self, step: StepConfig) -> list[str]:
+        """Return the columns that a step reads."""
+        if step.columns is None:
+            kinds = {name: column.kind for name, column in self.schema.items()}
+            kinds |= {name: t.input.kind for name, t in self._unread.items() if not t.unusable}
+            wanted = {FITTERS[step.type].accepts[0], *(["text"] if step.type == "tfidf" else [])}
+            if selected := [name for name, kind in kinds.items() if kind in wanted]:
+                return selected
+            raise DataError(f"no column has the type {min(wanted)}: name some in `columns`")
+        names = [*self._unread, *self.schema]
+        selected = []
+        for pattern in step.columns:
+            found = [pattern] if pattern in names else [n for n in names if fnmatchcase(n, pattern)]
+            if not found:
+                listed = f" (the feature columns here are {join_first(list(map(repr, names)))})"
+                raise DataError(f"no column {pattern!r}{did_you_mean(pattern, names) or listed}")
+            selected += found
+        return list(dict.fromkeys(selected))
+
+    def add(self, step: StepConfig, name: str) -> list[str]:
+        """Fit a step to a column and apply it; return the names of its results."""
+        if step.type == "cast":
+            if name not in self._unread:
+                raise DataError(f"an earlier step reads column {name!r}: cast it first")
+            self._read(self._cast(name, step))
+            return [name]
+        fitter = FITTERS[step.type]
+        if name in self._unread:
+            if step.type == "drop":
+                del self._unread[name]
+                return []
+            self._read_for(name, fitter)
+        kind = self.schema[name].kind
+        output = (step.output or "{}").replace("{}", name)
+        if step.type == "tfidf" and kind in text.Tokenize.accepts:
+            self.add(Step("tokenize", name, output=output), name)
+            name, kind = output, "tokens"
+        if kind not in fitter.accepts:
+            raise DataError(f"column {name!r} has the type {kind}, not {fitter.accepts[0]}")
+        operation = fitter.fit(step, self._values[name], name, output)
+        try:
+            outputs = advance(self.schema, operation)
+            for result in outputs:
+                if result != name and result in self._names:
+                    raise ValueError(f"a column named {result!r} exists already")
+        except ValueError as error:
+            raise DataError(f"{error}: rename it, or choose another output") from None
+        apply_operation(operation, self._values, Report(strict=False))
+        self._operations.append(operation)
+        return outputs
+
+    def add_defaults(self, defaults: Defaults) -> None:
+        """Turn every remaining column into features without missing values."""
+        for name, inferred in list(self._unread.items()):
+            if inferred.unusable:
+                self.left_out.append(f"column {name!r} {inferred.remark}")
+            else:
+                self._read_inferred(name)
+        pending = deque(self.schema)
+        while pending:
+            name = pending.popleft()
+            column = self.schema.get(name)
+            if column is not None and column.kind not in FEATURE_KINDS:
+                for step in defaults.steps(name, column.kind, self._values[name]):
+                    pending.extend(self.add(step, name))
+            elif column is not None and column.kind == "feature":
+                # Prediction can meet a missing value even if training did not.
+                if not any(isinstance(step, numbers.Impute) for step in column.steps):
+                    self.add(Step("impute", name), name)
+            elif column is not None and not column.width and name in self.inputs:
+                self._remarks.append(f"column {name!r} has no value frequent enough for a feature")
+
+    def _read(self, source: Input) -> None:
+        del self._unread[source.name]
+        if source.kind == "date" and source.name in self._date_formats:
+            source = source.model_copy(update={"format": self._date_formats[source.name]})
+        self.inputs[source.name] = source
+        self.schema[source.name] = Column(source.kind, source.name)
+        self._values[source.name] = source.read(self._sample[source.name], Report(strict=False))
+
+    def _read_inferred(self, name: str) -> None:
+        inferred = self._unread[name]
+        if inferred.remark and not inferred.unusable:
+            self._remarks.append(f"column {name!r} {inferred.remark}")
+        self._read(inferred.input)
+
+    def _read_for(self, name: str, fitter: type[Operation]) -> None:
+        """Read a column as its inferred type if the step accepts that, else as the step needs."""
+        wanted = "text" if fitter is text.TfIdf else fitter.accepts[0]
+        kind = self._unread[name].input.kind
+        if kind == "list" and "tokens" in fitter.accepts:  # the numbers are codes
+            self._read(Input(name=name, kind="tokens"))
+        elif kind in fitter.accepts or wanted not in ("number", "category", "text", "date"):
+            self._read_inferred(name)
+        else:
+            self._read(self._cast(name, Step("cast", name, to=wanted)))
+
+    def _cast(self, name: str, step: StepConfig) -> Input:
+        """Return how to read a column as the type ``step.to``."""
+        assert step.to is not None
+        source = Input(name=name, kind=step.to)
+        array = plain_array(self._sample[name])
+        if step.format is not None:
+            source = source.model_copy(update={"format": step.format})
+        elif is_string(array.type) and step.to in ("number", "date"):
+            cells = read_strings(array).dictionary.drop_null()[: inference.MAX_EXAMINED]
+            if step.to == "number":
+                source = inference.infer_number_format(name, cells)
+            elif (inferred := inference.infer_date_format(name, cells)) is not None:
+                source = inferred.input
+        values = source.read(array, Report(strict=False))
+        if isinstance(values, np.ndarray) and np.isnan(values).all():
+            hint = ": set the format in a cast step" if step.to == "date" else ""
+            raise DataError(f"column {name!r} has no {step.to} in any training row{hint}")
+        return source.model_copy(update={"invalid": step.invalid})

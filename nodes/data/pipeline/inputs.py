@@ -1,0 +1,208 @@
+"""Reads Arrow columns as the types that a pipeline expects, however a source happened to type them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from pydantic import Field
+
+from nodes.data.encoded import offsets
+from nodes.data.pipeline import parsing
+from nodes.data.pipeline.values import (
+    InputKind,
+    Mask,
+    Ragged,
+    Report,
+    Strings,
+    Tokens,
+    Value,
+    positions,
+)
+from nodes.data.readers.tabular import cells
+from nodes.errors import DataError
+from paramserver.base.arrays import Doubles
+from paramserver.config.sections import Section
+
+FLOAT32_MAX = float(np.finfo(np.float32).max)
+MAX_QUOTED_LENGTH = 60
+
+
+class Input(Section):
+    """A source column that a pipeline reads.
+
+    Attributes:
+        name: The column's name.
+        kind: The type that it is read as.
+        decimal: The decimal separator if numbers are formatted, as in "$1,200.50".
+        unit: A suffix that follows numbers, such as "kg".
+        format: The `strptime` format of dates that are text.
+        invalid: Whether a cell of another type is an error or counts as missing.
+    """
+
+    name: str
+    kind: InputKind
+    decimal: parsing.Decimal | None = None
+    unit: Annotated[str, Field(max_length=16)] = ""
+    format: Annotated[str, Field(max_length=64)] = cells.ISO
+    invalid: Literal["error", "missing"] = "error"
+
+    @property
+    def needs_text(self) -> bool:
+        """True if a source's own parsing would change or reject cells that `read` accepts."""
+        formatted = self.decimal is not None or self.unit or self.invalid == "missing"
+        return self.kind in ("category", "text") or bool(formatted)
+
+    def read(self, array: pa.Array | pa.ChunkedArray, report: Report) -> Value:
+        """Convert a column to the values of `kind`.
+
+        Raises:
+            CellError: Cells are not of this type, and ``report`` is strict.
+            DataError: The column's Arrow type cannot hold such values.
+        """
+        array = plain_array(array)
+        try:
+            match self.kind:
+                case "number":
+                    return self._read_numbers(array, report)
+                case "date":
+                    return self._read_dates(array, report)
+                case "category" | "text":
+                    return read_strings(array)
+                case "tokens":
+                    return _read_tokens(array)
+                case "list" | "sparse":
+                    return self._read_entries(array, report)
+        except (pa.ArrowException, TypeError):
+            raise DataError(
+                f"column {self.name!r} has the type {array.type}, which cannot be read as {self.kind}"
+            ) from None
+
+    def _read_numbers(self, array: pa.Array, report: Report) -> Doubles:
+        if is_string(array.type):
+            strings = read_strings(array)
+            parsed = parsing.parse_numbers(strings.dictionary, self.decimal, self.unit)
+            values = self._expand(parsed, strings, "a number", report)
+        elif pa.types.is_duration(array.type):
+            values = parsing.to_seconds(array)
+        else:
+            values = parsing.to_doubles(array)
+        if (huge := np.abs(values) > FLOAT32_MAX).any():
+            self._reject(huge, f"{values[huge.argmax()]}", "a finite float32", report)
+            values = np.where(huge, np.nan, values)
+        return values
+
+    def _read_dates(self, array: pa.Array, report: Report) -> Doubles:
+        if is_moment(array.type):
+            return parsing.to_seconds(array)
+        strings = read_strings(array)
+        try:
+            parsed = parsing.to_seconds(cells.parse_dates(strings.dictionary, self.format))
+        except duckdb.Error:
+            raise DataError(f"column {self.name!r}: invalid date format {self.format!r}") from None
+        return self._expand(parsed, strings, f"a date of the form {self.format}", report)
+
+    def _expand(self, parsed: Doubles, strings: Strings, expected: str, report: Report) -> Doubles:
+        """Return the parsed dictionary values by row, and reject the cells that did not parse."""
+        if np.isnan(parsed).any():
+            bad = (np.isnan(parsed) & ~parsing.missing_tokens(strings.dictionary))[strings.codes]
+            if bad.any():
+                cell = strings.dictionary[strings.codes[bad.argmax()]].as_py()
+                self._reject(bad, quote(cell), expected, report)
+        return parsed[strings.codes]
+
+    def _reject(self, bad: Mask, cell: str, expected: str, report: Report) -> None:
+        if self.invalid == "missing":
+            report.count("invalid", self.name, int(bad.sum()), cell)
+        else:
+            report.reject(self.name, np.flatnonzero(bad), f"is {cell}, not {expected}")
+
+    def _read_entries(self, array: pa.Array, report: Report) -> Ragged:
+        if self.kind == "list":
+            lengths, items = _flatten(array)
+            entries = Ragged(offsets(lengths), positions(lengths), parsing.to_doubles(items))
+        else:
+            if not is_sparse(array.type):
+                raise TypeError
+            pair = pa.struct([array.type.key_field, array.type.item_field])
+            lengths, items = _flatten(array.cast(pa.list_(pair)))
+            indices, values = items.flatten()
+            entries = Ragged(
+                offsets(lengths), indices.cast(pa.int64()).to_numpy(), parsing.to_doubles(values)
+            )
+        if (huge := np.abs(entries.values) > FLOAT32_MAX).any():
+            problem = f"contains {entries.values[huge.argmax()]}, not a finite float32"
+            report.reject(self.name, np.unique(entries.rows[huge]), problem)
+            return Ragged(entries.indptr, entries.indices, np.where(huge, np.nan, entries.values))
+        return entries
+
+
+def quote(cell: str) -> str:
+    """Quote a cell for a message, abbreviating a long one."""
+    return repr(cell if len(cell) <= MAX_QUOTED_LENGTH else f"{cell[:MAX_QUOTED_LENGTH]}...")
+
+
+def plain_array(array: pa.Array | pa.ChunkedArray) -> pa.Array:
+    """Return a column as one array without dictionary encoding or string views."""
+    if isinstance(array, pa.ChunkedArray):
+        array = array.chunk(0) if array.num_chunks == 1 else array.combine_chunks()
+    if pa.types.is_dictionary(array.type):
+        array = plain_array(array.dictionary).take(array.indices)
+    return array.cast(pa.string()) if pa.types.is_string_view(array.type) else array
+
+
+def is_string(kind: pa.DataType) -> bool:
+    """Return True for Arrow's string types."""
+    return kind in (pa.string(), pa.large_string(), pa.string_view())
+
+
+def is_moment(kind: pa.DataType) -> bool:
+    """Return True for Arrow's timestamp, date and time types."""
+    return bool(pa.types.is_timestamp(kind) or pa.types.is_date(kind) or pa.types.is_time(kind))
+
+
+def is_list(kind: pa.DataType) -> bool:
+    """Return True for Arrow's list types."""
+    return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType)
+
+
+def is_sparse(kind: pa.DataType) -> bool:
+    """Return True for the Arrow type of sparse rows: a map from integer indices to values."""
+    return bool(pa.types.is_map(kind) and pa.types.is_integer(kind.key_type))
+
+
+def read_strings(array: pa.Array) -> Strings:
+    """Read any scalar column as strings that are the same in every file format.
+
+    Strings are trimmed, "" is missing, 3.0 and "3.0" are "3", and True and "TRUE" are "true".
+    """
+    if not is_string(array.type):
+        if pa.types.is_floating(array.type):
+            array = pa.array(parsing.to_doubles(array) + 0.0, from_pandas=True)
+            whole = pc.and_(pc.equal(pc.floor(array), array), pc.less(pc.abs(array), 2.0**63))
+            integers = pc.if_else(whole, array, None).cast(pa.int64(), safe=False)
+            array = pc.coalesce(integers.cast(pa.string()), array.cast(pa.string()))
+        array = array.cast(pa.string())
+    strings = Strings.encode(array)
+    texts = cells.normalize_text(strings.dictionary)
+    booleans = cells.parse_booleans(texts).cast(pa.string())
+    return Strings(strings.codes, pc.coalesce(booleans, texts))
+
+
+def _flatten(array: pa.Array) -> tuple[np.typing.NDArray[np.int64], pa.Array]:
+    """Return the length of each list, 0 if it is null, and the concatenated items."""
+    if pa.types.is_null(array.type):
+        return np.zeros(len(array), np.int64), pa.array([], pa.float64())
+    lengths = pc.list_value_length(array).fill_null(0).to_numpy().astype(np.int64)
+    return lengths, plain_array(pc.list_flatten(array))
+
+
+def _read_tokens(array: pa.Array) -> Tokens:
+    lengths, items = _flatten(array)
+    strings = read_strings(items)
+    present = ~strings.missing
+    rows = np.repeat(np.arange(len(array)), lengths)[present]
+    return Tokens(len(array), rows, Strings(strings.codes[present], strings.dictionary))

@@ -1,0 +1,1 @@
+"""The fitted form of each pipeline step, one family per module."""

@@ -1,0 +1,202 @@
+"""The in-memory form of columns between pipeline steps, and what a transform reports about them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nodes.data.encoded import offsets
+from nodes.errors import DataError
+from paramserver.base.arrays import Doubles, Floats
+from paramserver.base.wording import pluralize
+
+InputKind = Literal["number", "category", "text", "date", "tokens", "list", "sparse"]
+Kind = Literal[InputKind, "feature", "dense features", "sparse features"]
+"""The type of a column, which determines how its values are held.
+
+number, feature     float64 [rows], NaN if missing. A feature is a number that needs no more scaling.
+date                float64 [rows]: seconds since 1970, NaN if missing
+category, text      `Strings`
+tokens              `Tokens`
+list, sparse        `Ragged`
+dense features      float32 [rows, features]
+sparse features     `Ragged`
+"""
+FEATURE_KINDS: tuple[Kind, ...] = ("feature", "dense features", "sparse features")
+
+Ints = npt.NDArray[np.int64]
+Mask = npt.NDArray[np.bool_]
+
+
+@dataclass(frozen=True, eq=False)
+class Strings:
+    """Dictionary-encoded strings, so that work on them is done once per distinct value.
+
+    Attributes:
+        codes: [rows] indices into ``dictionary``.
+        dictionary: An Arrow string array. Null means missing, and values may repeat.
+    """
+
+    codes: npt.NDArray[np.int32]
+    dictionary: pa.Array
+
+    @classmethod
+    def encode(cls, array: pa.Array) -> Strings:
+        """Dictionary-encode an Arrow string array."""
+        encoded = pc.dictionary_encode(array, null_encoding="encode")
+        return cls(encoded.indices.to_numpy(), encoded.dictionary.cast(pa.string()))
+
+    @property
+    def missing(self) -> Mask:
+        """A mask [rows] of the missing values."""
+        mask: Mask = self.dictionary.is_null().to_numpy(zero_copy_only=False)[self.codes]
+        return mask
+
+    def decode(self) -> pa.Array:
+        """Return the strings as an Arrow array [rows]."""
+        return self.dictionary.take(self.codes)
+
+    def distinct(self) -> Strings:
+        """Return the same strings with a dictionary in which no value repeats."""
+        merged = Strings.encode(self.dictionary)
+        return Strings(merged.codes[self.codes], merged.dictionary)
+
+    def lookup(self, vocabulary: pa.Array) -> npt.NDArray[np.int32]:
+        """Return each string's index [rows] in ``vocabulary``, or -1 if it is missing or unknown."""
+        found = pc.index_in(self.dictionary, value_set=vocabulary).fill_null(-1)
+        indices: npt.NDArray[np.int32] = found.to_numpy()[self.codes]
+        return indices
+
+
+@dataclass(frozen=True, eq=False)
+class Tokens:
+    """Any number of strings per row.
+
+    Attributes:
+        row_count: The number of rows.
+        rows: [tokens] the row of each token, in any order.
+        strings: The tokens; none is missing.
+    """
+
+    row_count: int
+    rows: Ints
+    strings: Strings
+
+
+@dataclass(frozen=True, eq=False)
+class Ragged:
+    """Any number of (index, value) entries per row, in compressed sparse row form.
+
+    Attributes:
+        indptr: [rows + 1] where each row's entries begin.
+        indices: [entries]; for a list, the positions in it.
+        values: [entries].
+    """
+
+    indptr: Ints
+    indices: npt.NDArray[np.integer]
+    values: npt.NDArray[np.floating]
+
+    @classmethod
+    def from_rows(
+        cls,
+        row_count: int,
+        rows: Ints,
+        indices: npt.NDArray[np.integer],
+        values: npt.NDArray[np.floating],
+    ) -> Ragged:
+        """Build from entries that are sorted by their row, ``rows`` [entries]."""
+        return cls(offsets(np.bincount(rows, minlength=row_count)), indices, values)
+
+    @property
+    def row_count(self) -> int:
+        """The number of rows."""
+        return len(self.indptr) - 1
+
+    @property
+    def rows(self) -> Ints:
+        """[entries] the row of each entry."""
+        return np.repeat(np.arange(self.row_count), np.diff(self.indptr))
+
+
+Value = Doubles | Floats | Strings | Tokens | Ragged
+
+
+def positions(lengths: npt.NDArray[np.integer]) -> Ints:
+    """Return 0 to length - 1 for each of ``lengths``, concatenated."""
+    starts = offsets(lengths)
+    result: Ints = np.arange(starts[-1]) - np.repeat(starts[:-1], lengths)
+    return result
+
+
+class CellError(DataError):
+    """Cells of one column cannot be used. The caller knows the file and adds the location.
+
+    Attributes:
+        column: The column's name.
+        rows: The indices of all such rows in the batch, ascending. The message is about the first.
+    """
+
+    def __init__(self, column: str, rows: Ints, problem: str) -> None:
+        super().__init__(f"column {column!r} {problem}")
+        self.column = column
+        self.rows = rows
+
+
+Event = Literal["imputed", "unseen", "outside", "invalid"]
+
+_EVENTS: dict[Event, str] = {
+    "imputed": "imputed missing values",
+    "unseen": "categories not seen in training",
+    "outside": "clipped values far outside the training range",
+    "invalid": "invalid values treated as missing",
+}
+MAX_LISTED_COLUMNS = 5
+
+
+@dataclass
+class Report:
+    """Counts what transforms did to unusual values, over any number of batches.
+
+    Attributes:
+        strict: Raise `CellError` for invalid cells. Otherwise they count as missing.
+        counts: The number of rows, by event and column.
+        examples: The first such value, by event and column.
+    """
+
+    strict: bool = True
+    counts: dict[Event, dict[str, int]] = field(default_factory=dict)
+    examples: dict[tuple[Event, str], str] = field(default_factory=dict)
+
+    def count(self, event: Event, column: str, rows: int, example: str | None = None) -> None:
+        """Record that ``event`` happened in ``rows`` rows of a column."""
+        if rows:
+            counts = self.counts.setdefault(event, {})
+            counts[column] = counts.get(column, 0) + rows
+            if example is not None:
+                self.examples.setdefault((event, column), example)
+
+    def reject(self, column: str, rows: Ints, problem: str) -> None:
+        """Raise `CellError` if strict; ``problem`` describes the first row, as in "is 'x', not …"."""
+        if self.strict:
+            raise CellError(column, rows, problem)
+        self.count("invalid", column, len(rows))
+
+    def lines(self) -> list[str]:
+        """Return one line for each kind of event that occurred, most affected columns first."""
+        lines = []
+        for event, counts in self.counts.items():
+            parts = []
+            for column in sorted(counts, key=lambda name: -counts[name])[:MAX_LISTED_COLUMNS]:
+                example = self.examples.get((event, column))
+                such_as = f", such as {example}" if example is not None else ""
+                parts.append(f"{column!r} ({pluralize(counts[column], 'row')}{such_as})")
+            if len(counts) > MAX_LISTED_COLUMNS:
+                parts.append(f"and {len(counts) - MAX_LISTED_COLUMNS} more")
+            lines.append(f"{_EVENTS[event]} in {', '.join(parts)}")
+        return lines
