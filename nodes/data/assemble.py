@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -43,25 +44,33 @@ def fits_float32(values: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
 
 
 @dataclass(frozen=True, eq=False)
-class _Selection:
-    """Some rows of raw features, which are copied only when they are read."""
+class RowView:
+    """Rows of an array as `RawFeatures`, which are flattened and copied only when they are read.
+
+    Attributes:
+        x: The array [rows, …].
+        rows: The indices of the rows in the view; by default all.
+    """
 
     x: RawFeatures
-    rows: npt.NDArray[np.intp]
+    rows: npt.NDArray[np.intp] | None = None
 
     @property
     def shape(self) -> tuple[int, ...]:
-        return len(self.rows), self.x.shape[1]
+        """The shape (rows, features)."""
+        return len(self), math.prod(self.x.shape[1:])
 
     @property
     def dtype(self) -> np.dtype[Any]:
+        """The element type."""
         return self.x.dtype
 
     def __len__(self) -> int:
-        return len(self.rows)
+        return len(self.x if self.rows is None else self.rows)
 
     def __getitem__(self, rows: Any, /) -> Any:
-        return self.x[self.rows[rows]]
+        values = np.asarray(self.x[rows if self.rows is None else self.rows[rows]])
+        return values.reshape(len(values), self.shape[1])
 
     def __array__(self) -> npt.NDArray[Any]:
         return np.asarray(self[:])
@@ -117,7 +126,7 @@ def assemble(
     if not splitter.sizes["train"]:
         raise DataError(f"{name}: the training split is empty: add rows, or lower data.test")
     splits = splitter.assign(train.y.astype(np.int32, copy=False) if classes else len(train.y))
-    fitted = _Selection(train.x, np.flatnonzero(splits == TRAIN))
+    fitted = RowView(train.x, np.flatnonzero(splits == TRAIN))
     if pixels:
         transform = replace(Transform.fit(fitted, standardize=False, fill=fill), scale=scale)
     else:

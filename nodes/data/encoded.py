@@ -104,10 +104,10 @@ class Encoded:
         if out is None:
             out = np.empty((len(self), self.width), np.float32)
         first = self.dense.shape[1]
-        if scale == 1:
-            out[:, :first] = self.dense
-        else:
-            np.multiply(self.dense, scale, out=out[:, :first], dtype=np.float32)
+        dense = out if self.sparse is None else out[:, :first]
+        dense[...] = self.dense
+        if scale != 1:
+            dense *= np.float32(scale)  # twice as fast as converting within the multiplication
         if self.sparse is not None:
             assert out.flags.c_contiguous  # or `reshape` would copy
             out[:, first:] = 0

@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+from collections import deque
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, Self
@@ -15,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.data.blocks.block import Block, Tensors, serialize
-from nodes.data.blocks.cache import Cache
+from nodes.data.blocks.cache import Cache, Reservation
 from nodes.data.blocks.manifest import (
     SPLITS,
     BlockInfo,
@@ -98,25 +99,28 @@ class BlockWriter:
         self._held_out = {split: RowBuffer(BLOCK_BYTES) for split in SPLITS[1:]}
         self._layout: tuple[Any, int] | None = None
         self._windows: int | None = None
-        self._room = 0
+        self._room = Reservation(self._cache)
+        self._pending: deque[tuple[Future[None], int]] = deque()
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as stack:
             self._directory = stack.enter_context(self._cache.scratch())
             threads = min(len(os.sched_getaffinity(0)), MAX_THREADS)
             self._threads = stack.enter_context(ThreadPoolExecutor(threads, "write-blocks"))
+            self._adder = stack.enter_context(ThreadPoolExecutor(1, "add-rows"))
             self._scatter = Scatter(self._directory, RUN_BYTES)
             self._stack = stack.pop_all()
         return self
 
     def __exit__(self, *exception: object) -> None:
+        self._adder.shutdown(cancel_futures=True)
         self._threads.shutdown(cancel_futures=True)
         self._stack.close()
 
     def add(
         self, split: SplitName | npt.NDArray[np.uint8], x: Encoded, y: npt.NDArray[Any]
     ) -> None:
-        """Add examples. The arrays must not be changed afterward.
+        """Add examples in the background. The arrays must not be changed afterward.
 
         Args:
             split: The split of all rows, or that of each row, as from `Splitter.assign`.
@@ -129,11 +133,10 @@ class BlockWriter:
             targets = y.astype(np.float32, copy=False).reshape(len(y), self._schema.outputs)
             rows = Block(_stored(x), targets)
         self._check_layout(rows)
-        if isinstance(split, str):
-            self._add(split, rows)
-            return
-        for name, code in SPLIT_CODES.items():
-            self._add(name, rows[np.flatnonzero(split == code)])
+        if not isinstance(split, str) and len(split) != len(rows):
+            raise ValueError(f"{self._name}: {len(split)} splits for {len(rows)} rows")
+        self._wait(RUN_BYTES // 2)
+        self._pending.append((self._adder.submit(self._distribute, split, rows), rows.nbytes))
 
     def add_training_text(self, text: npt.NDArray[Any], windows: int) -> None:
         """Add a text as the whole training split; an example may start at any of its offsets.
@@ -142,9 +145,10 @@ class BlockWriter:
             text: Vocabulary indices [characters], uint8 or uint16.
             windows: The number of examples to sample per epoch.
         """
+        self._wait()
         context, step = self._schema.features, BLOCK_BYTES // text.itemsize
         self._windows, self._layout = windows, (text.dtype.name, 0)
-        self._reserve(text.nbytes)
+        self._room.add(text.nbytes)
         with self._cache.writing():
             for start in range(0, len(text) - context, step):
                 piece = text[start : start + step + context]  # blocks overlap by one window
@@ -157,6 +161,7 @@ class BlockWriter:
         Raises:
             DataError: The training split is empty, or a value is not finite.
         """
+        self._wait()
         if not self._scatter.rows and not self._blocks["train"]:
             raise DataError(
                 f"{self._name}: the training split is empty: add rows, or lower data.test"
@@ -186,6 +191,19 @@ class BlockWriter:
                 f"{self._name}: {len(x)} rows of {x.width} features {layout} do not fit"
             )
 
+    def _wait(self, backlog: int = 0) -> None:
+        """Wait until less than ``backlog`` bytes remain to be added, and raise any failure."""
+        pending = self._pending
+        while pending and (pending[0][0].done() or sum(size for _, size in pending) >= backlog):
+            pending.popleft()[0].result()
+
+    def _distribute(self, split: SplitName | npt.NDArray[np.uint8], rows: Block) -> None:
+        if isinstance(split, str):
+            self._add(split, rows)
+            return
+        for name, code in SPLIT_CODES.items():
+            self._add(name, rows[np.flatnonzero(split == code)])
+
     def _add(self, split: SplitName, rows: Block) -> None:
         if not len(rows):
             return
@@ -194,19 +212,12 @@ class BlockWriter:
             rows = Block(shifted, np.concatenate([rows.y] * (1 + len(OFFSETS))))
         if self._classes:
             self._counts[split] += np.bincount(rows.y.reshape(-1), minlength=self._classes)
-        self._reserve(rows.nbytes)
+        self._room.add(rows.nbytes)
         with self._cache.writing():
             if split == "train":
                 self._scatter.add(rows)
             else:
                 self._write_held_out(split, self._held_out[split].add(rows))
-
-    def _reserve(self, size: int) -> None:
-        """Make room in the cache. Large data does so ahead, because that scans the cache."""
-        if size > self._room:
-            self._room = size + (RUN_BYTES if self._scatter.rows and size > 1 << 16 else 0)
-            self._cache.make_room(self._room)
-        self._room -= size
 
     def _write(self, tensors: Tensors, rows: int) -> BlockInfo:
         content = serialize(tensors)

@@ -18,7 +18,7 @@ from nodes.data import load_dataset
 from nodes.data.config import DataConfig
 from nodes.data.readers.csv.dialect import CsvOptions
 from nodes.data.readers.images import list_images
-from nodes.data.readers.npz import TRAIN, read_xy
+from nodes.data.readers.npz import read_y
 from nodes.data.readers.tables import TABLE_SOURCES, open_table
 from nodes.data.sources import resolve_paths
 from nodes.data.tables.features import classify_strings, read_numbers
@@ -178,11 +178,11 @@ def _infer_npz_task(config: DataConfig) -> dict[str, object]:
     """Return `data.task` for an .npz file, and print it, if the labels are continuous."""
     assert config.path is not None
     with suppress_echo():
-        (_, x), (source, y) = read_xy(config.path, [TRAIN])
+        shape, (source, y) = read_y(config.path)
     if y.dtype.kind not in "buif":
         return {}
     column = NumericColumn(y.reshape(-1).astype(np.float64))
-    image_labels = x.ndim > 2 and y.dtype.kind != "f"  # image datasets can have many classes
+    image_labels = len(shape) > 2 and y.dtype.kind != "f"  # image datasets can have many classes
     if image_labels or not _is_continuous(column):
         return {}
     echo(

@@ -20,6 +20,7 @@ from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites import (
     checkpoint,
     conv,
+    data,
     faults,
     gemm,
     latency,
@@ -51,6 +52,7 @@ SUITES: dict[str, Suite] = {
         memory.SUITE,
         faults.SUITE,
         start.SUITE,
+        data.SUITE,
     )
 }
 ALL = "all"

@@ -39,6 +39,7 @@ MIN_FREE_BYTES = 1 << 30
 TRIM_BYTES = 1 << 20
 TRIM_INTERVAL = 60.0
 """Adding less than `TRIM_BYTES` scans the cache only once in this many seconds."""
+MAX_RESERVED_BYTES = 256 << 20
 LOCK_TIMEOUT = 30.0
 """Seconds to wait for a directory that another process is evicting."""
 TEMPORARY_PREFIX = "tmp-"
@@ -191,6 +192,22 @@ class Cache:
                     with contextlib.suppress(OSError):
                         size += file.stat().st_size
                 yield 0.0 if temporary else path.stat().st_mtime, path, size
+
+
+class Reservation:
+    """Makes room for data that arrives in pieces. That scans the cache, so it reserves ahead."""
+
+    def __init__(self, cache: Cache) -> None:
+        self._cache = cache
+        self._added = self._room = 0
+
+    def add(self, size: int) -> None:
+        """Make room for ``size`` more bytes."""
+        if size > self._room:
+            self._room = size + min(self._added // 4, MAX_RESERVED_BYTES)
+            self._cache.make_room(self._room)
+        self._added += size
+        self._room -= size
 
 
 def _lock(path: Path, kind: int) -> int | None:

@@ -67,6 +67,9 @@ class EpochOrder:
             raise IndexError(
                 f"positions {start} to {stop} are not in an epoch of {self._starts[-1]}"
             )
+        window, rows = self._current
+        if window >= 0 and (first := self._starts[window]) <= start and stop <= first + len(rows):
+            return rows[start - first : stop - first]
         parts = list(self._parts(start, stop))
         return parts[0] if len(parts) == 1 else np.concatenate([np.zeros(0, np.int64), *parts])
 

@@ -20,6 +20,9 @@ from nodes.data.blocks.block import Block
 from nodes.data.encoded import Encoded, Sparse, offsets
 from nodes.data.sampling import SCATTER_STREAM, shuffle
 
+PIECE_BYTES = 2 << 20
+"""A run is written in pieces, because touching fresh memory costs more than copying."""
+
 
 class RowBuffer:
     """Regroups rows into parts of about ``size`` bytes, whatever batches they arrive in."""
@@ -103,21 +106,29 @@ class Scatter:
     def _spill(self, rows: Block) -> None:
         number = len(self._runs)
         order = shuffle(0, SCATTER_STREAM, number, len(rows))
-        self._runs.append(_Run(self._directory / f"run-{number}", rows[order]))
+        self._runs.append(_Run(self._directory / f"run-{number}", rows, order))
 
 
 class _Run:
     """Rows on disk, which are read once, from the end."""
 
-    def __init__(self, path: Path, rows: Block) -> None:
+    def __init__(self, path: Path, rows: Block, order: npt.NDArray[np.int64]) -> None:
         self.rows = self._left = len(rows)
         self._dense = _Stack(path.with_suffix(".dense"), rows.x.dense)
         self._labels = _Stack(path.with_suffix(".labels"), rows.y)
         self._sparse: list[_Stack] = []
         if (sparse := rows.x.sparse) is not None:
             self._width = sparse.width
-            arrays = np.diff(sparse.indptr), sparse.indices, sparse.values
+            arrays = sparse.indptr, sparse.indices, sparse.values
             self._sparse = [_Stack(path.with_suffix(f".{n}"), a) for n, a in enumerate(arrays)]
+        for indices in np.array_split(order, math.ceil(rows.nbytes / PIECE_BYTES)):
+            piece = rows[indices]
+            self._dense.push(piece.x.dense)
+            self._labels.push(piece.y)
+            if (sparse := piece.x.sparse) is not None:
+                arrays = np.diff(sparse.indptr), sparse.indices, sparse.values
+                for stack, array in zip(self._sparse, arrays, strict=True):
+                    stack.push(array)
 
     def pop(self, keep: int) -> Block:
         """Remove and return all but the first ``keep`` rows."""
@@ -134,10 +145,14 @@ class _Run:
 class _Stack:
     """An array in a file that shrinks as its last rows are taken."""
 
-    def __init__(self, path: Path, array: npt.NDArray[Any]) -> None:
-        self._path, self._dtype, self._shape = path, array.dtype, array.shape[1:]
-        self._size = array.nbytes
-        path.write_bytes(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+    def __init__(self, path: Path, like: npt.NDArray[Any]) -> None:
+        self._path, self._dtype, self._shape = path, like.dtype, like.shape[1:]
+        self._size = 0
+
+    def push(self, rows: npt.NDArray[Any]) -> None:
+        with self._path.open("ab") as file:
+            array = np.ascontiguousarray(rows, self._dtype)
+            self._size += file.write(array.reshape(-1).view(np.uint8).data)
 
     def pop(self, count: int) -> npt.NDArray[Any]:
         array = np.empty((count, *self._shape), self._dtype)

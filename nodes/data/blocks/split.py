@@ -16,6 +16,9 @@ from nodes.data.blocks.store import BlockStore
 from nodes.data.types import Features, Labels
 from paramserver.base.arrays import Floats
 
+READ_AHEAD = 2
+"""The number of blocks to prefetch when rows are read in order."""
+
 
 class Split:
     """The training, validation or test rows of a dataset; ``len(split)`` is their number.
@@ -34,6 +37,7 @@ class Split:
         self.blocks = self._info.blocks
         self.scale = 1.0 if self._manifest.dtype == "float32" else self._schema.transform.scale
         self._starts = [0, *itertools.accumulate(block.rows for block in self.blocks)]
+        self._recent: tuple[int, Block | None] = 0, None
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -63,15 +67,20 @@ class Split:
         """
         if not len(indices):
             return
-        if len(self.blocks) == 1:
-            self._decode(self._block(0)[indices], x, y)
-            return
+        first, block = self._recent
+        if block is not None:  # consecutive minibatches mostly come from one block
+            local = np.subtract(indices, first, dtype=np.int64)
+            unsigned = local.view(np.uint64)  # negative indices become huge
+            if unsigned[unsigned.argmax()] < len(block):
+                self._decode(block[local], x, y)
+                return
         low, high = int(indices.min()), int(indices.max())
         if low < 0 or high >= len(self):
             raise IndexError(f"row {low if low < 0 else high} is not in a split of {len(self)}")
         number = bisect.bisect_right(self._starts, low) - 1
         if high < self._starts[number + 1]:
-            self._decode(self._block(number)[indices - self._starts[number]], x, y)
+            first, block = self._recent = self._starts[number], self._block(number)
+            self._decode(block[indices - first], x, y)
             return
         numbers = np.searchsorted(self._starts, indices, side="right") - 1
         order = np.argsort(numbers, kind="stable")
@@ -118,6 +127,8 @@ class Split:
         while start < stop:
             number = bisect.bisect_right(self._starts, start) - 1
             first, end = self._starts[number], min(stop, self._starts[number + 1])
+            if start == first and (ahead := self.blocks[number + 1 : number + 1 + READ_AHEAD]):
+                self._store.prefetch(ahead)
             yield self._block(number)[start - first : end - first]
             start = end
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import xxhash
 
 from nodes.data.blocks.block import Block, deserialize
-from nodes.data.blocks.cache import Cache
+from nodes.data.blocks.cache import Cache, Reservation
 from nodes.data.blocks.manifest import HASH_PATTERN, BlockInfo, Manifest, content_hash
 from nodes.errors import DataError
 from paramserver_kernels.device.cache import write_atomic
@@ -62,7 +62,7 @@ class BlockStore:
         if not re.fullmatch(HASH_PATTERN, digest):
             raise DataError(f"{digest!r:.80} is not the hash of a dataset's manifest")
         self.digest, self.fetch = digest, fetch
-        self._cache = cache
+        self._cache, self._room = cache, Reservation(cache)
         self._lease = cache.lease(digest)
         self.manifest = Manifest.from_bytes(self._read_manifest())
         self._infos = {info.hash: info for info in self.manifest.blocks}
@@ -204,7 +204,7 @@ class BlockStore:
         content = self.fetch(digest)
         if content_hash(content) != digest:
             raise DataError(f"block {digest[:12]} of the data arrived damaged: its hash differs")
-        self._cache.make_room(len(content))
+        self._room.add(len(content))
         with self._cache.writing():
             path.parent.mkdir(parents=True, exist_ok=True)  # the user may have deleted the cache
             write_atomic(path, content)

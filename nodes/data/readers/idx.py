@@ -12,23 +12,23 @@ import math
 import struct
 from io import BufferedReader, BytesIO
 from pathlib import Path
+from typing import IO, cast
 
 import numpy as np
 import numpy.typing as npt
 
 from nodes.data.error_messages import translate_file_errors
-from nodes.data.readers.decompression import max_decompressed_size
+from nodes.data.readers.decompression import max_decompressed_size, read_bounded
 from nodes.errors import DataError
 from paramserver.base.files import open_file, regular_file_size
 
 UINT8_TYPE_CODE = 0x08
-MAX_BYTES = 4 << 30
 
 
 def read_idx(path: Path, dimensions: int) -> npt.NDArray[np.uint8]:
     """Read a uint8 IDX file with ``dimensions`` dimensions.
 
-    The header is checked against the file size before memory is allocated.
+    The header is checked against the file size before memory is allocated. The result is read-only.
 
     Raises:
         DataError: The file is missing, of another type, truncated or longer than its header says.
@@ -84,22 +84,14 @@ def _read(
         )
     shape = struct.unpack(f">{dimensions}I", header[4:])
     total = math.prod(shape)
-    if total > MAX_BYTES:
-        raise DataError(
-            f"{path}: header declares {total} bytes, above the {MAX_BYTES >> 30} GiB limit"
-        )
     if total + length > max_size:
         hint = ": if the file is complete, decompress it first" if path.suffix == ".gz" else ""
         raise DataError(
             f"{path}: truncated: header declares {total} bytes, more than the file can hold{hint}"
         )
-    values = np.empty(total, np.uint8)
-    filled, rest = 0, values.data
-    while filled < total:
-        got = file.readinto(rest[filled:])
-        if not got:
-            raise DataError(f"{path}: truncated: {filled} of {total} bytes")
-        filled += got
+    values = np.frombuffer(read_bounded(cast(IO[bytes], file), total), np.uint8)
+    if len(values) < total:
+        raise DataError(f"{path}: truncated: {len(values)} of {total} bytes")
     if file.read(1):
         raise DataError(f"{path}: corrupt: longer than the {total} bytes that its header declares")
     return values.reshape(shape)

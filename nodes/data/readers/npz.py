@@ -10,12 +10,14 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.assemble import Examples, assemble, fits_float32
+from nodes.data.assemble import Examples, RowView, assemble, fits_float32
 from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset
 from nodes.data.error_messages import join_first
 from nodes.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder, label_key
-from nodes.data.readers.numpy_files import array_names, read_npz
+from nodes.data.readers.numpy_files import array_names, array_shape, read_npz
+from nodes.data.transforms.scaling import chunks
+from nodes.data.types import RawFeatures
 from nodes.errors import DataError
 from paramserver.base.wording import echo
 
@@ -65,7 +67,7 @@ def load_npz(config: DataConfig) -> Dataset:
             arrays[subset] = read_xy(config.path, [subset])
     for subset, (x, y) in arrays.items():
         arrays[subset] = x._replace(values=channels_first(x.values)), y
-    flat = {subset: flatten_rows(*x) for subset, (x, _) in arrays.items()}
+    flat = {subset: _flatten_lazily(*x) for subset, (x, _) in arrays.items()}
     x, y = arrays[TRAIN]
     encoder = None
     if config.task == "classification":
@@ -143,7 +145,19 @@ def read_x(path: Path, splits: Sequence[str]) -> NamedArray:
     return _read(path, splits, "x")[0]
 
 
+def read_y(path: Path) -> tuple[tuple[int, ...], NamedArray]:
+    """Return the shape of the training features, and read only the labels; see `read_xy`."""
+    x, y = _array_names(path, [TRAIN], "xy")
+    return array_shape(path, x), NamedArray(f"{path}: array {y!r}", read_npz(path, [y])[y])
+
+
 def _read(path: Path, splits: Sequence[str], kinds: str) -> list[NamedArray]:
+    names = _array_names(path, splits, kinds)
+    arrays = read_npz(path, names)
+    return [NamedArray(f"{path}: array {name!r}", arrays[name]) for name in names]
+
+
+def _array_names(path: Path, splits: Sequence[str], kinds: str) -> list[str]:
     by_role = find_arrays(path)
     subset = next((subset for subset in splits if f"x{subset}" in by_role), splits[-1])
     for role in (f"{kind}{subset}" for kind in kinds):
@@ -155,9 +169,7 @@ def _read(path: Path, splits: Sequence[str], kinds: str) -> list[NamedArray]:
             )
     if subset != TRAIN and f"x{TRAIN}" in by_role and TRAIN in splits:
         echo(f"{path}: using array {by_role['x' + subset]!r} instead of {by_role['x']!r}")
-    names = [by_role[f"{kind}{subset}"] for kind in kinds]
-    arrays = read_npz(path, names)
-    return [NamedArray(f"{path}: array {name!r}", arrays[name]) for name in names]
+    return [by_role[f"{kind}{subset}"] for kind in kinds]
 
 
 def channels_first(x: npt.NDArray[Any]) -> npt.NDArray[Any]:
@@ -181,10 +193,10 @@ def looks_like_pixels(x: npt.NDArray[Any]) -> bool:
     """
     if x.ndim < 3 or not 127 < x.max() <= 255 or x.min() < 0:
         return False
-    return x.dtype.kind != "f" or bool((x == np.floor(x)).all())
+    return x.dtype.kind != "f" or all((part == np.floor(part)).all() for _, part in chunks(x))
 
 
-def attach_labels(x: npt.NDArray[Any], y: NamedArray, encoder: LabelEncoder | None) -> Examples:
+def attach_labels(x: RawFeatures, y: NamedArray, encoder: LabelEncoder | None) -> Examples:
     """Pair validated features with class indices, or with targets if ``encoder`` is None.
 
     Raises:
@@ -214,18 +226,29 @@ def flatten_rows(location: str, array: npt.NDArray[Any]) -> npt.NDArray[Any]:
     Raises:
         DataError: The array is empty, or contains strings or a value that is not a finite float32.
     """
+    _check_rows(location, array)
+    return array.reshape(len(array), -1)
+
+
+def _flatten_lazily(location: str, array: npt.NDArray[Any]) -> RawFeatures:
+    """Like `flatten_rows`, but never copies the whole array, as reshaping a transposed one would."""
+    _check_rows(location, array)
+    return array.reshape(len(array), -1) if array.flags.c_contiguous else RowView(array)
+
+
+def _check_rows(location: str, array: npt.NDArray[Any]) -> None:
     if array.dtype.kind in "US":
         raise DataError(f"{location} contains strings, expected numbers")
     if array.ndim < 1 or not array.size:
         raise DataError(f"{location} has shape {list(array.shape)} and contains no rows")
-    fits = fits_float32(array) if array.dtype.kind == "f" else None
-    if fits is not None and not fits.all():
-        row, *column = np.argwhere(~fits)[0].tolist()
-        in_column = f", column {column[0] if len(column) == 1 else column}" if column else ""
-        raise DataError(
-            f"{location}, row {row}{in_column}: {array[row, *column]!s} is not a finite float32"
-        )
-    return array.reshape(len(array), -1)
+    for start, part in chunks(array) if array.dtype.kind == "f" else ():
+        if not (fits := fits_float32(part)).all():
+            row, *column = np.argwhere(~fits)[0].tolist()
+            in_column = f", column {column[0] if len(column) == 1 else column}" if column else ""
+            raise DataError(
+                f"{location}, row {start + row}{in_column}: {part[row, *column]!s} is not a finite "
+                "float32"
+            )
 
 
 def class_keys(location: str, labels: npt.NDArray[Any]) -> _Factorized:

@@ -1,18 +1,19 @@
 """Reads untrusted .npz and .npy files without unpickling or evaluating anything.
 
 numpy allocates as much memory as a header declares, so headers are first checked against the file
-size.
+size. Large arrays are mapped read-only instead of being read.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
+import mmap
 import struct
 import tokenize
 import zipfile
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
@@ -21,13 +22,15 @@ import numpy.typing as npt
 from numpy.lib import format as npy
 
 from nodes.data.error_messages import translate_file_errors
-from nodes.data.readers.decompression import max_decompressed_size
+from nodes.data.readers import decompression
 from nodes.errors import DataError
 from paramserver.base.files import open_file, regular_file_size
 
 MAX_HEADER_CHARS = 1000
 """The .npy header size limit. numpy writes fewer than 800 characters for any numeric array."""
 
+_LOCAL_HEADER = 30
+"""The size of the fixed part of a zip member's header, in bytes."""
 _UNSUPPORTED_KINDS = {"O": "objects", "M": "dates", "m": "durations", "V": "records"}
 """Descriptions of the unsupported dtype kinds."""
 _HEADER_ERRORS = (
@@ -41,6 +44,12 @@ def array_names(path: Path) -> list[str]:
     """Return the array names in an .npz file; raises the same errors as `read_npz`."""
     with _open_archive(path) as archive:
         return [name[:-4] for name in archive.namelist() if name.endswith(".npy")]
+
+
+def array_shape(path: Path, name: str) -> tuple[int, ...]:
+    """Return the shape of an array in an .npz file without reading it; raises like `read_npz`."""
+    with _open_archive(path) as archive, archive.open(f"{name}.npy") as file:
+        return _read_header(f"{path}: array {name!r}", file)[0]
 
 
 def read_npz(path: Path, names: Iterable[str]) -> dict[str, npt.NDArray[Any]]:
@@ -73,7 +82,7 @@ def _open_archive(path: Path) -> Iterator[zipfile.ZipFile]:
 def read_npy(path: Path) -> npt.NDArray[Any]:
     """Read an .npy file; raises the same errors as `read_npz`."""
     with translate_file_errors(path), open_file(path) as file:
-        return _read_array(str(path), file, regular_file_size(path))
+        return _read_array(str(path), file, regular_file_size(path), lambda: _map(path))
 
 
 def _read_member(path: Path, archive: zipfile.ZipFile, name: str) -> npt.NDArray[Any]:
@@ -88,22 +97,45 @@ def _read_member(path: Path, archive: zipfile.ZipFile, name: str) -> npt.NDArray
         raise DataError(
             f"{location} is truncated: expected {info.file_size:,} bytes, found {compressed:,}"
         )
-    if info.file_size > max_decompressed_size(compressed):
+    if info.file_size > decompression.max_decompressed_size(compressed):
         raise DataError(
             f"{location} exceeds the decompression limit ({compressed:,} to {info.file_size:,} "
             "bytes): save it uncompressed with numpy.savez"
         )
     with archive.open(info) as file:
-        return _read_array(location, file, info.file_size)
+
+        def map_member() -> mmap.mmap | memoryview | bytes:
+            if info.compress_type != zipfile.ZIP_STORED:
+                return decompression.read_bounded(file, info.file_size)
+            while file.read(decompression.CHUNK_BYTES):  # checks the CRC
+                pass
+            content = _map(path)
+            # The member follows its local header, which ends with two fields of variable length.
+            lengths = struct.unpack_from("<HH", content, info.header_offset + _LOCAL_HEADER - 4)
+            start = info.header_offset + _LOCAL_HEADER + sum(lengths)
+            return memoryview(content)[start : start + info.file_size]
+
+        return _read_array(location, file, info.file_size, map_member)
 
 
-def _read_array(location: str, file: IO[bytes], size: int) -> npt.NDArray[Any]:
-    """Read one array from a stream of ``size`` bytes."""
-    shape, dtype = _read_header(location, file)
-    if math.prod(shape) * dtype.itemsize != size - file.tell():
+def _map(path: Path) -> mmap.mmap:
+    with path.open("rb") as file:
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+
+
+def _read_array(
+    location: str, file: IO[bytes], size: int, map_all: Callable[[], Any]
+) -> npt.NDArray[Any]:
+    """Read one array from a stream of ``size`` bytes; ``map_all`` returns these as a buffer."""
+    shape, fortran_order, dtype = _read_header(location, file)
+    start = file.tell()
+    if math.prod(shape) * dtype.itemsize != size - start:
         raise DataError(f"{location}: data size does not match the header ({dtype} {list(shape)})")
     file.seek(0)
     try:
+        if size > decompression.MAX_READ_BYTES:
+            values = np.frombuffer(map_all(), dtype, math.prod(shape), start)
+            return values.reshape(shape, order="F" if fortran_order else "C")
         array: npt.NDArray[Any] = npy.read_array(file, max_header_size=MAX_HEADER_CHARS)
     except MemoryError:
         raise DataError(f"{location}: out of memory allocating {size:,} bytes") from None
@@ -112,11 +144,13 @@ def _read_array(location: str, file: IO[bytes], size: int) -> npt.NDArray[Any]:
     return array
 
 
-def _read_header(location: str, file: IO[bytes]) -> tuple[tuple[int, ...], np.dtype[Any]]:
+def _read_header(location: str, file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
     try:
         if npy.read_magic(file) != (1, 0):  # only structured dtypes need later versions
             raise ValueError
-        shape, _, dtype = npy.read_array_header_1_0(file, max_header_size=MAX_HEADER_CHARS)
+        shape, fortran_order, dtype = npy.read_array_header_1_0(
+            file, max_header_size=MAX_HEADER_CHARS
+        )
         if any(type(extent) is not int or extent < 0 for extent in shape):
             raise ValueError
     except _HEADER_ERRORS:
@@ -128,4 +162,4 @@ def _read_header(location: str, file: IO[bytes]) -> tuple[tuple[int, ...], np.dt
         raise DataError(
             f"{location} contains {_UNSUPPORTED_KINDS[dtype.kind]}, expected numbers{hint}"
         )
-    return shape, dtype
+    return shape, fortran_order, dtype

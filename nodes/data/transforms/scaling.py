@@ -14,7 +14,7 @@ from nodes.data.config import Standardize
 from nodes.data.types import RawFeatures, StoredDoubles
 from paramserver.base.arrays import Doubles, Floats
 
-CHUNK_VALUES = 1 << 18
+CHUNK_VALUES = 1 << 17
 """Values processed at a time, to avoid a float64 copy of a whole table."""
 CONSTANT_TOLERANCE_EPS = 16
 """A feature is treated as constant if its range is at most this many epsilons of its magnitude."""
@@ -114,7 +114,8 @@ class Transform:
         if self.mean is None or self.factor is None:
             np.multiply(x, self.scale, out=out, dtype=np.float32, casting="same_kind")
             return
-        values = np.subtract(x, self.mean, dtype=np.float64, casting="same_kind")
+        values = x.astype(np.float64)
+        values -= self.mean
         values *= self.factor
         out[...] = values
 
@@ -136,17 +137,23 @@ def _moments(x: RawFeatures) -> tuple[Doubles, Doubles, Doubles, Doubles, npt.ND
     low, high = np.full(x.shape[1], np.inf), np.full(x.shape[1], -np.inf)
     total: Doubles | None = None
     for _, block in chunks(x):
-        present = ~np.isnan(block)
-        count += present.sum(axis=0)
         low = np.fmin(low, np.fmin.reduce(block, axis=0))
         high = np.fmax(high, np.fmax.reduce(block, axis=0))
-        total = _accumulate(total, np.where(present, block, 0.0))
+        count += len(block)
+        values = block.astype(np.float64, order="C")
+        if (missing := np.isnan(block)).any():
+            count -= missing.sum(axis=0)
+            values[missing] = 0.0
+        total = _accumulate(total, values)
     assert total is not None  # x is not empty
     count = np.maximum(count, 1.0)
     mean = total / count
     squares: Doubles | None = None
     for _, block in chunks(x):
-        squares = _accumulate(squares, np.square(np.where(np.isnan(block), 0.0, block - mean)))
+        values = block.astype(np.float64, order="C")
+        values -= mean
+        values[np.isnan(block)] = 0.0
+        squares = _accumulate(squares, np.square(values, out=values))
     assert squares is not None
     kind = x.dtype if x.dtype.kind == "f" else np.dtype(np.float64)
     all_missing = low > high
@@ -158,9 +165,9 @@ def _moments(x: RawFeatures) -> tuple[Doubles, Doubles, Doubles, Doubles, npt.ND
 
 
 def _accumulate(total: Doubles | None, rows: npt.NDArray[Any]) -> Doubles:
-    """Add rows to a running total in order, so that the result is independent of the block size."""
+    """Add rows to a running total in order, whatever the chunk size; overwrites the first row."""
     if total is not None:
-        rows = np.concatenate([total[None], rows])
+        rows[0] += total
     added: Doubles = rows.sum(axis=0, dtype=np.float64)
     return added
 

@@ -55,17 +55,17 @@ def test_bundled_files_match_scikit_learn_and_have_licenses(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "fingerprint"),
+    ("config", "start"),
     [
-        (DataConfig(source="digits"), "fcb494ab600702b6a52dda81f8a6c3c7"),
-        (DataConfig(source="digits", validation=0.1), "f2e444bbd01f6f90b1bf9b94f184efcb"),
-        (DataConfig(source="iris"), "d2a95cbce8ce755895944b8d352a52ba"),
-        (DataConfig(source="iris", validation=0.1), "ea41131ce1bdf1e3726c68064d756ff5"),
+        (DataConfig(source="digits"), "bc353f3156dcb39b4348b5af5ce013d0"),
+        (DataConfig(source="digits", validation=0.1), "611c8238637140f83f34ec3919d33c05"),
+        (DataConfig(source="iris"), "476a1825115db64dbe9443ad48f6fc16"),
+        (DataConfig(source="iris", validation=0.1), "ea270e46ffeb6e4a5cecef2fe0806c48"),
     ],
 )
-def test_fingerprints_are_stable(config: DataConfig, fingerprint: str) -> None:
-    """Resuming from a checkpoint requires the same fingerprint."""
-    assert load_dataset(config).fingerprint() == fingerprint
+def test_blocks_are_stable(config: DataConfig, start: str) -> None:
+    """Resuming from a checkpoint requires the same blocks."""
+    assert load_dataset(config).train.blocks[0].hash[:32] == start
 
 
 def test_scikit_learn_is_not_needed() -> None:

@@ -100,7 +100,7 @@ def truncated(data: bytes) -> bytes:
         (
             "train-images-idx3-ubyte",
             lambda _: struct.pack(">HBB3I", 0, 8, 3, *[2**32 - 1] * 3),
-            "above the 4 GiB limit",
+            "more than the file can hold",
         ),
     ],
 )
@@ -307,6 +307,12 @@ def test_real_mnist_has_the_published_checksums(data_dir: Path) -> None:
     labels = idx(data.test_y)
     checksum = mnist_module.CHECKSUMS["t10k-labels-idx1-ubyte"]
     assert hashlib.sha256(labels).hexdigest() == checksum
-    images = idx(data.train_x.reshape(-1, 28, 28))
-    checksum = mnist_module.CHECKSUMS["train-images-idx3-ubyte"]
+    images = idx(data.test_x.reshape(-1, 28, 28))
+    checksum = mnist_module.CHECKSUMS["t10k-images-idx3-ubyte"]
     assert hashlib.sha256(images).hexdigest() == checksum
+    source = mnist_module._read_split(data_dir / "mnist", "train")  # the blocks are shuffled
+    original = np.asarray(source.x)
+    checksum = mnist_module.CHECKSUMS["train-images-idx3-ubyte"]
+    assert hashlib.sha256(idx(original)).hexdigest() == checksum
+    stored = sorted(zip(map(bytes, data.train_x), data.train_y, strict=True))
+    assert stored == sorted(zip(map(bytes, original), source.y, strict=True))
