@@ -22,6 +22,7 @@ nav:
       - how-to/solvers.md
       - how-to/devices.md
       - how-to/checkpoints.md
+      - how-to/object-stores.md
       - how-to/operations.md
       - how-to/bottlenecks.md
       - how-to/library.md

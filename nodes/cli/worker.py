@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
@@ -57,10 +56,6 @@ def worker(
     ] = None,
     secret_file: Secret = None,
     insecure: Insecure = None,
-    data_root: Annotated[
-        Path | None,
-        typer.Option(envvar="PARAMSERVER_DATA", help="Dataset directory on this machine."),
-    ] = None,
     config: ConfigFile = None,
     set_: Sets = None,
     verbose: Verbose = False,
@@ -100,7 +95,6 @@ def worker(
             "zookeeper": zookeeper,
             "roles": roles,
             "secret-file": secret_file,
-            "data-root": data_root,
             "config": config,
         }
         common = [f"--{key}={value}" for key, value in options.items() if value is not None]
@@ -112,12 +106,14 @@ def worker(
     from paramserver.cli.run_peer import run_peer
     from paramserver.training.worker.role import WorkerRole
 
+    shared_cache = loaded.config.cluster.shared_cache
+    backend = RecipeBackend(device_config, shared_cache, report_startup_progress)
     run_peer(
         loaded.config,
         secret,
         me=new_identity(name, kind),
         shard="shard" in role_set,
-        role=WorkerRole(RecipeBackend(device_config, data_root, report_startup_progress)),
+        role=WorkerRole(backend),
         join=join,
         listen=listen,
         lifeline=lifeline,

@@ -8,9 +8,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field, Strict, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, Strict, model_validator
 
 from nodes.data.pipeline.config import StepConfig
+from nodes.data.remote.urls import parse_location
 from paramserver.config.fields import parse_text
 from paramserver.config.sections import FilePath, Fraction, Section, field_error
 from paramserver.spec.run import MAX_EXAMPLES
@@ -43,7 +44,9 @@ UNSUPPORTED_SUFFIXES = {
 }
 """Suffixes of unsupported data formats, each with a description and advice for the user."""
 COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz")
-PATH_KEYS = ("path", "root", "test_path", "validation_path")
+SOURCE_KEYS = ("path", "test_path", "validation_path")
+"""The `DataConfig` keys that name data, by a path or by an object store's URL."""
+PATH_KEYS = (*SOURCE_KEYS, "root")
 """The `DataConfig` keys that hold paths."""
 
 
@@ -123,6 +126,7 @@ def dataset_name(path: Path) -> str:
     return Path(path.stem).stem if path.suffix.lower() in COMPRESSED_SUFFIXES else path.stem
 
 
+Location = Annotated[FilePath, AfterValidator(parse_location)]
 ColumnList = Annotated[tuple[str | int, ...], BeforeValidator(_columns)]
 
 
@@ -153,7 +157,7 @@ class DataConfig(Section):
         path: The data file or directory. For `"images"`, a directory with one subdirectory per
             class. For `"mnist"`, the directory with its four files; by default they are downloaded.
             For `"text"`, a file or a directory of `.txt` files; by default Tiny Shakespeare is
-            downloaded.
+            downloaded. This and the other paths may be in an object store: `s3://bucket/key`.
         root: A directory to search for relative paths that are not in the current directory. Also
             set by the environment variable `PARAMSERVER_DATA`.
         label: The label column of a table, by name or zero-based index. Negative indices count from
@@ -214,15 +218,15 @@ class DataConfig(Section):
     """
 
     source: Source | None = None
-    path: FilePath | None = None
+    path: Location | None = None
     root: FilePath | None = None
     label: Annotated[str | int, BeforeValidator(_label)] = -1
     header: Annotated[bool | Literal["auto"], BeforeValidator(_header)] = "auto"
     classes: Annotated[int, Field(gt=1, le=65536)] | None = None
     test: Fraction = 0.2
-    test_path: FilePath | None = None
+    test_path: Location | None = None
     validation: Fraction = 0.0
-    validation_path: FilePath | None = None
+    validation_path: Location | None = None
     split_seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     standardize: Annotated[Standardize, BeforeValidator(_standardize)] = True
     rescale_pixels: bool | None = None

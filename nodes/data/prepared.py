@@ -14,11 +14,12 @@ from pathlib import Path
 import xxhash
 
 from nodes.data.blocks.cache import Cache
-from nodes.data.blocks.manifest import FORMAT, content_hash
+from nodes.data.blocks.manifest import FORMAT
 from nodes.data.blocks.store import BlockStore
 from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset
 from nodes.errors import DataError
+from paramserver.base.files import content_hash
 from paramserver.base.wording import echo, record_echo, suppress_echo
 
 MAX_HASHED_BYTES = 16 << 20

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from importlib import resources
 from importlib.resources.abc import Traversable
 from pathlib import Path
@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from nodes.data.assemble import Examples, assemble
-from nodes.data.config import PATH_KEYS, DataConfig
+from nodes.data.config import SOURCE_KEYS, DataConfig
 from nodes.data.dataset import Dataset
 from nodes.data.prepared import identify_files, load_prepared
 from nodes.data.readers.idx import find_images_file, find_labels_file
@@ -20,6 +20,8 @@ from nodes.data.readers.images import load_images
 from nodes.data.readers.mnist import find_mnist, load_mnist
 from nodes.data.readers.npz import load_npz
 from nodes.data.readers.tables import load_table
+from nodes.data.remote.mirror import Mirror, local_sources
+from nodes.data.remote.urls import ObjectUrl
 from nodes.data.text.reader import load_text
 from nodes.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
@@ -42,11 +44,19 @@ def load_dataset(config: DataConfig) -> Dataset:
             be written.
     """
     config = resolve_paths(config)
-    return load_prepared(config, lambda: _identify(config), lambda: _LOADERS[config.kind](config))
+    return load_prepared(config, lambda: _identify(config), lambda: _prepare(config))
+
+
+def _prepare(config: DataConfig) -> Dataset:
+    with local_sources(config) as local:
+        return _LOADERS[local.kind](local)
 
 
 def _identify(config: DataConfig) -> object:
     """Return the identity of the files that a loader reads; see `load_prepared`."""
+    urls = {key: url for key in SOURCE_KEYS if isinstance(url := getattr(config, key), ObjectUrl)}
+    if urls:
+        return _identify_with_urls(config, urls)
     path = config.path
     if config.kind == "mnist":
         path = find_mnist(config)
@@ -58,6 +68,13 @@ def _identify(config: DataConfig) -> object:
     return identify_files(path for path in paths if path is not None)
 
 
+def _identify_with_urls(config: DataConfig, urls: Mapping[str, ObjectUrl]) -> object:
+    """Identify objects by their ETags, so that a cached dataset needs no download."""
+    paths = (getattr(config, key) for key in SOURCE_KEYS if key not in urls)
+    files = identify_files(path for path in paths if path is not None)
+    return files and [files, *(Mirror(url).identity for url in urls.values())]
+
+
 def resolve_paths(config: DataConfig) -> DataConfig:
     """Return ``config`` with paths that exist only under `data.root` resolved against it.
 
@@ -66,9 +83,9 @@ def resolve_paths(config: DataConfig) -> DataConfig:
             missing files are left for the reader to report.
     """
     resolved = {}
-    for key in PATH_KEYS:
+    for key in SOURCE_KEYS:
         path = getattr(config, key)
-        if path is None or key == "root" or path.exists():
+        if path is None or isinstance(path, ObjectUrl) or path.exists():
             continue
         if config.root is not None and (config.root / path).exists():
             resolved[key] = config.root / path

@@ -24,7 +24,6 @@ from nodes.data.blocks.manifest import (
     SplitInfo,
     SplitName,
     TargetSummary,
-    content_hash,
 )
 from nodes.data.blocks.scatter import RowBuffer, Scatter
 from nodes.data.blocks.statistics import Moments
@@ -37,6 +36,7 @@ from nodes.data.schema import Schema
 from nodes.data.splitting import SPLIT_CODES
 from nodes.data.transforms.shifts import OFFSETS, with_shifts
 from nodes.errors import DataError
+from paramserver.base.files import content_hash
 from paramserver_kernels.device.cache import write_atomic
 
 BLOCK_BYTES = 4 << 20

@@ -10,7 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodes.data import load_dataset
+from nodes.data import Dataset, load_dataset
+from nodes.data.remote.shared_cache import SharedCache
 from nodes.data.schema import Schema
 from nodes.driver.local_peers import LocalPeers, peer_config, start_peers, with_peer_per_gpu
 from nodes.driver.resume import changes, resume_plan
@@ -68,6 +69,14 @@ def record_outcome(result: Result) -> Iterator[None]:
             result.write()
         except NotReady as error:
             echo(str(error))
+
+
+def _publish(dataset: Dataset, location: str) -> None:
+    """Copy a dataset to the shared cache; a failure only costs the driver's bandwidth."""
+    try:
+        SharedCache(location, dataset.fingerprint()).publish(dataset.store)
+    except ParamserverError as error:
+        echo(f"cluster.shared_cache: {error}; the workers fetch the data from this machine instead")
 
 
 class TrainingSession:
@@ -133,6 +142,8 @@ class TrainingSession:
             self._exit_stack.callback(self._kill_children, children)
             self._peers = LocalPeers(children, start_peers(children, recipe))
         self._plan = self._build_plan(recipe, schema)
+        if self._peers is None and recipe.cluster.shared_cache is not None:
+            _publish(self._plan.task.dataset, recipe.cluster.shared_cache)
         self.result.settings = recipe.dump()
         if self._checkpoint is None:
             self._write_recipe(recipe)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodes.data import Dataset
+from nodes.data.blocks.serving import BlockFiles
 from nodes.driver.sanity_checks import MAX_PROBED_PARAMETERS, sample_loss, untrained_loss
 from nodes.errors import DataError, ModelError
 from nodes.inference.baseline import find_warnings
@@ -170,8 +171,8 @@ class RecipeTask:
             )
 
     def blobs(self) -> Mapping[str, Path]:
-        """Return the files that workers may download; see `Task.blobs`."""
-        return {}
+        """Return the files of the dataset's manifest and blocks; see `Task.blobs`."""
+        return BlockFiles(self.dataset.store)
 
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
         """Write a model file with the recipe and the data schema; see `Task.save`."""

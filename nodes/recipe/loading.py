@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.data.config import PATH_KEYS, UNSUPPORTED_SUFFIXES, dataset_name, infer_source
+from nodes.data.remote.urls import ObjectUrl, parse_location
 from nodes.models.config import ModelConfig
 from nodes.recipe.config import Recipe
 from paramserver.base.wording import did_you_mean
@@ -50,7 +51,7 @@ def load_recipe(
     """Load and validate a recipe.
 
     The command line overrides the environment, which overrides the recipe. Paths are made absolute
-    against the current directory, because peers may run elsewhere. For a data file, or a recipe
+    against the current directory, so that they can be stored. For a data file, or a recipe
     without a `model` section, the missing keys are inferred from the data: see `nodes.recipe.auto`.
 
     Args:
@@ -92,11 +93,13 @@ def load_recipe(
         )
 
     if "model" not in document:
+        from nodes.data.remote.mirror import local_sources
         from nodes.recipe.auto import infer_recipe  # slow to import
 
         preliminary = merged({**document, "model": {"layers": [{}]}})
         given = {key for key, source in preliminary.provenance.items() if source != DEFAULT}
-        inferred = infer_recipe(preliminary.config.data, given)
+        with local_sources(preliminary.config.data) as data:
+            inferred = infer_recipe(data, given)
         drop = inferred["data"].pop("drop", None)
         if preliminary.config.train.solver is not None:
             inferred["train"] = {}  # the inferred keys apply only to optimizers
@@ -209,7 +212,7 @@ def recipe_name(recipe: str | Path) -> str:
     try:
         path = parse_path(recipe)
     except ConfigurationError:  # `load_recipe` reports it
-        return str(recipe)
+        return "recipe" if ":/" in str(recipe) else str(recipe)  # a URL may contain a password
     if _is_data(path):
         return dataset_name(path)
     if path.suffix.lower() not in SUFFIXES:
@@ -220,19 +223,21 @@ def recipe_name(recipe: str | Path) -> str:
 
 
 def parse_path(path: str | Path) -> Path:
-    """Return a user-supplied path with `~` expanded.
+    """Return a user-supplied path with `~` expanded, or an object store's URL.
 
     Raises:
         ConfigurationError: The path is invalid, or the home directory is unknown.
     """
     try:
-        return expand_path(path)
+        return parse_location(expand_path(path))
     except ValueError as error:
         raise ConfigurationError(str(error)) from None
 
 
 def _is_data(path: Path) -> bool:
     """Return True if `path` is a data file (by its suffix) or a directory, and not a recipe."""
+    if isinstance(path, ObjectUrl):
+        return True
     if path.is_dir():
         return str(path) not in bundled_recipes()
     suffix = path.suffix.lower()
@@ -246,9 +251,9 @@ def _sanitize_name(name: str) -> str:
 
 
 def with_absolute_paths(recipe: Recipe) -> Recipe:
-    """Return the recipe with absolute paths, because peers may run in another directory.
+    """Return the recipe with absolute paths, because a run may be resumed from another directory.
 
-    Paths under `data.root` stay relative, because each peer has its own root.
+    Paths under `data.root` stay relative, because another machine may have another root.
     """
 
     def resolved(section: Section, keys: Iterable[str]) -> dict[str, Path]:
@@ -262,8 +267,11 @@ def with_absolute_paths(recipe: Recipe) -> Recipe:
         if key == "root" or not _is_under_root(data.root, getattr(data, key))
     ]
     files = resolved(zookeeper, ("auth_file", "ca_file", "cert_file", "key_file"))
+    shared = recipe.cluster.shared_cache
+    relative = shared is not None and not shared.startswith("~") and ":/" not in shared
     cluster = recipe.cluster.model_copy(
         update={
+            **({"shared_cache": str(Path(str(shared)).absolute())} if relative else {}),
             **resolved(recipe.cluster, ("secret_file",)),
             "zookeeper": zookeeper.model_copy(update=files),
         }

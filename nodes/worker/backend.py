@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field
-from pathlib import Path
 
-from nodes.data import load_dataset
+from nodes.data import Dataset
+from nodes.data.remote.shared_cache import SharedCache
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
 from nodes.worker.class_weights import resolve_class_weights
 from nodes.worker.compute import ModelCompute
 from nodes.worker.options import GradientClip, LocalTraining
-from paramserver.base.wording import suppress_echo
 from paramserver.config.sections import DeviceConfig
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import ConfigurationError
@@ -33,14 +32,14 @@ class RecipeBackend:
 
     Attributes:
         config: Which device to use, and its limits.
-        data_root: This machine's dataset directory; None uses the recipe's.
+        shared_cache: This machine's ``cluster.shared_cache``; None uses the run's.
         on_progress: Called with a message about each slow stage of opening the device.
         device: The device's display name.
         kind: Identifies devices that compute bit-identical results.
     """
 
     config: DeviceConfig
-    data_root: Path | None = None
+    shared_cache: str | None = None
     on_progress: ReportActivity = log.info
     device: str = field(default="unknown device", init=False)
     kind: str = field(default="", init=False)
@@ -66,20 +65,18 @@ class RecipeBackend:
     def build(
         self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
     ) -> tuple[Compute, str]:
-        """Load the recipe's data and allocate its model on the device; see `Backend.build`."""
+        """Open the run's data and allocate its model on the device; see `Backend.build`."""
         recipe = parse_strict(Recipe, spec.recipe)
-        data, train = recipe.data, recipe.train
-        if self.data_root is not None:
-            data = data.model_copy(update={"root": self.data_root})
+        train, fingerprint = recipe.train, spec.data_fingerprint
+        location = self.shared_cache or recipe.cluster.shared_cache
+        shared = SharedCache(location, fingerprint) if location is not None else None
+
+        def fetch(digest: str) -> bytes:
+            content = shared.fetch(digest, blobs.record_progress) if shared is not None else None
+            return content if content is not None else bytes(blobs.fetch(digest))
+
         report("loading data")
-        with suppress_echo():  # the driver has already shown the same notes to the user
-            dataset = load_dataset(data)
-        fingerprint = dataset.fingerprint()
-        if spec.data_fingerprint not in ("", fingerprint):
-            raise ConfigurationError(
-                f"its data differs from the run's (fingerprint {fingerprint}, expected "
-                f"{spec.data_fingerprint}): give every worker the same data"
-            )
+        dataset = Dataset.open(fingerprint, fetch)
         report("building the model")
         pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
         model = pretraining.model

@@ -1,9 +1,10 @@
-"""File I/O that cannot hang on special files, and atomic writes."""
+"""File I/O that cannot hang on special files, atomic writes, and content hashes."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import os
 import stat
 from io import BufferedReader, BytesIO
@@ -17,6 +18,11 @@ _SPECIAL_FILES = {
     stat.S_IFCHR: "a device",
     stat.S_IFBLK: "a device",
 }
+
+
+def content_hash(content: bytes | bytearray | memoryview) -> str:
+    """Return the name of immutable content: its BLAKE2b-256 hash, as from ``b2sum -l 256``."""
+    return hashlib.blake2b(content, digest_size=32).hexdigest()
 
 
 def regular_file_size(path: Path) -> int:

@@ -64,6 +64,8 @@ def echo(text: str) -> None:
     Control characters are escaped, and stream errors such as a broken pipe are ignored. See also
     `redirect_echo`.
     """
+    for old, new in _replacements.get():
+        text = text.replace(old, new)
     sink, record, text = _sink.get(), _record.get(), escape_controls(text)
     if record is not None:
         record.append(text)
@@ -94,6 +96,17 @@ def draw_status(text: str) -> bool:
 _sink: ContextVar[Callable[[str], None] | None] = ContextVar("sink", default=None)
 _record: ContextVar[list[str] | None] = ContextVar("record", default=None)
 _status: ContextVar[str] = ContextVar("status", default="")
+_replacements: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("replacements", default=())
+
+
+@contextlib.contextmanager
+def replace_in_echo(old: str, new: str) -> Iterator[None]:
+    """Replace a string in `echo` output within this context, such as a copy's path by its origin."""
+    token = _replacements.set((*_replacements.get(), (old, new)))
+    try:
+        yield
+    finally:
+        _replacements.reset(token)
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""Delivers a run's blobs, immutable files named by their SHA-256, from its driver to its workers.
+"""Delivers a run's blobs, immutable files named by content hash, from its driver to its workers.
 
 server   on the driver: serves the blobs of its run, and nothing else
 client   on a worker: downloads and verifies them

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import hashlib
 import logging
 from collections.abc import Callable
 
 from paramserver.base.clock import PauseAwareClock
+from paramserver.base.files import content_hash
 from paramserver.base.timing import (
     MAX_FAILED_TRANSFERS,
     MAX_RETRY_DELAY,
@@ -122,8 +122,8 @@ class BlobClient:
                     self._fetch_chunk(digest, start, view[start : start + CHUNK_SIZE])
                     for start in range(0, len(blob), CHUNK_SIZE)
                 )
-            actual = await self._loop.run_in_executor(None, hashlib.sha256, blob)
-        if actual.hexdigest() != digest:
+            actual = await self._loop.run_in_executor(None, content_hash, blob)
+        if actual != digest:
             raise BlobUnavailable(
                 f"the driver's copy of blob {digest:.12} of run {self._spec.name} is damaged"
             )

@@ -8,6 +8,7 @@ recipe has these three sections and more; see `nodes.recipe.config`.
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import Annotated
 
@@ -37,6 +38,7 @@ Text = Annotated[str, Field(min_length=1)]
 
 MAX_MICROBATCHES = 65536
 DEFAULT_TIMEOUT = 10.0
+_CREDENTIALS = re.compile(r"\w+:/+([^/]*:|.*[?&](sig|X-Amz-\w+|AWSAccessKeyId|X-Goog-\w+)=)")
 
 
 def field_error(key: str, text: str) -> PydanticCustomError:
@@ -70,6 +72,20 @@ def _expand(value: object) -> object:
 def _without_brackets(host: str) -> str:
     """Strip the brackets from an IPv6 address, as the socket API requires."""
     return host[1:-1] if host.startswith("[") and host.endswith("]") else host
+
+
+def reject_credentials(location: str) -> str:
+    """Return a path or URL unchanged, unless it is a URL with a password or a signature.
+
+    Raises:
+        ValueError: It is, and would be stored with every run. The message does not repeat it.
+    """
+    if _CREDENTIALS.match(location):
+        raise ValueError(
+            "a URL must have the form s3://BUCKET/KEY: put credentials and the server's address "
+            "into the environment, as in AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL"
+        )
+    return location
 
 
 Host = Annotated[Text, AfterValidator(_without_brackets)]
@@ -152,6 +168,9 @@ class ClusterConfig(Section):
         advertise: The host name to announce to other peers instead of ``host``.
         secret_file: A private file with the shared secret that authenticates peers and clients.
         insecure: Whether to allow connections from other machines without a secret.
+        shared_cache: A directory or an object store URL that the driver and the workers can reach.
+            `train` copies its prepared data there, and workers then fetch it from there instead of
+            from the driver. A worker's own setting overrides the run's.
         zookeeper: An external coordinator.
         generation: Increase this after wiping the coordinator, so that leader terms keep increasing.
     """
@@ -171,6 +190,7 @@ class ClusterConfig(Section):
     advertise: Host | None = None
     secret_file: FilePath | None = None
     insecure: bool = False
+    shared_cache: Annotated[Text, AfterValidator(reject_credentials)] | None = None
     zookeeper: ZooKeeperConfig = Field(default_factory=ZooKeeperConfig)
     generation: PositiveInt = 1
 

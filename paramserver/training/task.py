@@ -7,7 +7,7 @@ examples. A kind of model plugs in by implementing three protocols:
 - `Backend`, on each worker: owns the device, and builds a `Compute` for each run.
 - `Compute`, on each worker: computes gradients and evaluates.
 
-Data travels as blobs, immutable files named by their SHA-256: `Task.blobs` offers them, and each
+Data travels as blobs, immutable files named by content hash: `Task.blobs` offers them, and each
 worker downloads those that it needs with a `BlobFetcher`.
 
 The built-in OpenCL models are `nodes.driver.task.RecipeTask`, `nodes.worker.backend.RecipeBackend`
@@ -275,7 +275,7 @@ class Task(Protocol):
         """
 
     def blobs(self) -> Mapping[str, Path]:
-        """Return the files that workers may download, by the hexadecimal SHA-256 of their content.
+        """Return the files that workers may download, by `paramserver.base.files.content_hash`.
 
         Each has at most 1 GiB, and must stay in place until the run ends. Return an empty mapping
         if the workers have their own data.

@@ -178,6 +178,26 @@ ensure_zookeeper() {
   apt_install zookeeper
 }
 
+# Make the S3 server MinIO available, or fail. Debian has no package, so conda-forge's is installed
+# into .venv, where tests/harness/minio.py finds it.
+ensure_minio() {
+  local conda output prefix="$venv/minio"
+  if [[ -x $prefix/bin/minio ]] || command -v minio >/dev/null; then
+    return 0
+  fi
+  if ! conda=$(type -P micromamba || type -P mamba || type -P conda); then
+    log 'missing MinIO: put minio on PATH, or install micromamba and run this again'
+    return 1
+  fi
+  log "installing MinIO into $prefix"
+  rm -rf "$prefix"
+  output=$("$conda" create --yes --quiet --prefix "$prefix" --override-channels \
+    --channel conda-forge minio-server 2>&1) && return
+  tail -n 5 <<<"$output" >&2
+  rm -rf "$prefix"
+  return 1
+}
+
 # Replace the shell with `python -m` of a module in the checkout that is not part of the package.
 exec_module() {
   # PYTHONSAFEPATH keeps the current directory off sys.path, also in child processes.

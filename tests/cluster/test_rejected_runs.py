@@ -44,7 +44,7 @@ RECIPE = recipe_of(train__epochs=1)
         ({"recipe": dict.fromkeys(map(str, range(10_000)))}, "model: missing (and 10001 more)"),
         ({"recipe": {**RECIPE.dump(), "data": {"path": "/a\0b.csv"}}}, "not a valid file name"),
         ({"recipe": recipe_of(model__layers=[{"units": 10}]).dump()}, "the recipe's model has 650"),
-        ({"data_fingerprint": "another"}, "its data differs from the run's"),
+        ({"data_fingerprint": "another"}, "is not the hash of a dataset's manifest"),
     ],
     ids=["types", "many", "path", "size", "data"],
 )

@@ -3,6 +3,7 @@
     datasets/HASH/manifest.json       HASH is the manifest's content hash
     datasets/HASH/BLOCK.safetensors   BLOCK is the block's content hash
     datasets/HASH/KEY.json            the name of a source, and the notes from preparing it
+    datasets/HASH/objects/            a copy of a source in an object store; HASH covers its ETags
     datasets/tmp-…/                   a preparation in progress, or a reader's temporary files
     sources/KEY                       a link to that file; KEY is a hash of a source and its settings
 
@@ -43,6 +44,8 @@ MAX_RESERVED_BYTES = 256 << 20
 LOCK_TIMEOUT = 30.0
 """Seconds to wait for a directory that another process is evicting."""
 TEMPORARY_PREFIX = "tmp-"
+NESTED_SIZE_FILE = "nested-size"
+"""Holds the bytes in an entry's subdirectories, which may have too many files to scan."""
 
 
 class Lease:
@@ -161,13 +164,17 @@ class Cache:
             link.unlink(missing_ok=True)
             link.symlink_to(".." / path.relative_to(self.directory))
 
-    def make_room(self, needed: int) -> None:
-        """Evict unused datasets, and the files of killed processes, until ``needed`` bytes fit."""
-        stamp, now = self.directory / "trimmed", time.time()
+    def make_room(self, needed: int) -> bool:
+        """Evict unused datasets, and the files of killed processes, until ``needed`` bytes fit.
+
+        Returns:
+            False if the datasets that are in use leave no room.
+        """
+        stamp, now, excess = self.directory / "trimmed", time.time(), 0
         with contextlib.suppress(OSError):
             recent = 0 <= now - stamp.stat().st_mtime < TRIM_INTERVAL
             if recent and needed < min(TRIM_BYTES, self.limit >> 10):
-                return
+                return True
         with contextlib.suppress(OSError):
             entries = sorted(self._entries())
             used, free = sum(size for *_, size in entries), shutil.disk_usage(self.directory).free
@@ -179,6 +186,7 @@ class Cache:
             for link in (self.directory / "sources").iterdir():
                 if link.is_symlink() and not link.exists():
                     link.unlink()
+        return excess <= 0
 
     def _entries(self) -> Iterator[tuple[float, Path, int]]:
         """Yield each directory's time of last use (0 if it is temporary), path and size."""
@@ -187,6 +195,8 @@ class Cache:
             if not temporary and len(path.name) != 64:
                 continue  # not ours: the user may have chosen a directory with other files
             size = 0
+            with contextlib.suppress(OSError, ValueError):
+                size = int((path / NESTED_SIZE_FILE).read_text())
             with contextlib.suppress(OSError), os.scandir(path) as files:
                 for file in files:
                     with contextlib.suppress(OSError):
@@ -200,14 +210,16 @@ class Reservation:
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
         self._added = self._room = 0
+        self._fits = True
 
-    def add(self, size: int) -> None:
-        """Make room for ``size`` more bytes."""
+    def add(self, size: int) -> bool:
+        """Make room for ``size`` more bytes; return False if there is none."""
         if size > self._room:
             self._room = size + min(self._added // 4, MAX_RESERVED_BYTES)
-            self._cache.make_room(self._room)
+            self._fits = self._cache.make_room(self._room)
         self._added += size
         self._room -= size
+        return self._fits
 
 
 def _lock(path: Path, kind: int) -> int | None:

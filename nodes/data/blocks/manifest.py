@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -15,11 +14,6 @@ HASH_PATTERN = r"^[0-9a-f]{64}$"
 
 SplitName = Literal["train", "validation", "test"]
 SPLITS: tuple[SplitName, ...] = ("train", "validation", "test")
-
-
-def content_hash(content: bytes | bytearray | memoryview) -> str:
-    """Return the name of a block or a manifest: its BLAKE2b-256 hash, as from ``b2sum -l 256``."""
-    return hashlib.blake2b(content, digest_size=32).hexdigest()
 
 
 class _Record(BaseModel):

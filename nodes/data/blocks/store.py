@@ -15,8 +15,9 @@ import xxhash
 
 from nodes.data.blocks.block import Block, deserialize
 from nodes.data.blocks.cache import Cache, Reservation
-from nodes.data.blocks.manifest import HASH_PATTERN, BlockInfo, Manifest, content_hash
+from nodes.data.blocks.manifest import HASH_PATTERN, BlockInfo, Manifest
 from nodes.errors import DataError
+from paramserver.base.files import content_hash
 from paramserver_kernels.device.cache import write_atomic
 
 MANIFEST_FILE = "manifest.json"
@@ -101,7 +102,6 @@ class BlockStore:
 
         Raises:
             DataError: The block is missing or damaged, and cannot be fetched.
-            NotReady: A fetched block cannot be stored.
         """
         with self._loading[info.hash]:
             with self._lock:
@@ -195,7 +195,11 @@ class BlockStore:
         return content
 
     def _restore(self, digest: str) -> bytes:
-        """Fetch a missing or damaged file, verify it and store it."""
+        """Fetch a missing or damaged file, verify it, and store it if there is room.
+
+        Otherwise it is fetched again in the next epoch. Evicting this dataset's other blocks would
+        gain nothing, because every epoch reads all of them.
+        """
         path = self.path(digest)
         if self.fetch is None:
             with contextlib.suppress(OSError):
@@ -204,8 +208,8 @@ class BlockStore:
         content = self.fetch(digest)
         if content_hash(content) != digest:
             raise DataError(f"block {digest[:12]} of the data arrived damaged: its hash differs")
-        self._room.add(len(content))
-        with self._cache.writing():
-            path.parent.mkdir(parents=True, exist_ok=True)  # the user may have deleted the cache
-            write_atomic(path, content)
+        if self._room.add(len(content)):
+            with contextlib.suppress(OSError):
+                path.parent.mkdir(parents=True, exist_ok=True)  # the user may have deleted it
+                write_atomic(path, content)
         return content

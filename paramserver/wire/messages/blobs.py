@@ -16,7 +16,7 @@ MAX_PENDING_CHUNKS = 4096
 
 
 class Chunk(NamedTuple):
-    """A byte range of the blob with this SHA-256 digest. An empty range asks for the blob's size."""
+    """A byte range of the blob with this content hash. An empty range asks for the blob's size."""
 
     digest: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
     offset: Annotated[int, Field(ge=0, le=MAX_BLOB_SIZE)]

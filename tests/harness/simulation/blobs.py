@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from random import Random
 from typing import Any
 
+from paramserver.base.files import content_hash
 from paramserver.blobs.client import BlobClient
 from paramserver.errors import TryAgain
 from paramserver.spec.run import RunSpec
@@ -39,7 +39,7 @@ class SimulatedData:
 
     def digest(self, index: int) -> str:
         """Return the name of a blob."""
-        return hashlib.sha256(self.content(index)).hexdigest()
+        return content_hash(self.content(index))
 
     def write(self, directory: Path) -> dict[str, Path]:
         """Write the blobs, and return their files by digest."""
