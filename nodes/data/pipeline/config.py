@@ -28,6 +28,7 @@ DatePart = Literal["elapsed", "year", "month", "day", "day_of_year", "weekday", 
 MAX_FEATURES = 1 << 20
 """The most features that one step may make of one column."""
 MAX_NGRAM = 8
+MAX_BINS = 1024
 
 _VOCABULARY = {"min_count", "max_features"}
 ALLOWED_KEYS: dict[StepType, set[str]] = {
@@ -68,6 +69,8 @@ def _names(value: object) -> object:
 Names = Annotated[tuple[str, ...], BeforeValidator(_names), Field(min_length=1)]
 Width = Annotated[int, Field(gt=0, le=MAX_FEATURES)]
 NgramLength = Annotated[int, Field(gt=0, le=MAX_NGRAM)]
+NgramLengths = Annotated[tuple[NgramLength, ...], BeforeValidator(_sequence), Field(min_length=1)]
+DatePartList = Annotated[tuple[DatePart, ...], BeforeValidator(_sequence), Field(min_length=1)]
 Level = Annotated[float, Field(ge=0, le=1)]
 
 
@@ -132,24 +135,20 @@ class StepConfig(Section):
     min: float | None = None
     max: float | None = None
     quantiles: Annotated[tuple[Level, Level], Strict(False)] | None = None
-    bins: Annotated[int, Field(gt=1, le=1024)] = 10
+    bins: Annotated[int, Field(gt=1, le=MAX_BINS)] = 10
     boundaries: (
-        Annotated[tuple[float, ...], BeforeValidator(_sequence), Field(min_length=1)] | None
+        Annotated[
+            tuple[float, ...], BeforeValidator(_sequence), Field(min_length=1, max_length=MAX_BINS)
+        ]
+        | None
     ) = None
     categories: Names | None = None
     min_count: Annotated[int, Field(gt=0)] = 1
     max_features: Width = 1 << 16
     features: Width = 1024
-    parts: Annotated[tuple[DatePart, ...], BeforeValidator(_sequence), Field(min_length=1)] = (
-        "elapsed",
-        "month",
-        "weekday",
-        "hour",
-    )
+    parts: DatePartList = ("elapsed", "month", "weekday", "hour")
     unit: Literal["word", "char"] = "word"
-    ngrams: Annotated[tuple[NgramLength, ...], BeforeValidator(_sequence), Field(min_length=1)] = (
-        1,
-    )
+    ngrams: NgramLengths = (1,)
     lowercase: bool = True
     separator: Text | None = None
 

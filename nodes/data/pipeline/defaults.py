@@ -8,11 +8,12 @@ from typing import Literal
 import numpy as np
 
 from nodes.data.pipeline.config import DatePart, Step
+from nodes.data.pipeline.fitted import Column
 from nodes.data.pipeline.inference import FEW_VALUES
-from nodes.data.pipeline.operations.dates import DAY
+from nodes.data.pipeline.operations.dates import DAY, DateParts
 from nodes.data.pipeline.operations.lists import MAX_SCORE
 from nodes.data.pipeline.operations.numbers import is_constant
-from nodes.data.pipeline.values import Kind, Ragged, Strings, Value
+from nodes.data.pipeline.values import Ragged, Strings, Value
 from paramserver.base.arrays import Doubles
 
 Scaling = bool | Literal["min_max"]
@@ -31,7 +32,13 @@ MIN_BINS, MAX_BINS = 4, 48
 MAX_EXTRA_FEATURES = 512
 MAX_EXTRA_CELLS = 1 << 26
 """Limits on the piecewise linear features of a table, and on their number times its rows."""
+MAX_LEVEL_FEATURES = 1024
+"""The limit on the one-hot features of all integer columns together."""
+WIDE_TABLE = 256
+"""With more numeric columns, a long-tailed one gets its quantile instead of a second feature."""
 MAX_CATEGORIES = 1000
+MAX_CATEGORY_FEATURES = 8192
+"""Limits on the one-hot features of one categorical column, and of all together."""
 MAX_TOKENS = 4096
 
 
@@ -41,28 +48,36 @@ class Defaults:
 
     Attributes:
         rows: The number of training rows, of which the fitted rows may be a sample.
-        columns: The number of input columns.
+        numbers: The number of numeric columns, which share a budget of features.
+        categories: Likewise for categorical columns.
         scaling: `data.standardize`. Unless it is True, each number becomes exactly one feature.
     """
 
     rows: int
-    columns: int
+    numbers: int
+    categories: int
     scaling: Scaling = True
 
-    def steps(self, name: str, kind: Kind, value: Value) -> list[Step]:
+    def steps(self, name: str, column: Column, value: Value) -> list[Step]:
         """Return steps that bring a column closer to features; their results get defaults too."""
-        match kind, value:
+        match column.kind, value:
             case "number", np.ndarray():
-                return self._number(name, np.asarray(value, np.float64))
+                calendar = any(isinstance(step, DateParts) for step in column.steps)
+                max_levels = MAX_LEVELS if calendar else MAX_LEVEL_FEATURES // self.numbers
+                return self._number(
+                    name, np.asarray(value, np.float64), min(max_levels, MAX_LEVELS)
+                )
             case "date", np.ndarray():
                 return _date(name, np.asarray(value, np.float64))
             case "category", Strings():
                 few = len(value.distinct().dictionary) <= FEW_VALUES
                 min_count = 1 if few else max(3, len(value.codes) // 5000)
-                return [Step("one_hot", name, min_count=min_count, max_features=MAX_CATEGORIES)]
+                share = max(
+                    FEW_VALUES, min(MAX_CATEGORIES, MAX_CATEGORY_FEATURES // self.categories)
+                )
+                return [Step("one_hot", name, min_count=min_count, max_features=share)]
             case "text", _:
                 return [
-                    Step("tokenize", name, ngrams=[1, 2]),
                     Step("tfidf", name, min_count=2, max_features=MAX_TOKENS),
                 ]
             case "tokens", _:
@@ -72,8 +87,8 @@ class Defaults:
                 return [Step("vector" if np.count_nonzero(lengths) == 1 else "summarize", name)]
         return [Step("sparse", name)]
 
-    def _number(self, name: str, value: Doubles) -> list[Step]:
-        known = value[~np.isnan(value)]
+    def _number(self, name: str, value: Doubles, max_levels: int) -> list[Step]:
+        known = np.sort(value[~np.isnan(value)])
         if not len(known) or (is_constant(known) and len(known) == len(value)):
             return [Step("drop", name)]
         if self.scaling is not True:
@@ -82,20 +97,22 @@ class Defaults:
         impute = Step("impute", name)
         if is_constant(known):  # only its presence says something
             return [impute, Step("drop", name)]
-        distinct = np.unique(known)
+        distinct = known[np.append(True, known[1:] != known[:-1])]
         low, high = float(distinct[0]), float(distinct[-1])
         if len(distinct) == 2:  # standardizing would blow up a rare flag
             return [impute, Step("clip", name, min=low, max=high), Step("min_max", name)]
         steps = []
-        levels = len(distinct) <= min(MAX_LEVELS, len(known) // ROWS_PER_LEVEL)
+        levels = len(distinct) <= min(max_levels, len(known) // ROWS_PER_LEVEL)
         if levels and (distinct == np.floor(distinct)).all():
             steps.append(Step("one_hot", name, output="{}:value"))
         elif (bins := self._bins) >= MIN_BINS:
             steps.append(Step("piecewise_linear", name, output="{}:bins", bins=bins))
         steps.append(impute)
         mean, std = float(known.mean()), float(known.std())
-        first, third = np.quantile(known, [0.25, 0.75])
+        first, third = known[len(known) // 4], known[-1 - len(known) // 4]
         if std > LONG_TAIL * (third - first) / 1.349 and not levels:
+            if self.numbers > WIDE_TABLE:
+                return [*steps, Step("quantile", name)]
             steps.append(Step("quantile", name, output="{}:quantile"))
         low = max(low - MARGIN * std, mean - MAX_SCORE * std)
         high = min(high + MARGIN * std, mean + MAX_SCORE * std)
@@ -104,7 +121,7 @@ class Defaults:
     @property
     def _bins(self) -> int:
         features = min(MAX_EXTRA_FEATURES, MAX_EXTRA_CELLS // self.rows)
-        return min(MAX_BINS, self.rows // ROWS_PER_BIN, features // self.columns)
+        return min(MAX_BINS, self.rows // ROWS_PER_BIN, features // self.numbers)
 
 
 def _date(name: str, seconds: Doubles) -> list[Step]:

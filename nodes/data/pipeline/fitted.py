@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, reduce
 from typing import Annotated, Literal, Self
 
 import numpy as np
@@ -13,7 +13,7 @@ import pyarrow as pa
 from pydantic import Field, ValidationError, model_validator
 from typing_extensions import override
 
-from nodes.data.encoded import Encoded, Sparse, offsets
+from nodes.data.encoded import Encoded, Sparse
 from nodes.data.error_messages import join_first
 from nodes.data.pipeline.inputs import FLOAT32_MAX, Input
 from nodes.data.pipeline.operations.categories import Hash, OneHot
@@ -307,12 +307,11 @@ def _not_finite(name: str, rows: np.typing.NDArray[np.int64]) -> CellError:
 
 def _concatenate(parts: Sequence[tuple[Ragged, int]]) -> Sparse:
     """Join sparse matrices, each with its width, side by side."""
-    lengths = [np.diff(part.indptr) for part, _ in parts]
-    indptr = offsets(np.add.reduce(lengths))
+    indptr = reduce(np.add, (part.indptr for part, _ in parts))
     indices, values = np.empty(indptr[-1], np.int32), np.empty(indptr[-1], np.float32)
     cursor, first = indptr[:-1].copy(), 0
-    for (part, width), length in zip(parts, lengths, strict=True):
-        targets = cursor
+    for part, width in parts:
+        length, targets = np.diff(part.indptr), cursor
         if not (length == 1).all():
             targets = np.repeat(cursor - part.indptr[:-1], length) + np.arange(len(part.indices))
         indices[targets] = part.indices + first

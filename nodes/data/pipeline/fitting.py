@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 
@@ -91,7 +90,7 @@ def fit_pipeline(
             except DataError as error:
                 raise DataError(f"data.pipeline[{index}] ({step.type}): {error}") from None
             stages.append((f"{index} {step.type}", fitter.take_operations()))
-        fitter.add_defaults(Defaults(max(rows or len(sample), 1), sample.num_columns, scaling))
+        fitter.add_defaults(max(rows or len(sample), 1), scaling)
     stages.append(("defaults", fitter.take_operations()))
     if not any(column.width for column in fitter.schema.values()):
         reasons = f": {join_first(fitter.left_out, 5)}" if fitter.left_out else ""
@@ -102,7 +101,7 @@ def fit_pipeline(
                 fitter.inputs[name] for name in sample.column_names if name in fitter.inputs
             ),
             stages=tuple(Stage.model_validate({"name": n, "operations": o}) for n, o in stages),
-            notes=fitter.notes(),
+            notes=tuple(fitter.notes),
         )
     except ValidationError as error:
         raise DataError(f"data.pipeline: {error.errors()[0]['msg']}") from None
@@ -124,7 +123,7 @@ class _Fitter:
         }
         self._values: dict[str, Value] = {}
         self._operations: list[Operation] = []
-        self._remarks: list[str] = []
+        self.notes: list[str] = []
         self.inputs: dict[str, Input] = {}
         self.schema: dict[str, Column] = {}
         self.left_out: list[str] = []
@@ -133,11 +132,6 @@ class _Fitter:
         """Return the operations added since the last call."""
         operations, self._operations = self._operations, []
         return tuple(operations)
-
-    def notes(self) -> tuple[str, ...]:
-        """Return the lines for the user."""
-        left_out = [f"left out: {join_first(self.left_out)}"] if self.left_out else []
-        return (*left_out, *self._remarks)
 
     def select(self, step: StepConfig) -> list[str]:
         """Return the columns that a step reads."""
@@ -158,18 +152,18 @@ class _Fitter:
             selected += found
         return list(dict.fromkeys(selected))
 
-    def add(self, step: StepConfig, name: str) -> list[str]:
-        """Fit a step to a column and apply it; return the names of its results."""
+    def add(self, step: StepConfig, name: str) -> None:
+        """Fit a step to a column and apply it."""
         if step.type == "cast":
             if name not in self._unread:
                 raise DataError(f"an earlier step reads column {name!r}: cast it first")
             self._read(self._cast(name, step))
-            return [name]
+            return
         fitter = FITTERS[step.type]
         if name in self._unread:
             if step.type == "drop":
                 del self._unread[name]
-                return []
+                return
             self._read_for(name, fitter)
         kind = self.schema[name].kind
         output = (step.output or "{}").replace("{}", name)
@@ -188,28 +182,35 @@ class _Fitter:
             raise DataError(f"{error}: rename it, or choose another output") from None
         apply_operation(operation, self._values, Report(strict=False))
         self._operations.append(operation)
-        return outputs
 
-    def add_defaults(self, defaults: Defaults) -> None:
+    def add_defaults(self, rows: int, scaling: Scaling) -> None:
         """Turn every remaining column into features without missing values."""
         for name, inferred in list(self._unread.items()):
             if inferred.unusable:
                 self.left_out.append(f"column {name!r} {inferred.remark}")
             else:
                 self._read_inferred(name)
-        pending = deque(self.schema)
-        while pending:
-            name = pending.popleft()
-            column = self.schema.get(name)
-            if column is not None and column.kind not in FEATURE_KINDS:
-                for step in defaults.steps(name, column.kind, self._values[name]):
-                    pending.extend(self.add(step, name))
-            elif column is not None and column.kind == "feature":
+        if self.left_out:
+            basis = f", judging by {len(self._sample):,} rows" if rows > len(self._sample) else ""
+            self.notes.insert(0, f"left out{basis}: {join_first(self.left_out)}")
+        while kinds := [c.kind for c in self.schema.values() if c.kind not in FEATURE_KINDS]:
+            defaults = Defaults(rows, kinds.count("number"), kinds.count("category"), scaling)
+            # Numbers come last, since dates, lists and sparse rows add to those that share a budget.
+            ready = set(kinds) - {"number"} or {"number"}
+            for name, column in list(self.schema.items()):
+                if column.kind in ready:
+                    for step in defaults.steps(name, column, self._values[name]):
+                        self.add(step, name)
+        for name, column in list(self.schema.items()):
+            last = column.steps[-1]
+            if column.kind == "feature":
                 # Prediction can meet a missing value even if training did not.
                 if not any(isinstance(step, numbers.Impute) for step in column.steps):
                     self.add(Step("impute", name), name)
-            elif column is not None and not column.width and name in self.inputs:
-                self._remarks.append(f"column {name!r} has no value frequent enough for a feature")
+            elif (isinstance(last, categories.OneHot) and not last.categories) or (
+                isinstance(last, text.TfIdf) and not last.vocabulary
+            ):
+                self.notes.append(f"column {name!r} has no value frequent enough for a feature")
 
     def _read(self, source: Input) -> None:
         del self._unread[source.name]
@@ -222,7 +223,7 @@ class _Fitter:
     def _read_inferred(self, name: str) -> None:
         inferred = self._unread[name]
         if inferred.remark and not inferred.unusable:
-            self._remarks.append(f"column {name!r} {inferred.remark}")
+            self.notes.append(f"column {name!r} {inferred.remark}")
         self._read(inferred.input)
 
     def _read_for(self, name: str, fitter: type[Operation]) -> None:

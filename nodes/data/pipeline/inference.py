@@ -29,7 +29,8 @@ REPEATED = 5
 """Occurrences from which a value counts as a category that can be learned from."""
 
 _ID_NAME = re.compile(
-    r"(?i:(^|[\W_])(id|uuid|guid|key|serial)_*$|^id[\W_]|^(index|idx|row[_ ]?(id|num|number)?)$)"
+    r"(?i:(^|[\W_])(id|uuid|guid|key|serial|zip|(zip|post|postal)[_ ]?code)_*$"
+    r"|^id[\W_]|^(index|idx|row[_ ]?(id|num|number)?)$)"
     r"|[a-z](Id|ID)$|^(Unnamed: \d+|__index_level_\d+__|)$"
 )
 
@@ -89,9 +90,14 @@ def _infer_numbers(source: Input, array: pa.Array) -> ColumnType:
     if low == high and len(present) == len(values):
         return ColumnType(source, "constant", f"is {low:g} in every row")
     if len(present) > FEW_VALUES and (present == np.floor(present)).all():
-        distinct = len(np.unique(present))
-        if distinct > 0.95 * len(present) and _ID_NAME.search(source.name):
-            return ColumnType(source, "identifier", _identifier_remark(distinct, len(values)))
+        counts = np.unique(present, return_counts=True)[1]
+        distinct = len(counts)
+        if (
+            _ID_NAME.search(source.name) and distinct > FEW_VALUES
+        ):  # codes, whose order means nothing
+            if _rarely_repeat(counts):
+                return ColumnType(source, "identifier", _identifier_remark(distinct, len(values)))
+            return ColumnType(Input(name=source.name, kind="category"))
         if distinct == len(values) and high - low < 1.5 * distinct and 0 <= low <= FEW_VALUES:
             return ColumnType(
                 source, remark="looks like a row number: if it is, add it to data.drop"

@@ -179,17 +179,20 @@ def read_strings(array: pa.Array) -> Strings:
 
     Strings are trimmed, "" is missing, 3.0 and "3.0" are "3", and True and "TRUE" are "true".
     """
-    if not is_string(array.type):
-        if pa.types.is_floating(array.type):
-            array = pa.array(parsing.to_doubles(array) + 0.0, from_pandas=True)
-            whole = pc.and_(pc.equal(pc.floor(array), array), pc.less(pc.abs(array), 2.0**63))
-            integers = pc.if_else(whole, array, None).cast(pa.int64(), safe=False)
-            array = pc.coalesce(integers.cast(pa.string()), array.cast(pa.string()))
+    if pa.types.is_null(array.type):
         array = array.cast(pa.string())
-    strings = Strings.encode(array)
-    texts = cells.normalize_text(strings.dictionary)
+    elif pa.types.is_floating(array.type):
+        array = array.cast(pa.float64())
+    encoded = pc.dictionary_encode(array, null_encoding="encode")
+    distinct = encoded.dictionary
+    if pa.types.is_floating(distinct.type):
+        distinct = cells.null_where(pc.is_nan(distinct), distinct)
+        whole = pc.and_(pc.equal(pc.floor(distinct), distinct), pc.less(pc.abs(distinct), 2.0**63))
+        integers = pc.if_else(whole, distinct, None).cast(pa.int64(), safe=False)
+        distinct = pc.coalesce(integers.cast(pa.string()), distinct.cast(pa.string()))
+    texts = cells.normalize_text(distinct.cast(pa.string()))
     booleans = cells.parse_booleans(texts).cast(pa.string())
-    return Strings(strings.codes, pc.coalesce(booleans, texts))
+    return Strings(encoded.indices.to_numpy(), pc.coalesce(booleans, texts))
 
 
 def _flatten(array: pa.Array) -> tuple[np.typing.NDArray[np.int64], pa.Array]:

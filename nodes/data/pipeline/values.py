@@ -113,6 +113,15 @@ class Ragged:
         """Build from entries that are sorted by their row, ``rows`` [entries]."""
         return cls(offsets(np.bincount(rows, minlength=row_count)), indices, values)
 
+    @classmethod
+    def one_hot(cls, indices: npt.NDArray[np.integer]) -> Ragged:
+        """Build rows with a 1 at ``indices`` [rows]; a negative index gives an empty row."""
+        known = indices >= 0
+        if known.all():
+            return cls(np.arange(len(known) + 1), indices, np.ones(len(known), np.float32))
+        indptr = offsets(known.view(np.uint8))
+        return cls(indptr, indices[known], np.ones(indptr[-1], np.float32))
+
     @property
     def row_count(self) -> int:
         """The number of rows."""

@@ -55,11 +55,7 @@ def fit_vocabulary(value: Strings | Tokens, step: StepConfig) -> tuple[tuple[str
 
 
 def _as_strings(value: Strings | Doubles) -> Strings:
-    if isinstance(value, Strings):
-        return value
-    distinct = pc.dictionary_encode(pa.array(value))
-    strings = read_strings(distinct.dictionary)
-    return Strings(strings.codes[distinct.indices.to_numpy()], strings.dictionary)
+    return value if isinstance(value, Strings) else read_strings(pa.array(value))
 
 
 class OneHot(Operation):
@@ -131,9 +127,7 @@ class OneHot(Operation):
                 report.count("unseen", self.column, int(unknown.sum()), example)
             if self.missing:
                 indices[missing] = size + self.other
-        known = indices >= 0
-        indices = indices[known]
-        return [Ragged(offsets(known.view(np.uint8)), indices, np.ones(len(indices), np.float32))]
+        return [Ragged.one_hot(indices)]
 
 
 def _mix(keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:

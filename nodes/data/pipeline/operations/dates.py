@@ -48,7 +48,7 @@ def _extract(seconds: Ints, part: DatePart) -> Ints | Doubles:
         case "minute":
             return seconds // 60 % 60
         case "hour":
-            return seconds // 3600 % 24
+            return (seconds - days * DAY) // 3600
         case "weekday":
             return (days + 3) % 7
         case "year":

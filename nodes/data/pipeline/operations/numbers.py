@@ -10,8 +10,7 @@ import numpy as np
 from pydantic import AfterValidator, Field, model_validator
 from typing_extensions import override
 
-from nodes.data.encoded import offsets
-from nodes.data.pipeline.config import StepConfig
+from nodes.data.pipeline.config import MAX_BINS, StepConfig
 from nodes.data.pipeline.operations.interface import Operation
 from nodes.data.pipeline.values import Kind, Ragged, Report, Value
 from nodes.errors import DataError
@@ -19,8 +18,8 @@ from paramserver.base.arrays import Doubles
 
 CONSTANT_TOLERANCE = 16 * float(np.finfo(np.float64).eps)
 """Values whose range is at most this fraction of their magnitude differ only by rounding."""
-QUANTILE_SCORES = np.linspace(-3.0, 3.0, 31)
-"""The standard normal scores at which `Quantile` samples the training distribution."""
+QUANTILE_LEVELS = np.array([NormalDist().cdf(score / 5) for score in range(-15, 16)])
+"""The ranks at which `Quantile` samples the training distribution: evenly spaced normal scores."""
 
 
 def _increasing(values: tuple[float, ...]) -> tuple[float, ...]:
@@ -29,7 +28,9 @@ def _increasing(values: tuple[float, ...]) -> tuple[float, ...]:
     return values
 
 
-Knots = Annotated[tuple[float, ...], Field(min_length=1), AfterValidator(_increasing)]
+Knots = Annotated[
+    tuple[float, ...], Field(min_length=1, max_length=MAX_BINS + 1), AfterValidator(_increasing)
+]
 
 
 def present(values: Doubles, column: str) -> Doubles:
@@ -38,7 +39,8 @@ def present(values: Doubles, column: str) -> Doubles:
     Raises:
         DataError: There are none.
     """
-    kept = values[~np.isnan(values)]
+    missing = np.isnan(values)
+    kept = values[~missing] if missing.any() else values
     if not len(kept):
         raise DataError(f"column {column!r} has no number in any training row")
     return kept
@@ -73,8 +75,8 @@ class Impute(_NumberOperation):
             distinct, counts = np.unique(present(value, column), return_counts=True)
             fill = distinct[counts.argmax()]
         else:
-            statistic = np.mean if step.strategy == "mean" else np.median
-            fill = float(statistic(present(value, column)))
+            known = present(value, column)
+            fill = float(known.mean() if step.strategy == "mean" else np.median(known))
         indicator = bool(np.isnan(value).any()) if step.indicator is None else step.indicator
         return cls(column=column, output=output, value=float(fill), indicator=indicator)
 
@@ -198,8 +200,7 @@ class Quantile(_NumberOperation):
     def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
         normal = NormalDist()
         ordered = np.sort(present(value, column))
-        levels = [normal.cdf(score) for score in QUANTILE_SCORES]
-        knots = np.unique(np.quantile(ordered, levels, method="nearest"))
+        knots = np.unique(ordered[np.rint(QUANTILE_LEVELS * (len(ordered) - 1)).astype(np.intp)])
         # Tied values share their mean rank.
         ranks = np.searchsorted(ordered, knots) + np.searchsorted(ordered, knots, side="right")
         scores = tuple(normal.inv_cdf(rank / (2 * len(ordered))) for rank in ranks.tolist())
@@ -207,7 +208,9 @@ class Quantile(_NumberOperation):
 
     @override
     def apply(self, value: Doubles, report: Report) -> list[Value]:
-        return [np.where(np.isnan(value), np.nan, np.interp(value, self.knots, self.scores))]
+        scores = np.interp(value, self.knots, self.scores)
+        scores[np.isnan(value)] = np.nan  # which a single knot would not preserve
+        return [scores]
 
 
 def _quantile_edges(value: Doubles, bins: int) -> Doubles:
@@ -238,9 +241,8 @@ class Bucketize(_NumberOperation):
 
     @override
     def apply(self, value: Doubles, report: Report) -> list[Value]:
-        known = ~np.isnan(value)
-        buckets = np.searchsorted(self.boundaries, value[known], side="right")
-        return [Ragged(offsets(known.view(np.uint8)), buckets, np.ones(len(buckets), np.float32))]
+        buckets = np.searchsorted(self.boundaries, value, side="right")
+        return [Ragged.one_hot(np.where(np.isnan(value), -1, buckets))]
 
 
 class PiecewiseLinear(_NumberOperation):
@@ -257,8 +259,14 @@ class PiecewiseLinear(_NumberOperation):
     @classmethod
     @override
     def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
-        edges = step.boundaries or _quantile_edges(present(value, column), step.bins).tolist()
-        return cls(column=column, output=output, boundaries=tuple(edges))
+        if step.boundaries is not None:
+            return cls(column=column, output=output, boundaries=step.boundaries)
+        distinct, counts = np.unique(present(value, column), return_counts=True)
+        # A spike, such as the zeros of a mostly unused amount, must not use up all the intervals.
+        edges = _quantile_edges(
+            np.repeat(distinct, np.minimum(counts, -(-len(value) // step.bins))), step.bins
+        )
+        return cls(column=column, output=output, boundaries=tuple(edges.tolist()))
 
     @override
     def feature_names(self) -> list[str]:

@@ -38,6 +38,7 @@ def word(number):
         ("user_id", [n * 977 for n in N], "identifier"),
         ("Unnamed: 0", list(N), "identifier"),
         ("store_id", [n % 10 for n in N], "number"),
+        ("store_id", [n % 30 for n in N], "category"),
         ("price_index", [n * 977 for n in N], "number"),
         ("paid", [n * 977 for n in N], "number"),
         ("x", [f"{'KX ' * (n % 20 == 0)}{n * 977}" for n in N], "identifier"),
@@ -136,3 +137,23 @@ def test_only_mid_sized_tables_get_piecewise_linear_features(rng):
 def test_other_scalings_give_one_feature_per_number(scaling, expected):
     columns = {"x": [0, None, 2, 10]}
     assert features(fit(columns, scaling=scaling), columns) == {"x": pytest.approx(expected)}
+
+
+def test_a_spike_leaves_intervals_for_the_other_values(rng):
+    gains = np.where(rng.random(5000) < 0.9, 0, rng.uniform(1, 100, 5000))
+    assert sum(":bins" in name for name in fit({"gain": gains}).feature_names()) > 10
+
+
+def test_wide_tables_share_a_budget_of_features_but_keep_their_hours(rng):
+    pixels = {f"p{index}": rng.integers(0, 17, 1000) for index in range(70)}
+    times = np.arange(1000).astype("datetime64[h]").astype("datetime64[s]")
+    names = fit(pixels | {"t": times}).feature_names()
+    assert "t:hour:value=23" in names
+    assert not any(name.startswith("p0:value") for name in names)
+    rows = [list(enumerate(row)) for row in rng.normal(size=(1000, 200)).tolist()]
+    assert fit({"x": pa.array(rows, pa.map_(pa.int64(), pa.float64()))}).width == 200
+
+
+def test_a_column_of_only_rare_categories_is_named():
+    pipeline = fit({"c": [f"c{n // 2}" for n in N], "x": [n % 3 for n in N]})
+    assert pipeline.notes == ("column 'c' has no value frequent enough for a feature",)
