@@ -12,6 +12,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, Strict, model_valid
 
 from nodes.data.pipeline.config import StepConfig
 from nodes.data.remote.urls import parse_location
+from nodes.data.table_paths import is_pattern, pattern_root, sample_parts
 from paramserver.config.fields import parse_text
 from paramserver.config.sections import FilePath, Fraction, Section, field_error
 from paramserver.spec.run import MAX_EXAMPLES
@@ -33,6 +34,7 @@ SUFFIXES: dict[str, Source] = {
     **dict.fromkeys((".libsvm", ".svmlight", ".svm"), "libsvm"),
     "": "images",
 }
+TABLE_SOURCES = ("csv", "jsonl", "parquet", "libsvm")
 FILE_SOURCES = frozenset((*SUFFIXES.values(), "text"))
 """The sources that read the user's own files, as opposed to built-in datasets."""
 TEXT_VALIDATION_FRACTION = 0.1
@@ -95,8 +97,18 @@ def _delimiter(value: object) -> object:
 def infer_source(path: Path) -> Source | None:
     """Return the `data.source` implied by a path's suffix, or None if the suffix is unknown.
 
-    Text formats may be compressed: rows.csv.gz is CSV.
+    Text formats may be compressed: rows.csv.gz is CSV. A folder or a glob pattern that holds only
+    tables of one format has that format.
     """
+    source = _source_by_suffix(path)
+    if source not in TABLE_SOURCES:
+        sources = {_source_by_suffix(part) for part in sample_parts(path)}
+        if len(sources) == 1 and sources <= set(TABLE_SOURCES):
+            return sources.pop()
+    return source
+
+
+def _source_by_suffix(path: Path) -> Source | None:
     if path.suffix.lower() in COMPRESSED_SUFFIXES:
         source = SUFFIXES.get(Path(path.stem).suffix.lower())
         return source if source in ("csv", "jsonl", "libsvm") else None
@@ -123,6 +135,8 @@ def drop_columns_option(columns: Iterable[str | int]) -> str:
 
 def dataset_name(path: Path) -> str:
     """Return a dataset's name from its path, such as "rows" for rows.csv.gz."""
+    if is_pattern(path):
+        return pattern_root(path).absolute().name or "data"
     return Path(path.stem).stem if path.suffix.lower() in COMPRESSED_SUFFIXES else path.stem
 
 
@@ -154,12 +168,16 @@ class DataConfig(Section):
         source: A built-in dataset (`"digits"`, `"iris"`, `"mnist"`) or the format of `path`
             (`"csv"`, `"jsonl"`, `"parquet"`, `"libsvm"`, `"npz"`, `"images"`, `"text"`). By default
             it is inferred from the suffix of `path`; no suffix means `"images"`.
-        path: The data file or directory. For `"images"`, a directory with one subdirectory per
+        path: The data file or directory. A table can also be a glob pattern or a folder of parts.
+            For `"images"`, a directory with one subdirectory per
             class. For `"mnist"`, the directory with its four files; by default they are downloaded.
             For `"text"`, a file or a directory of `.txt` files; by default Tiny Shakespeare is
             downloaded. This and the other paths may be in an object store: `s3://bucket/key`.
         root: A directory to search for relative paths that are not in the current directory. Also
             set by the environment variable `PARAMSERVER_DATA`.
+        sql: A SELECT statement, in DuckDB's dialect, whose result is the table to train on. It calls
+            the table in `path` (and in `test_path` and `validation_path`) `data`, and other files
+            by their quoted paths. It runs only where training is started.
         label: The label column of a table, by name or zero-based index. Negative indices count from
             the end.
         header: Whether the first line of a CSV file has the column names. `"auto"` detects it.
@@ -220,6 +238,7 @@ class DataConfig(Section):
     source: Source | None = None
     path: Location | None = None
     root: FilePath | None = None
+    sql: Annotated[str, Field(min_length=1)] | None = None
     label: Annotated[str | int, BeforeValidator(_label)] = -1
     header: Annotated[bool | Literal["auto"], BeforeValidator(_header)] = "auto"
     classes: Annotated[int, Field(gt=1, le=65536)] | None = None
@@ -249,6 +268,10 @@ class DataConfig(Section):
     @model_validator(mode="after")
     def _check(self) -> DataConfig:
         self._check_path()
+        if self.path is not None and self.kind != _source_by_suffix(self.path):
+            self._set_default("source", self.kind)  # peers cannot look into the folder
+        if self.sql is not None and self.kind not in TABLE_SOURCES:
+            raise field_error("sql", f"applies only to tables, not {self.kind}")
         if self.kind == "text":
             self._set_default("test", 0.0)
             if self.validation_path is None:

@@ -22,6 +22,7 @@ from nodes.data.readers.npz import load_npz
 from nodes.data.readers.tables import load_table
 from nodes.data.remote.mirror import Mirror, local_sources
 from nodes.data.remote.urls import ObjectUrl
+from nodes.data.table_paths import exists, pattern_root
 from nodes.data.text.reader import load_text
 from nodes.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
@@ -85,11 +86,11 @@ def resolve_paths(config: DataConfig) -> DataConfig:
     resolved = {}
     for key in SOURCE_KEYS:
         path = getattr(config, key)
-        if path is None or isinstance(path, ObjectUrl) or path.exists():
+        if path is None or isinstance(path, ObjectUrl) or exists(path):
             continue
-        if config.root is not None and (config.root / path).exists():
+        if config.root is not None and exists(config.root / path):
             resolved[key] = config.root / path
-        elif not path.parent.exists():
+        elif not pattern_root(path.parent).exists():
             raise DataError(_not_found_message(path, config.root))
     return config.model_copy(update=resolved)
 

@@ -15,11 +15,11 @@ from typing import Any
 import numpy as np
 
 from nodes.data import load_dataset
-from nodes.data.config import DataConfig
+from nodes.data.config import TABLE_SOURCES, DataConfig
 from nodes.data.readers.csv.dialect import CsvOptions
 from nodes.data.readers.images import list_images
 from nodes.data.readers.npz import read_y
-from nodes.data.readers.tables import TABLE_SOURCES, open_table
+from nodes.data.readers.tables import open_table
 from nodes.data.sources import resolve_paths
 from nodes.data.tables.features import classify_strings, read_numbers
 from nodes.data.tables.labels import mark_missing_labels

@@ -9,8 +9,15 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from nodes.data.config import PATH_KEYS, UNSUPPORTED_SUFFIXES, dataset_name, infer_source
+from nodes.data.config import (
+    PATH_KEYS,
+    TABLE_SOURCES,
+    UNSUPPORTED_SUFFIXES,
+    dataset_name,
+    infer_source,
+)
 from nodes.data.remote.urls import ObjectUrl, parse_location
+from nodes.data.table_paths import exists, is_pattern, pattern_root
 from nodes.models.config import ModelConfig
 from nodes.recipe.config import Recipe
 from paramserver.base.wording import did_you_mean
@@ -167,7 +174,7 @@ def _resolve(recipe: str, *, is_data: bool = False) -> tuple[str, dict[str, Any]
     if _is_data(path):
         if (path / RECIPE_FILE).is_file():
             _reject_run_directory(path)
-        source = {"source": "images"} if path.is_dir() else {}
+        source = {"source": infer_source(path) or "images"} if path.is_dir() else {}
         name = _sanitize_name(dataset_name(path))
         return str(path), {"data": {"path": str(path), **source}}, name
     if path.suffix.lower() in UNSUPPORTED_SUFFIXES and path.is_file():
@@ -240,6 +247,8 @@ def _is_data(path: Path) -> bool:
         return True
     if path.is_dir():
         return str(path) not in bundled_recipes()
+    if is_pattern(path):
+        return infer_source(path) in TABLE_SOURCES
     suffix = path.suffix.lower()
     return bool(suffix) and suffix not in SUFFIXES and infer_source(path) is not None
 
@@ -285,6 +294,6 @@ def _is_under_root(root: Path | None, path: Path | None) -> bool:
     """Return True if `path` exists under `root`, and no other file shadows it in the current
     directory.
     """
-    if root is None or path is None or not (root / path).exists():
+    if root is None or path is None or not exists(root / path):
         return False
-    return not path.exists() or path.samefile(root / path)
+    return not exists(path) or pattern_root(path).samefile(pattern_root(root / path))

@@ -15,10 +15,9 @@ from pydantic import ValidationError
 
 from nodes.data import DataConfig, Dataset, Schema, load_dataset
 from nodes.data.assemble import Examples
-from nodes.data.config import PATH_KEYS, parse_column
+from nodes.data.config import PATH_KEYS, TABLE_SOURCES, parse_column
 from nodes.data.readers.arrays import ARRAYS_FILE, write_arrays
 from nodes.data.readers.rows import read_labeled
-from nodes.data.readers.tables import TABLE_SOURCES
 from nodes.data.types import Labels
 from nodes.errors import DataError
 from nodes.inference.baseline import find_warnings

@@ -8,12 +8,12 @@ from typing import Any
 import numpy.typing as npt
 
 from nodes.data.assemble import Examples
-from nodes.data.config import DataConfig, infer_source
+from nodes.data.config import TABLE_SOURCES, DataConfig, infer_source
 from nodes.data.label_encoding import LabelEncoder
 from nodes.data.readers import idx, images, npz
 from nodes.data.readers.csv.dialect import CsvOptions
 from nodes.data.readers.numpy_files import read_npy
-from nodes.data.readers.tables import TABLE_SOURCES, infer_table_source, open_table
+from nodes.data.readers.tables import infer_table_source, open_table
 from nodes.data.schema import InputColumn, Schema
 from nodes.data.tables.load import read_feature_table, read_labeled_table
 from nodes.data.tables.selection import TableFile

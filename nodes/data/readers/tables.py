@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from pathlib import Path
 
-from nodes.data.config import DataConfig, infer_source
+from nodes.data.config import TABLE_SOURCES, DataConfig, infer_source
 from nodes.data.dataset import Dataset
 from nodes.data.readers.csv.dialect import CsvOptions
 from nodes.data.readers.csv.file import CsvFile
@@ -14,8 +14,6 @@ from nodes.data.readers.libsvm import LibsvmFile
 from nodes.data.readers.parquet import ParquetFile
 from nodes.data.tables.load import load_tables
 from nodes.data.tables.selection import TableFile
-
-TABLE_SOURCES = ("csv", "jsonl", "parquet", "libsvm")
 
 
 def load_table(config: DataConfig) -> Dataset:

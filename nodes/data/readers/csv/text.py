@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bz2
+import codecs
 import contextlib
 import csv
 import gzip
@@ -60,6 +61,16 @@ def open_text(path: Path, encoding: str) -> Iterator[Iterator[str]]:
                 yield _chunks(path, text, size if file is raw else max_decompressed_size(size))
     except csv.Error as error:
         raise DataError(f"{path}: invalid CSV: {error}") from None
+
+
+def is_plain_utf8(path: Path, encoding: str) -> bool:
+    """Return True if `open_text` would neither decompress a file nor decode it other than as UTF-8."""
+    with translate_file_errors(path), open_file(path) as file:
+        start = file.read(8)
+    if start.startswith(codecs.BOM_UTF8):
+        return True
+    marked = start.startswith((*_DECOMPRESSORS, *_BOM_ENCODINGS))
+    return not marked and codecs.lookup(encoding).name == "utf-8"
 
 
 @contextlib.contextmanager

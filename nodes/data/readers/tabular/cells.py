@@ -29,7 +29,7 @@ _DAYS = (
     *("%a, %d %b %Y", "%a %b %d %H:%M:%S %Y", "%a %b %d %H:%M:%S %z %Y", ""),
 )
 """Date formats without their time of day, preferred ones first; "" is a time of day alone."""
-_TIMES = ("%H:%M", "%H:%M:%S", "%H:%M:%S.%f", "%I:%M %p", "%I:%M:%S %p", "%H:%M:%S %z")
+_TIMES = ("%H:%M", "%H:%M:%S", "%H:%M:%S.%f", "%I:%M %p", "%I:%M:%S %p")
 
 
 def parse_number(text: str) -> float | None:
@@ -74,9 +74,14 @@ def contains(cells: pa.Array, character: str) -> bool:
     return data is not None and character.encode() in data.to_pybytes()
 
 
+def any_match(cells: pa.Array, pattern: str) -> bool:
+    """Return True if a regular expression matches in some string."""
+    return bool(pc.any(pc.match_substring_regex(cells, pattern)).as_py())
+
+
 def has_codes(cells: pa.Array) -> bool:
     """Return True if some string, such as 007 or 1E2, would lose its identity as a number."""
-    return bool(pc.any(pc.match_substring_regex(cells, _CODE)).as_py())
+    return any_match(cells, _CODE)
 
 
 def cast_numbers(cells: pa.Array, *, integers: bool) -> pa.Array | None:
@@ -133,17 +138,21 @@ def swap_day_and_month(day: str) -> str | None:
 
 def _parse_dates(cells: pa.Array, days: Sequence[str]) -> list[pa.Array]:
     """Parse strings once with each of the formats ``days``."""
-    iso = r"CASE WHEN regexp_matches(s, '^\d{4}-\d\d?-') THEN try_cast(s AS TIMESTAMPTZ) END"
+    is_iso = r"regexp_matches(s, '^\d{4}-\d\d?-') AND try_cast(s AS DATE) IS NOT NULL"
+    iso = f"CASE WHEN {is_iso} THEN try_cast(s AS TIMESTAMPTZ) END"
     columns = []
     for day in days:
         formats = filter(
             None, [day, *(f"{day} {time}".strip() for time in _TIMES if "H" not in day)]
         )
         parsed = f"try_strptime(s, [{', '.join(map(engine.literal, formats))}])::TIMESTAMP"
+        if "H" not in day:  # not in the list, where %z would make DuckDB accept February 30
+            zoned = engine.literal(f"{day} %H:%M:%S %z".strip())
+            parsed = f"coalesce({parsed}, try_strptime(s, {zoned})::TIMESTAMP)"
         # %Y also matches one or two digits, as in the version number 1.2.3.
         plausible = f"CASE WHEN year({parsed}) BETWEEN 1000 AND 9999 THEN {parsed} END"
         columns.append(f"coalesce({plausible}, ({iso})::TIMESTAMP)")
-    with engine.connect(threads=1) as connection:
+    with engine.connect() as connection:
         connection.register("cells", pa.table({"s": cells}))
         result = connection.sql(f"SELECT {', '.join(columns)} FROM cells").to_arrow_table()
     return [column.combine_chunks() for column in result.columns]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -18,23 +19,40 @@ FETCH_ROWS = 2048
 BATCH_BYTES = 16 << 20
 
 
+def connect() -> duckdb.DuckDBPyConnection:
+    """Connect to the database that parses files. It is shared, because opening one takes 30 ms."""
+    return _parser().cursor().execute("SET enable_progress_bar = false")
+
+
 @contextlib.contextmanager
-def connect(
-    scratch: Path | None = None, threads: int = MAX_THREADS
-) -> Iterator[duckdb.DuckDBPyConnection]:
-    """Open a private in-memory database that spills to a directory under ``scratch``."""
-    with tempfile.TemporaryDirectory(prefix="paramserver-", dir=scratch) as spill:
-        config: dict[str, str | bool | int | float | list[str]] = {
+def private_database(scratch: Path | None) -> Iterator[duckdb.DuckDBPyConnection]:
+    """Open a database with one thread that spills to a directory under ``scratch``."""
+    with (
+        tempfile.TemporaryDirectory(prefix="paramserver-", dir=scratch) as spill,
+        _open(1, spill) as connection,
+    ):
+        yield connection
+
+
+@functools.cache
+def _parser() -> duckdb.DuckDBPyConnection:
+    return _open(MAX_THREADS, "")
+
+
+def _open(threads: int, spill: str) -> duckdb.DuckDBPyConnection:
+    connection = duckdb.connect(
+        config={
             "autoinstall_known_extensions": False,
             "autoload_known_extensions": False,
             "python_enable_replacements": False,
+            "enable_external_file_cache": False,
             "memory_limit": MEMORY_LIMIT,
             "temp_directory": spill,
             "threads": threads,
         }
-        with duckdb.connect(config=config) as connection:
-            connection.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
-            yield connection
+    )
+    connection.execute("SET GLOBAL TimeZone = 'UTC'")
+    return connection
 
 
 def stream(connection: duckdb.DuckDBPyConnection, query: str) -> Iterator[pa.RecordBatch]:

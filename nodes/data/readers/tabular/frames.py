@@ -29,6 +29,7 @@ class Frame:
 
     named = True
     has_types = False
+    skipped = 0
 
     def __init__(self, data: Any, name: str) -> None:
         self.name = name

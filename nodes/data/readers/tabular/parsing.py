@@ -83,10 +83,10 @@ class ParsedTable:
         cells = list(self._first_invalid.items())
         if not self._skip and (self._bad_files or cells):
             problems = [*self._bad_files, *(self._describe(*cell) for cell in cells[:MAX_LISTED])]
-            message = _join(problems, len(self._bad_files) + len(cells))
+            message = join_problems(problems, len(self._bad_files) + len(cells))
             raise DataError(f"{message}: fix it, or {SKIP_ADVICE}" if cells else message)
         if self._bad_files:
-            problems_text = _join(self._bad_files, len(self._bad_files))
+            problems_text = join_problems(self._bad_files, len(self._bad_files))
             if not self.rows:
                 raise DataError(problems_text)
             files = pluralize(len(self._bad_files), "file")
@@ -190,6 +190,7 @@ def _column(part: Part, name: str) -> str:
     return f"column {name!r}" if part.named else f"column {name}"
 
 
-def _join(problems: Sequence[str], total: int) -> str:
+def join_problems(problems: Sequence[str], total: int) -> str:
+    """Join the first of ``total`` messages to one line."""
     more = f"; and {total - MAX_LISTED:,} more" if total > MAX_LISTED else ""
     return "; ".join(problems[:MAX_LISTED]) + more

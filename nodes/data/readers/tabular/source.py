@@ -34,6 +34,10 @@ class Origin(Protocol):
     def has_types(self) -> bool:
         """True if strings are known to be text, even if they look like numbers."""
 
+    @property
+    def skipped(self) -> int:
+        """The number of bad rows that were left out before `parts`."""
+
     def check_unchanged(self) -> None:
         """Raise a `DataError` if `identity` is out of date."""
 
@@ -151,7 +155,7 @@ class TableSource:
     @property
     def skipped(self) -> int:
         """The number of rows left out because of `data.on_error = "skip"`."""
-        return self._parsed.skipped
+        return self._parsed.skipped + self._origin.skipped
 
     @property
     def date_formats(self) -> dict[str, str]:
