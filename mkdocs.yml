@@ -19,6 +19,7 @@ nav:
       - how-to/recipes.md
       - how-to/data.md
       - how-to/pipelines.md
+      - how-to/images.md
       - how-to/models.md
       - how-to/solvers.md
       - how-to/devices.md

@@ -15,7 +15,7 @@ import numpy as np
 import typer
 
 from nodes.cli.runs import latest_run
-from nodes.data.readers.images import list_images
+from nodes.data.images.folders import list_media
 from nodes.data.readers.rows import read_features
 from nodes.inference.trained import TrainedModel, load
 from nodes.models.file import MODEL_FILE
@@ -103,7 +103,7 @@ def predict(
     with open_forward(device, trained) as (forward, _):
         echo(f"predicting {pluralize(len(x), 'row')} of {data} with {trained!r}")
         outputs = trained.postprocess(trained.compute_outputs(x, forward))
-    files = list_images(data)
+    files = list_media(data)
     if output is None:
         at_terminal = sys.stdout is not None and sys.stdout.isatty()
         for text in _lines(trained, outputs, files):
@@ -146,7 +146,7 @@ def _is_model(path: Path) -> bool:
     return path.suffix == Path(MODEL_FILE).suffix or (path / MODEL_FILE).is_file()
 
 
-def _lines(trained: TrainedModel, outputs: Floats, files: Sequence[Path]) -> Iterator[str]:
+def _lines(trained: TrainedModel, outputs: Floats, files: Sequence[str]) -> Iterator[str]:
     """Yield predictions as chunks of CSV, with a leading ``file`` column if ``files`` is not empty.
 
     Nine significant digits round-trip any float32.

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, Strict, model_validator
 
-from nodes.data.pipeline.config import StepConfig
+from nodes.data.pipeline.config import Direction, Size, StepConfig
 from nodes.data.remote.urls import parse_location
 from nodes.data.table_paths import is_pattern, pattern_root, sample_parts
 from paramserver.config.fields import parse_text
@@ -144,18 +144,22 @@ Location = Annotated[FilePath, AfterValidator(parse_location)]
 ColumnList = Annotated[tuple[str | int, ...], BeforeValidator(_columns)]
 
 
-def _size(value: object) -> object:
-    """Normalize an image size to (height, width); a single integer means a square."""
-    if isinstance(value, int) and not isinstance(value, bool):
-        return (value, value)
-    if isinstance(value, list | tuple) and len(value) == 2:
-        return tuple(value)
-    raise ValueError(f"must be a number of pixels, or [height, width], not {value!r}")
+class AugmentConfig(Section):
+    """`data.augment`: random changes to each training image, drawn anew in every epoch.
 
+    They depend only on the seed, the epoch and the example. Validation, test and prediction see
+    unchanged images.
 
-ImageSide = Annotated[int, Field(gt=0, le=1 << 12)]
-Size = Annotated[tuple[ImageSide, ImageSide], Strict(False), BeforeValidator(_size)]
-"""An image's (height, width) in pixels."""
+    Attributes:
+        flip: Mirror half of the images: `"horizontal"`, `"vertical"`, or `"both"` independently.
+        shift: Move each image by up to this many pixels in each direction, repeating its edge.
+        crop: Cut out a window with at least this fraction of the area, and scale it up to the
+            image's size.
+    """
+
+    flip: Direction | None = None
+    shift: Annotated[int, Field(ge=0, le=1 << 12)] = 0
+    crop: Annotated[float, Field(gt=0, le=1)] = 1.0
 
 
 class DataConfig(Section):
@@ -169,7 +173,7 @@ class DataConfig(Section):
             (`"csv"`, `"jsonl"`, `"parquet"`, `"libsvm"`, `"npz"`, `"images"`, `"text"`). By default
             it is inferred from the suffix of `path`; no suffix means `"images"`.
         path: The data file or directory. A table can also be a glob pattern or a folder of parts.
-            For `"images"`, a directory with one subdirectory per
+            For `"images"`, a directory with one subdirectory of images or videos per
             class. For `"mnist"`, the directory with its four files; by default they are downloaded.
             For `"text"`, a file or a directory of `.txt` files; by default Tiny Shakespeare is
             downloaded. This and the other paths may be in an object store: `s3://bucket/key`.
@@ -195,10 +199,11 @@ class DataConfig(Section):
         standardize: `true` scales each feature to mean 0 and variance 1, `"min_max"` to the range 0
             to 1, and `false` leaves it unchanged. One-hot features are never scaled.
         rescale_pixels: Divide the features by 255 (`"digits"`: by 16) instead of standardizing
-            them. By default this applies to image datasets, and to `.npz` arrays of images with
+            them. By default this applies to the built-in images, and to `.npz` arrays of images with
             integer values from 0 to 255 and a maximum above 127.
         image_size: Resize all images of a directory to `[height, width]`, or to a square. By
-            default all images must have the same size.
+            default, to their median size, scaled down to at most 4,096 pixels.
+        augment: Random flips, shifts and crops of the training images. See `AugmentConfig`.
         shift_augmentation: Add four copies of each image, shifted by one pixel up, down, left and
             right. `"train"` augments the training split, `"all"` every split.
         reconstruct: Use the preprocessed features as regression targets instead of the labels, to
@@ -250,6 +255,7 @@ class DataConfig(Section):
     standardize: Annotated[Standardize, BeforeValidator(_standardize)] = True
     rescale_pixels: bool | None = None
     image_size: Size | None = None
+    augment: AugmentConfig = AugmentConfig()
     shift_augmentation: ShiftSplits | None = None
     reconstruct: bool = False
     columns: ColumnList | None = None
@@ -292,8 +298,6 @@ class DataConfig(Section):
                 raise field_error("task", f"{self.kind} supports only classification")
             if self.classes is not None:
                 raise field_error("classes", "must not be set for regression")
-        if self.kind == "images" and self.rescale_pixels is False:
-            raise field_error("rescale_pixels", "cannot be false for a directory of images")
         if self.kind != "images" and self.image_size is not None:
             raise field_error("image_size", f"applies only to image directories, not {self.kind}")
         for key in ("context_length", "windows_per_epoch"):

@@ -44,7 +44,7 @@ class Dataset:
     each position is the next character.
 
     `train_x`, `train_y` and their like read a whole split into memory. The features are then
-    [rows, features]: either float32 and preprocessed, or integers to be multiplied by `scale`.
+    [rows, features]: either float32 and preprocessed, or integers that still need `transform`.
     Training rows that fill more than one block are not in the order of the source.
 
     Attributes:

@@ -47,7 +47,7 @@ def load_prepared(
         NotReady: The disk is full, or the cache is not writable.
     """
     cache, identity = Cache.default(), identify()
-    parts = [FORMAT, _code_version(), config.model_dump(mode="json"), identity]
+    parts = [FORMAT, _code_version(), config.model_dump(mode="json", exclude={"augment"}), identity]
     key = content_hash(json.dumps(parts, default=str).encode())
     dataset = _find(cache, key) if identity is not None else None
     if dataset is None:

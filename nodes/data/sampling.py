@@ -16,6 +16,7 @@ EPOCH_STREAM = 1
 TEST_SPLIT_STREAM = 2
 WEIGHTS_STREAM = 3
 VALIDATION_SPLIT_STREAM = 4
+AUGMENTATION_STREAM = 7
 SCATTER_STREAM = 8
 BLOCK_ORDER_STREAM = 9
 MAX_PHILOX_KEYS = 4096
@@ -39,6 +40,22 @@ def random_words(seed: int, stream: int, index: int, count: int) -> npt.NDArray[
     first = (stream << 96) | ((index & 0xFFFFFFFFFFFFFFFF) << 32)
     blocks = counters(first, -(-count // 4))
     return philox4x32(blocks, key).reshape(-1)[:count]
+
+
+def example_words(
+    seed: int, stream: int, epoch: int, examples: npt.NDArray[np.int64], count: int
+) -> npt.NDArray[np.uint32]:
+    """Return random words [examples, count]; a row depends on no other example's number.
+
+    The Philox counter is (example, example's high bits and block, epoch, stream).
+    """
+    blocks = -(-count // 4)
+    counter = np.empty((len(examples), blocks, 4), np.uint32)
+    counter[..., 0] = (examples & _MASK)[:, None]
+    counter[..., 1] = (examples >> 32 << 16)[:, None] | np.arange(blocks)
+    counter[..., 2:] = epoch, stream
+    words = philox4x32(counter.reshape(-1, 4), (seed & _MASK, seed >> 32 & _MASK))
+    return words.reshape(len(examples), 4 * blocks)[:, :count]
 
 
 def permutation(seed: int, epoch: int, n: int) -> npt.NDArray[np.int64]:

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, field
 
 from nodes.data.config import Task
+from nodes.data.images.format import ImageFormat
 from nodes.data.transforms.scaling import Transform
 from nodes.data.transforms.target import TargetScale
 
@@ -60,6 +61,7 @@ class Schema:
         positions: The number of labels per example: 1, or the sequence length for text.
         text_labels: True if the labels were an array of strings, so that "1" is predicted as a
             string.
+        image: How files become features, if the data was a directory of images or videos.
     """
 
     task: Task
@@ -73,11 +75,17 @@ class Schema:
     target: TargetScale | None = None
     positions: int = 1
     text_labels: bool = field(default=False, compare=False)
+    image: ImageFormat | None = None
 
     @property
     def features(self) -> int:
         """The number of features per example."""
         return math.prod(self.shape)
+
+    @property
+    def image_spans(self) -> tuple[tuple[int, tuple[int, ...]], ...]:
+        """The first feature and the shape of each image in an example."""
+        return ((0, self.shape),) if len(self.shape) in (2, 3) else ()
 
     @property
     def labels(self) -> tuple[str, ...]:

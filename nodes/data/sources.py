@@ -14,9 +14,9 @@ import numpy as np
 from nodes.data.assemble import Examples, assemble
 from nodes.data.config import SOURCE_KEYS, DataConfig
 from nodes.data.dataset import Dataset
+from nodes.data.images.load import load_images
 from nodes.data.prepared import identify_files, load_prepared
 from nodes.data.readers.idx import find_images_file, find_labels_file
-from nodes.data.readers.images import load_images
 from nodes.data.readers.mnist import find_mnist, load_mnist
 from nodes.data.readers.npz import load_npz
 from nodes.data.readers.tables import load_table

@@ -67,8 +67,8 @@ class BlockWriter:
     Args:
         name: The dataset's name, for messages.
         config: The writer applies `shift_augmentation`, `reconstruct` and `standardize_target`.
-        schema: The description of the examples. The writer fits its `target`. Of its `transform`,
-            only the scale is applied, per minibatch, and only to features of an integer type.
+        schema: The description of the examples. The writer fits its `target`. Its `transform`
+            is applied per minibatch, and only to features of an integer type.
 
     Raises:
         DataError: ``config`` asks for something that this kind of data does not support.
@@ -267,6 +267,8 @@ class BlockWriter:
     def _feature_range(self, block: Block) -> tuple[float, float]:
         """Return the range of a block's features; raise DataError if any value is not finite."""
         dense, sparse, scale = block.x.dense, block.x.sparse, self._scale(block)
+        if dense.dtype != np.float32 and self._schema.transform.mean is not None:
+            dense = self._schema.transform.apply(np.stack([dense.min(axis=0), dense.max(axis=0)]))
         ends = [float(dense.min()) * scale, float(dense.max()) * scale] if dense.size else []
         if sparse is not None:
             ends += [float(sparse.values.min(initial=0)), float(sparse.values.max(initial=0))]

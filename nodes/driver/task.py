@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodes.data import Dataset
 from nodes.data.blocks.serving import BlockFiles
+from nodes.data.images.augmentation import with_augmentation
 from nodes.driver.sanity_checks import MAX_PROBED_PARAMETERS, sample_loss, untrained_loss
 from nodes.errors import DataError, ModelError
 from nodes.inference.baseline import find_warnings
@@ -59,7 +60,7 @@ class RecipeTask:
 
     def __init__(self, recipe: Recipe, dataset: Dataset) -> None:
         self.recipe = recipe
-        self.dataset = dataset
+        self.dataset = with_augmentation(dataset, recipe.data.augment)
         self.pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
         self.model = self.pretraining.model
         self.class_weights = resolve_class_weights(recipe.train.class_weights, dataset)

@@ -40,6 +40,7 @@ Metadata (all values are strings):
         network      the recipe's model section, with defaults resolved
         target       mean and std of each target; null if targets were not standardized
         text_labels  true if the labels were an array of strings
+        image        how the files of a directory are decoded, resized and normalized, or null
     recipe      JSON: the recipe keys that determine the weights; result.json has the full recipe
     validation  JSON, only in a run's best model: epoch, steps and metrics of its validation
     checksum    xxh3-128 (hex) of the strings model and recipe, then of the tensors' bytes in name
@@ -63,6 +64,7 @@ from safetensors.numpy import save
 
 from nodes.data import Schema, Transform
 from nodes.data.config import Task
+from nodes.data.images.format import ImageFormat
 from nodes.data.schema import InputColumn, TableLayout
 from nodes.data.transforms.target import TargetScale
 from nodes.errors import ModelError
@@ -141,6 +143,7 @@ class _ModelInfo(Section):
     network: ModelConfig
     target: _TargetScale | None
     text_labels: bool
+    image: ImageFormat | None
 
     @model_validator(mode="after")
     def _check(self) -> _ModelInfo:
@@ -160,6 +163,8 @@ class _ModelInfo(Section):
             loss = output.loss or self.network.loss or "cross_entropy"
             if (self.task == "classification") != (loss in CLASSIFICATION_LOSSES):
                 raise field_error("task", f"{self.task} cannot use the loss {loss}")
+        if self.image and (self.image.size is None or self.image.shape != self.shape):
+            raise field_error("image", f"does not produce the shape {self.shape}")
         target = self.target
         if target and not len(target.mean) == len(target.std) == self.outputs:
             raise field_error("target", f"mean and std must each have {self.outputs} values")
@@ -208,6 +213,7 @@ def write_model(
         network=network,
         target=_TargetScale(**asdict(schema.target)) if schema.target is not None else None,
         text_labels=schema.text_labels,
+        image=schema.image,
     ).model_dump_json()
     metadata = {
         "format": FORMAT,
@@ -273,6 +279,7 @@ def _parse(path: Path, file: Any) -> SavedModel:
         layout=TableLayout(**info.layout.model_dump()) if info.layout is not None else None,
         positions=info.positions,
         text_labels=info.text_labels,
+        image=info.image,
     )
     extras = [Weight(e.name, e.shape, state=e.state) for e in info.extras]
     try:

@@ -17,7 +17,6 @@ import numpy as np
 from nodes.data import load_dataset
 from nodes.data.config import TABLE_SOURCES, DataConfig
 from nodes.data.readers.csv.dialect import CsvOptions
-from nodes.data.readers.images import list_images
 from nodes.data.readers.npz import read_y
 from nodes.data.readers.tables import open_table
 from nodes.data.sources import resolve_paths
@@ -27,6 +26,7 @@ from nodes.data.tables.load import is_row_index
 from nodes.data.tables.selection import choose_features, find_column
 from nodes.data.tables.table import UNNAMED_PREFIX, Column, NumericColumn, StringColumn, Table
 from nodes.errors import DataError
+from nodes.recipe.image_defaults import infer_directory_recipe
 from paramserver.base.wording import echo, pluralize, suppress_echo
 
 MAX_INTEGER_CLASSES = 20
@@ -36,7 +36,6 @@ INDEX_COLUMN_NAME = re.compile(
 )
 """Matches the names of columns that are dropped if their values are just row numbers."""
 DATES = "dates"
-IMAGE_SIZE = 64
 TEXT_RECIPE = "charlm-transformer"
 """The bundled recipe to suggest for plain text."""
 TARGET_STEPS = 1000
@@ -72,14 +71,7 @@ def infer_recipe(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
             raise
         data, rows = _infer_data_keys(table, label, config, given), len(table)
     elif config.kind == "images":
-        assert config.path is not None
-        data, rows = {"source": "images"}, max(len(list_images(config.path)), 1)
-        if "data.image_size" not in given:
-            data["image_size"] = IMAGE_SIZE
-            echo(
-                f"{config.path}: images are resized to {IMAGE_SIZE}x{IMAGE_SIZE} pixels; "
-                "--set data.image_size=[HEIGHT,WIDTH] changes that"
-            )
+        return infer_directory_recipe(config, given)
     else:
         infer_task = config.kind == "npz" and not {"data.task", "data.classes"} & set(given)
         data = _infer_npz_task(config) if infer_task else {}

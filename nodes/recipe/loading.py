@@ -77,7 +77,7 @@ def load_recipe(
         DataError: The data to infer keys from cannot be read.
     """
     if isinstance(recipe, Mapping):
-        name, document, stem = "recipe", dict(recipe), "recipe"
+        name, document, stem = "recipe", dict[str, Any](recipe), "recipe"
     else:
         given = {key for key, value in (flags or {}).items() if value is not None}
         given |= {text.partition("=")[0].strip() for text in sets}
@@ -99,11 +99,17 @@ def load_recipe(
             flags=flags,
         )
 
+    preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
+    if preliminary.config.model.weights is not None and preliminary.config.data.kind == "images":
+        from nodes.recipe.image_defaults import inherited_steps  # slow to import
+
+        if steps := inherited_steps(preliminary.config.data, preliminary.config.model.weights):
+            document["data"] = {**document.get("data", {}), "pipeline": steps}
+            preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
     if "model" not in document:
         from nodes.data.remote.mirror import local_sources
         from nodes.recipe.auto import infer_recipe  # slow to import
 
-        preliminary = merged({**document, "model": {"layers": [{}]}})
         given = {key for key, source in preliminary.provenance.items() if source != DEFAULT}
         with local_sources(preliminary.config.data) as data:
             inferred = infer_recipe(data, given)
@@ -204,9 +210,9 @@ def _read(path: Path, *, is_data: bool) -> dict[str, Any]:
 
 def _reject_run_directory(directory: Path) -> None:
     """Raise ConfigurationError if a directory with a recipe file has no images: it is a run's."""
-    from nodes.data.readers.images import list_images  # slow to import
+    from nodes.data.images.folders import list_media  # slow to import
 
-    if not list_images(directory):
+    if not list_media(directory):
         recipe_file = shlex.quote(str(directory / RECIPE_FILE))
         raise ConfigurationError(
             f"{directory}: a run directory, not an image dataset: `paramserver train --resume "

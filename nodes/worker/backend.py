@@ -6,6 +6,7 @@ import logging
 from dataclasses import dataclass, field
 
 from nodes.data import Dataset
+from nodes.data.images.augmentation import with_augmentation
 from nodes.data.remote.shared_cache import SharedCache
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
@@ -88,7 +89,7 @@ class RecipeBackend:
         compute = ModelCompute(
             self._engine,
             model,
-            dataset,
+            with_augmentation(dataset, recipe.data.augment),
             seed=spec.seed,
             max_batch=min(-(-microbatch // spec.local_steps), spec.examples),
             accumulation_steps=train.gradient_accumulation_steps,

@@ -133,7 +133,11 @@ class Split:
             start = end
 
     def _decode(self, rows: Block, x: Floats, y: npt.NDArray[Any]) -> None:
-        self._decode_labels(rows, rows.x.to_dense(x, self.scale), y)
+        if self._manifest.dtype != "float32" and self._schema.transform.mean is not None:
+            self._schema.transform.apply(rows.x.dense, x)  # pixels are stored as bytes
+        else:
+            rows.x.to_dense(x, self.scale)
+        self._decode_labels(rows, x, y)
 
     def _decode_labels(self, rows: Block, x: Floats | None, y: npt.NDArray[Any]) -> None:
         if self._manifest.reconstruct:

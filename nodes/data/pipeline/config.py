@@ -21,9 +21,15 @@ from paramserver.config.sections import Section, Text, field_error
 StepType = Literal[
     "cast", "drop", "impute", "log", "clip", "standardize", "min_max", "robust_scale", "quantile",
     "passthrough", "bucketize", "piecewise_linear", "one_hot", "hash", "date_parts", "tokenize",
-    "tfidf", "vector", "summarize", "sparse",
+    "tfidf", "vector", "summarize", "sparse", "decode_image", "decode_video", "resize", "crop",
+    "flip", "normalize",
 ]  # fmt: skip
 DatePart = Literal["elapsed", "year", "month", "day", "day_of_year", "weekday", "hour", "minute"]
+Direction = Literal["horizontal", "vertical", "both"]
+ResizeMode = Literal["stretch", "crop", "pad"]
+
+DECODING_STEPS: tuple[StepType, ...] = ("decode_image", "decode_video")
+IMAGE_STEPS: tuple[StepType, ...] = (*DECODING_STEPS, "resize", "crop", "flip", "normalize")
 
 MAX_FEATURES = 1 << 20
 """The most features that one step may make of one column."""
@@ -52,6 +58,12 @@ ALLOWED_KEYS: dict[StepType, set[str]] = {
     "vector": set(),
     "summarize": set(),
     "sparse": _VOCABULARY,
+    "decode_image": {"channels", "background"},
+    "decode_video": {"channels", "frames"},
+    "resize": {"size", "mode"},
+    "crop": {"size", "corner"},
+    "flip": {"direction"},
+    "normalize": {"mean", "std"},
 }
 """The keys that each step type accepts in addition to `columns` and `output`."""
 
@@ -66,6 +78,29 @@ def _names(value: object) -> object:
     return tuple(str(item) if type(item) is int else item for item in items)
 
 
+def _size(value: object) -> object:
+    """Normalize an image size to (height, width); a single integer means a square."""
+    if isinstance(value, int) and not isinstance(value, bool):
+        return (value, value)
+    if isinstance(value, list | tuple) and len(value) == 2:
+        return tuple(value)
+    raise ValueError(f"must be a number of pixels, or [height, width], not {value!r}")
+
+
+ImageSide = Annotated[int, Field(gt=0, le=1 << 12)]
+Size = Annotated[tuple[ImageSide, ImageSide], Strict(False), BeforeValidator(_size)]
+"""An image's (height, width) in pixels."""
+
+
+_Position = Annotated[int, Field(ge=0)]
+Corner = Annotated[tuple[_Position, _Position], Strict(False)]
+Frames = Annotated[int, Field(gt=0, le=256)]
+GrayLevel = Annotated[int, Field(ge=0, le=255)]
+_PER_CHANNEL = Field(min_length=1, max_length=3)
+Means = Annotated[tuple[float, ...], BeforeValidator(_sequence), _PER_CHANNEL]
+Deviations = Annotated[
+    tuple[Annotated[float, Field(gt=0)], ...], BeforeValidator(_sequence), _PER_CHANNEL
+]
 Names = Annotated[tuple[str, ...], BeforeValidator(_names), Field(min_length=1)]
 Width = Annotated[int, Field(gt=0, le=MAX_FEATURES)]
 NgramLength = Annotated[int, Field(gt=0, le=MAX_NGRAM)]
@@ -84,7 +119,9 @@ class StepConfig(Section):
             `"min_max"`, `"robust_scale"`, `"quantile"`, `"passthrough"`, `"bucketize"`,
             `"piecewise_linear"`. For categories and tokens: `"one_hot"`, `"hash"`. For dates:
             `"date_parts"`. For text: `"tokenize"`, `"tfidf"`. For lists of numbers: `"vector"`,
-            `"summarize"`. For LIBSVM rows: `"sparse"`. For any column: `"cast"`, `"drop"`.
+            `"summarize"`. For LIBSVM rows: `"sparse"`. For images and videos: `"decode_image"`,
+            `"decode_video"`, `"resize"`, `"crop"`, `"flip"`, `"normalize"`. For any
+            column: `"cast"`, `"drop"`.
         columns: The columns to read, by name or by a pattern such as `"sensor_*"`. By default all
             columns of the type that the step is meant for.
         output: Store the result under this name and keep the column that was read. `{}` stands for
@@ -112,6 +149,19 @@ class StepConfig(Section):
         ngrams: For `tokenize`, the n-gram lengths, such as `[1, 2]`.
         lowercase: For `tokenize`, ignore case.
         separator: For `tokenize`, split at this string, such as `"|"`, instead of into words.
+        channels: For `decode_image` and `decode_video`, 1 for grayscale or 3 for RGB. By default 3
+            if a training file is in color.
+        background: For `decode_image`, the gray level from 0 to 255 behind transparent pixels. By
+            default white, black or gray, whichever the training images stand out from.
+        frames: For `decode_video`, the number of evenly spaced frames. They are stacked as channels.
+        size: For `resize` and `crop`, `[height, width]` in pixels, or the side of a square.
+        mode: For `resize` to another aspect ratio: `"stretch"` the image, `"crop"` what sticks out,
+            or `"pad"` it by repeating its edges.
+        corner: For `crop`, the window's `[top, left]`. By default it is centered.
+        direction: For `flip`, which mirrors every image. Random flips are in `data.augment`.
+        mean: For `normalize`, the mean of each channel, with pixels from 0 to 1. By default that of
+            the training images.
+        std: For `normalize`, the standard deviation of each channel, likewise.
 
     Examples:
         ```toml
@@ -151,6 +201,15 @@ class StepConfig(Section):
     ngrams: NgramLengths = (1,)
     lowercase: bool = True
     separator: Text | None = None
+    channels: Literal[1, 3] | None = None
+    background: GrayLevel | None = None
+    frames: Frames = 8
+    size: Size | None = None
+    mode: ResizeMode = "stretch"
+    corner: Corner | None = None
+    direction: Direction = "horizontal"
+    mean: Means | None = None
+    std: Deviations | None = None
 
     @model_validator(mode="after")
     def _check(self) -> StepConfig:
@@ -168,6 +227,10 @@ class StepConfig(Section):
                 raise field_error(key, f"cannot be combined with {other}")
         if self.type == "cast" and self.to is None:
             raise field_error("to", "missing: required for cast")
+        if self.type in ("resize", "crop") and self.size is None:
+            raise field_error("size", f"missing: required for {self.type}")
+        if len(self.mean or ()) != len(self.std or ()) or len(self.mean or ()) == 2:
+            raise field_error("std", "mean and std must both have 1 value, or both 3")
         if self.format is not None and self.to != "date":
             raise field_error("format", 'applies only to to = "date"')
         if self.type == "clip" and self.min is None and self.max is None and not self.quantiles:

@@ -80,6 +80,8 @@ class Defaults:
                 return [
                     Step("tfidf", name, min_count=2, max_features=MAX_TOKENS),
                 ]
+            case "image", _:
+                return [Step("normalize", name)]
             case "tokens", _:
                 return [Step("one_hot", name, min_count=2, max_features=MAX_TOKENS)]
             case "list", Ragged():

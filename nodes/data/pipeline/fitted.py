@@ -18,6 +18,7 @@ from nodes.data.error_messages import join_first
 from nodes.data.pipeline.inputs import FLOAT32_MAX, Input
 from nodes.data.pipeline.operations.categories import Hash, OneHot
 from nodes.data.pipeline.operations.dates import DateParts
+from nodes.data.pipeline.operations.images import EditImages, Normalize
 from nodes.data.pipeline.operations.interface import Operation
 from nodes.data.pipeline.operations.lists import SelectSparse, Summarize, Vector
 from nodes.data.pipeline.operations.numbers import (
@@ -50,7 +51,17 @@ MAX_WIDTH = 1 << 24
 class Drop(Operation):
     """Removes a column that earlier steps read or made."""
 
-    accepts = ("number", "category", "text", "date", "tokens", "list", "sparse", *FEATURE_KINDS)
+    accepts = (
+        "number",
+        "category",
+        "text",
+        "date",
+        "tokens",
+        "list",
+        "sparse",
+        "image",
+        *FEATURE_KINDS,
+    )
     type: Literal["drop"] = "drop"
 
     @override
@@ -64,7 +75,7 @@ class Drop(Operation):
 
 AnyOperation = Annotated[
     Drop | Impute | Log | Clip | Scale | Quantile | Bucketize | PiecewiseLinear | OneHot | Hash
-    | DateParts | Tokenize | TfIdf | Vector | Summarize | SelectSparse,
+    | DateParts | Tokenize | TfIdf | Vector | Summarize | SelectSparse | EditImages | Normalize,
     Field(discriminator="type"),
 ]  # fmt: skip
 

@@ -11,7 +11,7 @@ from pydantic import ValidationError
 
 from nodes.data.error_messages import join_first
 from nodes.data.pipeline import inference
-from nodes.data.pipeline.config import Step, StepConfig, StepType
+from nodes.data.pipeline.config import IMAGE_STEPS, Step, StepConfig, StepType
 from nodes.data.pipeline.defaults import Defaults, Scaling
 from nodes.data.pipeline.fitted import (
     Column,
@@ -22,7 +22,7 @@ from nodes.data.pipeline.fitted import (
     apply_operation,
 )
 from nodes.data.pipeline.inputs import Input, is_string, plain_array, read_strings
-from nodes.data.pipeline.operations import categories, dates, lists, numbers, text
+from nodes.data.pipeline.operations import categories, dates, images, lists, numbers, text
 from nodes.data.pipeline.operations.interface import Operation
 from nodes.data.pipeline.values import FEATURE_KINDS, Report, Value
 from nodes.errors import DataError
@@ -48,6 +48,8 @@ FITTERS: dict[StepType, type[Operation]] = {
     "vector": lists.Vector,
     "summarize": lists.Summarize,
     "sparse": lists.SelectSparse,
+    **dict.fromkeys(IMAGE_STEPS, images.EditImages),
+    "normalize": images.Normalize,
 }
 """The operation of each step type. `cast` has none: it changes how a column is read."""
 
@@ -170,6 +172,9 @@ class _Fitter:
         if step.type == "tfidf" and kind in text.Tokenize.accepts:
             self.add(Step("tokenize", name, output=output), name)
             name, kind = output, "tokens"
+        while kind == "image" and (needed := images.prerequisite(step, self._values[name])):
+            self.add(needed.model_copy(update={"output": output}), name)
+            name = output
         if kind not in fitter.accepts:
             raise DataError(f"column {name!r} has the type {kind}, not {fitter.accepts[0]}")
         operation = fitter.fit(step, self._values[name], name, output)
@@ -180,7 +185,10 @@ class _Fitter:
                     raise ValueError(f"a column named {result!r} exists already")
         except ValueError as error:
             raise DataError(f"{error}: rename it, or choose another output") from None
-        apply_operation(operation, self._values, Report(strict=False))
+        if isinstance(operation, images.Normalize):  # no step needs the sample's pixels
+            self._values[output] = np.zeros((0, operation.width), np.float32)
+        else:
+            apply_operation(operation, self._values, Report(strict=False))
         self._operations.append(operation)
 
     def add_defaults(self, rows: int, scaling: Scaling) -> None:
@@ -232,6 +240,8 @@ class _Fitter:
         kind = self._unread[name].input.kind
         if kind == "list" and "tokens" in fitter.accepts:  # the numbers are codes
             self._read(Input(name=name, kind="tokens"))
+        elif wanted == "image":
+            self._read(Input(name=name, kind="image"))
         elif kind in fitter.accepts or wanted not in ("number", "category", "text", "date"):
             self._read_inferred(name)
         else:

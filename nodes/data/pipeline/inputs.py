@@ -13,6 +13,7 @@ from pydantic import Field
 from nodes.data.encoded import offsets
 from nodes.data.pipeline import parsing
 from nodes.data.pipeline.values import (
+    Images,
     InputKind,
     Mask,
     Ragged,
@@ -74,6 +75,8 @@ class Input(Section):
                     return read_strings(array)
                 case "tokens":
                     return _read_tokens(array)
+                case "image":
+                    return _read_images(array)
                 case "list" | "sparse":
                     return self._read_entries(array, report)
         except (pa.ArrowException, TypeError):
@@ -159,6 +162,11 @@ def is_string(kind: pa.DataType) -> bool:
     return kind in (pa.string(), pa.large_string(), pa.string_view())
 
 
+def is_binary(kind: pa.DataType) -> bool:
+    """Return True for Arrow's types of byte strings."""
+    return kind in (pa.binary(), pa.large_binary(), pa.binary_view())
+
+
 def is_moment(kind: pa.DataType) -> bool:
     """Return True for Arrow's timestamp, date and time types."""
     return bool(pa.types.is_timestamp(kind) or pa.types.is_date(kind) or pa.types.is_time(kind))
@@ -201,6 +209,12 @@ def _flatten(array: pa.Array) -> tuple[np.typing.NDArray[np.int64], pa.Array]:
         return np.zeros(len(array), np.int64), pa.array([], pa.float64())
     lengths = pc.list_value_length(array).fill_null(0).to_numpy().astype(np.int64)
     return lengths, plain_array(pc.list_flatten(array))
+
+
+def _read_images(array: pa.Array) -> Images:
+    if not (is_string(array.type) or is_binary(array.type) or array.null_count == len(array)):
+        raise TypeError
+    return Images([source or None for source in array.to_pylist()])
 
 
 def _read_tokens(array: pa.Array) -> Tokens:

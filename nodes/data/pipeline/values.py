@@ -11,11 +11,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.data.encoded import offsets
+from nodes.data.images.format import ImageFormat
 from nodes.errors import DataError
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import pluralize
 
-InputKind = Literal["number", "category", "text", "date", "tokens", "list", "sparse"]
+InputKind = Literal["number", "category", "text", "date", "tokens", "list", "sparse", "image"]
 Kind = Literal[InputKind, "feature", "dense features", "sparse features"]
 """The type of a column, which determines how its values are held.
 
@@ -24,6 +25,7 @@ date                float64 [rows]: seconds since 1970, NaN if missing
 category, text      `Strings`
 tokens              `Tokens`
 list, sparse        `Ragged`
+image               `Images`
 dense features      float32 [rows, features]
 sparse features     `Ragged`
 """
@@ -133,7 +135,25 @@ class Ragged:
         return np.repeat(np.arange(self.row_count), np.diff(self.indptr))
 
 
-Value = Doubles | Floats | Strings | Tokens | Ragged
+@dataclass(frozen=True, eq=False)
+class Images:
+    """An image or video per row, not yet decoded.
+
+    Attributes:
+        sources: [rows] a path, a file's content, or None if it is missing.
+        format: The steps so far; None before the first.
+    """
+
+    sources: list[str | bytes | None]
+    format: ImageFormat | None = None
+
+    @property
+    def present(self) -> list[str | bytes]:
+        """The sources that are not missing."""
+        return [source for source in self.sources if source is not None]
+
+
+Value = Doubles | Floats | Strings | Tokens | Ragged | Images
 
 
 def positions(lengths: npt.NDArray[np.integer]) -> Ints:

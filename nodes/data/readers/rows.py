@@ -5,12 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import numpy.typing as npt
 
 from nodes.data.assemble import Examples
 from nodes.data.config import TABLE_SOURCES, DataConfig, infer_source
+from nodes.data.images import load as images
+from nodes.data.images.folders import list_media
 from nodes.data.label_encoding import LabelEncoder
-from nodes.data.readers import idx, images, npz
+from nodes.data.readers import idx, npz
 from nodes.data.readers.csv.dialect import CsvOptions
 from nodes.data.readers.numpy_files import read_npy
 from nodes.data.readers.tables import infer_table_source, open_table
@@ -56,7 +59,7 @@ def read_features(path: Path, schema: Schema, config: DataConfig) -> RawFeatures
         case ".npy":
             return _check_features(str(path), read_npy(path), schema)
         case "images":
-            return images.read_images_for_model(images.list_images(path), schema)
+            return _read_images(path, images.list_inputs(path, schema), schema)
         case _:
             images_file = idx.find_images_file(path)
             return _check_features(str(images_file), idx.read_idx(images_file, 3), schema)
@@ -99,16 +102,20 @@ def read_labeled(path: Path, schema: Schema, config: DataConfig) -> Examples:
         case "images":
             if encoder is None or not path.is_dir():
                 raise DataError(f"{path}: has no labels: pass a directory of images by class")
-            splits = images.find_splits(path)
-            files = images.images_by_class(splits.get(npz.TEST, splits[npz.TRAIN]))
-            pixels = images.read_images_for_model([file for _, file in files], schema)
-            return Examples(pixels, images.encode_labels(files, encoder))
+            video = images.model_format(path, schema).frames is not None
+            split = images.find_split(path, "test", video=video)
+            labels = images.encode_labels(split, encoder)
+            return Examples(_read_images(path, split.files, schema), labels)
         case _:
             images_file = idx.find_images_file(path)
             x = npz.NamedArray(str(images_file), idx.read_idx(images_file, 3))
             labels_file = idx.find_labels_file(images_file)
             y = npz.NamedArray(str(labels_file), idx.read_idx(labels_file, 1))
             return _check_examples(x, y, schema, encoder)
+
+
+def _read_images(path: Path, files: list[str], schema: Schema) -> npt.NDArray[Any]:
+    return np.concatenate([x for _, x in images.read_for_model(path, files, schema, skip=False)])
 
 
 def _infer_format(path: Path, schema: Schema) -> str:
@@ -119,7 +126,7 @@ def _infer_format(path: Path, schema: Schema) -> str:
         return path.suffix.lower()
     if infer_source(path) in TABLE_SOURCES:
         return "table"
-    if images.list_images(path):
+    if list_media(path):
         return "images"
     return "table" if schema.columns else "idx"
 

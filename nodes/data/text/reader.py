@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
+from nodes.data.blocks.cache import Cache
 from nodes.data.blocks.manifest import SPLITS
 from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset
 from nodes.data.encoded import Encoded
+from nodes.data.progress import Progress
 from nodes.data.readers.csv.text import encoding_error, open_text
 from nodes.data.schema import Schema
 from nodes.data.text.shakespeare import find_shakespeare
@@ -106,48 +109,53 @@ def read_text(path: Path, encoding: str, vocabulary: str | None = None) -> tuple
         vocabulary: The allowed characters; by default those that occur in the text.
 
     Returns:
-        The sorted vocabulary, and the text as indices into it.
+        The sorted vocabulary, and the text as indices into it, mapped from a temporary file.
 
     Raises:
         DataError: The text is empty, is in another encoding, or has an out-of-vocabulary character.
     """
-    known = np.zeros(UNICODE_SIZE, bool)
-    if vocabulary is not None:
-        known[[ord(character) for character in vocabulary]] = True
-    seen, chunks = known.copy(), []
-    for file in _files(path):
-        line = 1
-        try:
-            with open_text(file, encoding) as text:
-                for chunk in text:
-                    points = np.frombuffer(chunk.encode("utf-32-le"), np.uint32)
-                    if vocabulary is not None and not known[points].all():
-                        unknown = chunk[int(known[points].argmin())]
-                        line += chunk[: chunk.index(unknown)].count("\n")
-                        raise DataError(
-                            f"{file}: line {line}: character {unknown!r} is not in the training "
-                            "vocabulary: remove or replace it"
-                        )
-                    seen[points] = True
-                    line += chunk.count("\n")
-                    chunks.append(points.astype(np.min_scalar_type(points.max())))
-        except UnicodeError:
-            raise encoding_error(file, encoding) from None
-    if not chunks:
-        raise DataError(f"{path}: is empty")
-    code_points = np.flatnonzero(seen)
-    if len(code_points) > MAX_VOCAB_SIZE:
+    if vocabulary is None:
+        seen = np.zeros(UNICODE_SIZE, bool)
+        for _, _, points in _code_points(path, encoding):
+            seen[points] = True
+        vocabulary = "".join(map(chr, np.flatnonzero(seen)))
+    if len(vocabulary) > MAX_VOCAB_SIZE:
         raise DataError(
-            f"{path}: has {len(code_points):,} distinct characters, above the vocabulary limit of "
+            f"{path}: has {len(vocabulary):,} distinct characters, above the vocabulary limit of "
             f"{MAX_VOCAB_SIZE:,}"
         )
-    index_of = np.zeros(UNICODE_SIZE, np.min_scalar_type(len(code_points) - 1))
-    index_of[code_points] = np.arange(len(code_points))
-    codes, start = np.empty(sum(map(len, chunks)), index_of.dtype), 0
-    for points in chunks:
-        codes[start : start + len(points)] = index_of[points]
-        start += len(points)
-    return "".join(map(chr, code_points)), codes
+    index_of = np.full(UNICODE_SIZE, -1, np.int32)
+    index_of[[ord(character) for character in vocabulary]] = np.arange(len(vocabulary))
+    cache, dtype = Cache.default(), np.min_scalar_type(len(vocabulary) - 1)
+    with cache.writing(), cache.scratch() as scratch, (scratch / "text").open("w+b") as spool:
+        for file, line, points in _code_points(path, encoding):
+            codes = index_of[points]
+            if codes[first := int(codes.argmin())] < 0:
+                line += int(np.count_nonzero(points[:first] == ord("\n")))
+                raise DataError(
+                    f"{file}: line {line}: character {chr(points[first])!r} is not in the training "
+                    "vocabulary: remove or replace it"
+                )
+            spool.write(codes.astype(dtype).data)
+        if not spool.tell():
+            raise DataError(f"{path}: is empty")
+        spool.flush()
+        return vocabulary, np.asarray(np.memmap(spool, dtype, "r"))  # outlives the file's name
+
+
+def _code_points(path: Path, encoding: str) -> Iterator[tuple[Path, int, npt.NDArray[np.uint32]]]:
+    """Yield a text in chunks of code points, each after its file and the number of its first line."""
+    with Progress(f"reading {path.name}", unit="characters") as progress:
+        for file in _files(path):
+            line = 1
+            try:
+                with open_text(file, encoding) as text:
+                    for chunk in text:
+                        yield file, line, np.frombuffer(chunk.encode("utf-32-le"), np.uint32)
+                        line += chunk.count("\n")
+                        progress.advance(len(chunk))
+            except UnicodeError:
+                raise encoding_error(file, encoding) from None
 
 
 def _files(path: Path) -> list[Path]:

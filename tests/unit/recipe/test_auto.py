@@ -10,6 +10,7 @@ from nodes.errors import DataError
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import load_recipe, recipe_name
 from paramserver.errors import ConfigurationError
+from tests.harness.images import write_shapes
 
 PEOPLE = "id,name,sex,age,fare,survived\n" + "".join(
     f"{i + 1},Person {i},{'mf'[i % 2]},{'' if i % 9 == 4 else 20 + i % 50},{i * 1.5},{i % 2}\n"
@@ -144,29 +145,9 @@ def test_name_key_overrides_file_name(tmp_path: Path) -> None:
     assert recipe_name(path) == "recipe", "the error is reported when the recipe is loaded"
 
 
-def test_image_directory_gets_default_image_size(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    photos = tmp_path / "photos.2024"
-    for name in ("cat/1.jpg", "dog/1.jpg"):
-        (photos / name).parent.mkdir(parents=True)
-        (photos / name).touch()
-    recipe = load_recipe(photos, environ={}).config
-    assert (recipe.name, recipe.data.kind, recipe.data.image_size) == (
-        "photos",
-        "images",
-        (64, 64),
-    )
-    assert "images are resized to 64x64 pixels; --set data.image_size=" in capsys.readouterr().err
-    recipe = load_recipe(photos, sets=["data.image_size=[32,48]"], environ={}).config
-    assert recipe.data.image_size == (32, 48)
-    assert not capsys.readouterr().err
-
-
 def test_image_directory_path_expands_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    (tmp_path / "photos/cat").mkdir(parents=True)
-    (tmp_path / "photos/cat/1.jpg").touch()
+    write_shapes(tmp_path / "photos", 2)
     assert load_recipe("~/photos", environ={}).config.data.path == tmp_path / "photos"
     assert recipe_name("~/photos") == "photos"
 
@@ -175,8 +156,7 @@ def test_paths_under_data_root_stay_relative(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root, other = tmp_path / "root", tmp_path / "other"
-    (root / "photos/cat").mkdir(parents=True)
-    (root / "photos/cat/1.jpg").touch()
+    write_shapes(root / "photos", 2)
     (root / "people.csv").write_text(PEOPLE)
     other.mkdir()
     images = tmp_path / "images.toml"

@@ -15,6 +15,7 @@ from paramserver.errors import ConfigurationError
 from paramserver.spec.run import RunSpec
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of
+from tests.harness.images import write_shapes
 
 RECIPE_TOML = """
 consistency = "ssp"
@@ -86,8 +87,7 @@ def test_run_directory_is_rejected_with_hint(
         "pumps: a run directory, not an image dataset: `paramserver train --resume pumps` "
         "resumes it, `paramserver train pumps/recipe.toml` starts over"
     ]
-    (tmp_path / "pumps/old").mkdir()
-    (tmp_path / "pumps/old/1.jpg").touch()
+    write_shapes(tmp_path / "pumps", 2)
     assert load("pumps").data.kind == "images"
 
 

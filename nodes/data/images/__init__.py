@@ -1,0 +1,1 @@
+"""Images and videos: directory layouts, decoding and augmentation."""
