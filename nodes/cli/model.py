@@ -7,7 +7,8 @@ import io
 import json
 import shlex
 import sys
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -16,18 +17,17 @@ import typer
 
 from nodes.cli.runs import latest_run
 from nodes.data.images.folders import list_media
-from nodes.data.readers.rows import read_features
+from nodes.inference.inputs import open_inputs
 from nodes.inference.trained import TrainedModel, load
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import SUFFIXES, bundled_recipes, recipe_name
-from nodes.reports.evaluation import data_layout, evaluate_model, open_forward
+from nodes.reports.evaluation import evaluate_model, open_forward
 from nodes.reports.metrics_text import format_report
 from paramserver.base.arrays import Floats
-from paramserver.base.files import write_atomic
+from paramserver.base.files import open_atomic
 from paramserver.base.wording import echo, escape_controls, pluralize
 from paramserver.errors import UserError
-
-ROWS_PER_CHUNK = 1000
+from paramserver.training.events.progress_lines import RowProgress
 
 ModelArgument = Annotated[
     Path, typer.Argument(metavar="MODEL", help="Run or checkpoint directory, or .safetensors file.")
@@ -37,6 +37,9 @@ Label = Annotated[
 ]
 Header = Annotated[
     bool | None, typer.Option(help="Whether the CSV has a header row. Default: as in the recipe.")
+]
+Sql = Annotated[
+    str | None, typer.Option(help="Query that derives the model's columns from the table `data`.")
 ]
 Device = Annotated[str, typer.Option(help="auto, cpu, gpu, numpy, or a device index or name.")]
 HostOrDevice = Annotated[
@@ -56,6 +59,7 @@ def evaluate(
     json_: Annotated[bool, typer.Option("--json", help="Print the metrics as JSON.")] = False,
     label: Label = None,
     header: Header = None,
+    sql: Sql = None,
     device: Device = "auto",
     data_root: Annotated[
         Path | None,
@@ -68,6 +72,7 @@ def evaluate(
         data,
         label=label,
         header=header,
+        sql=sql,
         device=device,
         data_root=data_root,
     )
@@ -91,6 +96,7 @@ def predict(
     ] = None,
     label: Label = None,
     header: Header = None,
+    sql: Sql = None,
     device: HostOrDevice = "numpy",
 ) -> None:
     """Predict classes with their probabilities, or regression targets."""
@@ -99,22 +105,38 @@ def predict(
     if output is not None and not output.absolute().parent.is_dir():
         raise UserError(f"--output {output}: directory {output.parent} does not exist")
     trained = _load("predict", model, data)
-    x = read_features(data, *data_layout(trained, label, header))
-    with open_forward(device, trained) as (forward, _):
-        echo(f"predicting {pluralize(len(x), 'row')} of {data} with {trained!r}")
-        outputs = trained.postprocess(trained.compute_outputs(x, forward))
-    files = list_media(data)
-    if output is None:
-        at_terminal = sys.stdout is not None and sys.stdout.isatty()
-        for text in _lines(trained, outputs, files):
-            print(escape_controls(text) if at_terminal else text, end="")
-        print(end="", flush=True)
-    elif output.suffix.lower() == ".csv":
-        write_atomic(output, "".join(_lines(trained, outputs, files)).encode())
-    else:
-        file = io.BytesIO()
-        np.save(file, outputs)
-        write_atomic(output, file.getvalue())
+    options = trained.input_options(label, header, sql)
+    with (
+        open_inputs(data, trained.schema, options) as inputs,
+        open_forward(device, trained) as (forward, _),
+    ):
+        echo(f"predicting {pluralize(inputs.rows, 'row')} of {data} with {trained!r}")
+        outputs = (trained.postprocess(rows) for rows, _ in trained.run_batches(inputs, forward))
+        batches = _with_progress(outputs, inputs.rows)
+        files = list_media(data) if trained.schema.table is None else []
+        if output is None:
+            at_terminal = sys.stdout is not None and sys.stdout.isatty()
+            for text in _lines(trained, batches, files):
+                print(escape_controls(text) if at_terminal else text, end="")
+            print(end="", flush=True)
+        elif output.suffix.lower() == ".csv":
+            with open_atomic(output) as file:
+                file.writelines(text.encode() for text in _lines(trained, batches, files))
+        else:
+            with open_atomic(output) as file:
+                shape = (inputs.rows, trained.schema.outputs)
+                layout = {"descr": "<f4", "fortran_order": False, "shape": shape}
+                np.lib.format.write_array_header_1_0(file, layout)
+                file.writelines(batch.astype("<f4").tobytes() for batch in batches)
+
+
+def _with_progress(batches: Iterable[Floats], rows: int) -> Iterator[Floats]:
+    progress, done = RowProgress(rows, time.monotonic()), 0
+    for batch in batches:
+        yield batch
+        done += len(batch)
+        if line := progress.update(done, time.monotonic()):
+            echo(line)
 
 
 def _load(command: str, model: Path, data: Path | None) -> TrainedModel:
@@ -146,7 +168,7 @@ def _is_model(path: Path) -> bool:
     return path.suffix == Path(MODEL_FILE).suffix or (path / MODEL_FILE).is_file()
 
 
-def _lines(trained: TrainedModel, outputs: Floats, files: Sequence[str]) -> Iterator[str]:
+def _lines(trained: TrainedModel, batches: Iterable[Floats], files: Sequence[str]) -> Iterator[str]:
     """Yield predictions as chunks of CSV, with a leading ``file`` column if ``files`` is not empty.
 
     Nine significant digits round-trip any float32.
@@ -156,15 +178,16 @@ def _lines(trained: TrainedModel, outputs: Floats, files: Sequence[str]) -> Iter
     names = trained.class_names
     if names:
         head = ["class", *(f"p_{name}" for name in names)]
-    elif outputs.shape[1] == 1:
+    elif trained.schema.outputs == 1:
         head = ["y"]
     else:
-        head = [f"y_{target}" for target in range(outputs.shape[1])]
+        head = [f"y_{target}" for target in range(trained.schema.outputs)]
     writer.writerow(["file", *head] if files else head)
-    for start in range(0, len(outputs), ROWS_PER_CHUNK):
-        for index, row in enumerate(outputs[start : start + ROWS_PER_CHUNK], start):
+    paths = iter(files)
+    for batch in batches:
+        for row in batch:
             numbers = [f"{value:.9g}" for value in row.tolist()]
-            file = [str(files[index])] if files else []
+            file = [next(paths)] if files else []
             writer.writerow([*file, *([names[int(row.argmax())]] if names else []), *numbers])
         yield buffer.getvalue()
         buffer.seek(0)

@@ -8,10 +8,10 @@ from typing import Annotated
 
 import typer
 
-from nodes.data import load_dataset
+from nodes.data import Schema, load_dataset
 from nodes.inference.trained import load
 from nodes.models import Model
-from nodes.models.file import MODEL_FILE
+from nodes.models.file import MODEL_FILE, read_table_schema
 from nodes.models.summary import summarize
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.loading import load_recipe
@@ -28,12 +28,16 @@ def summary(
     set_: Sets = None,
     json_: Annotated[bool, typer.Option("--json", help="Print the layers as JSON.")] = False,
 ) -> None:
-    """Show a model's layers with their input and output shapes and parameter counts."""
-    network = _load_model(model, set_)
+    """Show a model's layers with their shapes and parameter counts, after a table's pipeline."""
+    network, schema = _load_model(model, set_)
     rows = summarize(network)
     if json_:
         print(json.dumps(rows), flush=True)
         return
+    if schema.table is not None:
+        from nodes.data.tables.model_inputs import load_pipeline  # slow to import
+
+        print("\n".join(load_pipeline(schema.table).describe()), end="\n\n")
     table = [HEADER]
     for row in rows:
         inputs = ", ".join(f"{name} {_shape(shape)}" for name, shape in row.inputs)
@@ -47,13 +51,16 @@ def summary(
     print(f"{network.size - network.state:,} trainable parameters", flush=True)
 
 
-def _load_model(model: str, sets: list[str] | None) -> Model:
+def _load_model(model: str, sets: list[str] | None) -> tuple[Model, Schema]:
     path = Path(model)
     if path.suffix == Path(MODEL_FILE).suffix or (path / MODEL_FILE).is_file():
-        return load(path).model
+        trained = load(path)
+        return trained.model, trained.schema
     with suppress_echo():
         recipe = load_recipe(model, sets=sets or ()).config
-        return Pretraining(recipe.model, recipe.pretrain, load_dataset(recipe.data)).model
+        weights = recipe.model.weights
+        dataset = load_dataset(recipe.data, read_table_schema(weights) if weights else None)
+        return Pretraining(recipe.model, recipe.pretrain, dataset).model, dataset.schema
 
 
 def _shape(shape: tuple[int, ...]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -16,11 +16,12 @@ from nodes.data.encoded import Encoded
 from nodes.data.progress import Progress
 from nodes.data.schema import Schema
 from nodes.data.splitting import TRAIN, Splitter
-from nodes.data.tables.features import FLOAT32_MAX, TableFeatures
 from nodes.data.transforms.scaling import Transform, chunks
 from nodes.data.types import Labels, RawFeatures
 from nodes.data.writer import BlockWriter
 from nodes.errors import DataError
+
+FLOAT32_MAX = float(np.finfo(np.float32).max)
 
 
 @dataclass(frozen=True, eq=False)
@@ -86,7 +87,6 @@ def assemble(
     outputs: int,
     shape: tuple[int, ...],
     pixels: bool,
-    fill: bool = False,
     class_names: tuple[str, ...] = (),
     scale: float = PIXEL_SCALE,
     **details: Any,
@@ -106,7 +106,6 @@ def assemble(
         outputs: The number of classes or regression targets.
         shape: The shape of one example before flattening.
         pixels: Multiply the features by ``scale`` instead of standardizing them.
-        fill: Impute NaN with the feature's training mean.
         class_names: The class names; empty if the classes are integers from 0.
         scale: The factor for pixels.
         **details: Further fields of the `Schema`.
@@ -127,13 +126,9 @@ def assemble(
         raise DataError(f"{name}: the training split is empty: add rows, or lower data.test")
     splits = splitter.assign(train.y.astype(np.int32, copy=False) if classes else len(train.y))
     fitted = RowView(train.x, np.flatnonzero(splits == TRAIN))
-    if pixels:
-        transform = replace(Transform.fit(fitted, standardize=False, fill=fill), scale=scale)
-    else:
-        one_hot = train.x.one_hot if isinstance(train.x, TableFeatures) else None
-        transform = Transform.fit(
-            fitted, standardize=config.standardize, fill=fill, one_hot=one_hot
-        )
+    transform = (
+        Transform(scale) if pixels else Transform.fit(fitted, standardize=config.standardize)
+    )
     del fitted
     named: dict[SplitName, Examples | None] = {
         "train": train,

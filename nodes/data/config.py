@@ -22,7 +22,7 @@ Source = Literal[
 ]
 Task = Literal["classification", "regression"]
 
-MissingPolicy = Literal["error", "mean", "drop"]
+MissingPolicy = Literal["impute", "error", "drop"]
 Standardize = bool | Literal["min_max"]
 ShiftSplits = Literal["train", "all"]
 
@@ -212,9 +212,8 @@ class DataConfig(Section):
         drop: Columns of a table to exclude, by name or index.
         pipeline: The preprocessing steps, in order. Columns that they leave unencoded get default
             steps for their type.
-        missing: How to handle missing values in a table. `"error"` rejects the file, `"drop"` drops
-            the row, and `"mean"` imputes the column's training mean (all zeros for a categorical
-            column).
+        missing: What to do with missing values in a table. `"impute"` leaves them to the pipeline,
+            `"error"` rejects the file, and `"drop"` leaves out the row, also if its label is missing.
         on_error: What to do with malformed rows, invalid values and unreadable files. `"error"`
             rejects the data and lists the bad files; `"skip"` leaves them out and says how many.
         delimiter: The CSV field delimiter. By default it is detected.
@@ -235,7 +234,6 @@ class DataConfig(Section):
         label = "price"
         task = "regression"
         drop = ["id"]
-        missing = "mean"
         validation = 0.1
         ```
     """
@@ -261,7 +259,7 @@ class DataConfig(Section):
     columns: ColumnList | None = None
     drop: ColumnList = ()
     pipeline: Annotated[tuple[StepConfig, ...], Strict(False)] = ()
-    missing: MissingPolicy = "error"
+    missing: MissingPolicy = "impute"
     on_error: Literal["error", "skip"] = "error"
     delimiter: Annotated[str, BeforeValidator(_delimiter)] | None = None
     decimal: Literal[".", ","] | None = None

@@ -36,6 +36,10 @@ class Progress:
     def __exit__(self, *exception: object) -> None:
         draw_status("")
 
+    def update(self, done: int) -> None:
+        """Record the total amount of work that is done."""
+        self.advance(done - self._done)
+
     def advance(self, amount: int) -> None:
         """Record that ``amount`` more work is done."""
         self._done += amount

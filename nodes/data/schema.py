@@ -4,42 +4,59 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from typing import Literal
 
 from nodes.data.config import Task
 from nodes.data.images.format import ImageFormat
 from nodes.data.transforms.scaling import Transform
 from nodes.data.transforms.target import TargetScale
 
+ColumnType = Literal["number", "text", "date", "other"]
+
 
 @dataclass(frozen=True)
-class InputColumn:
-    """A feature column of the table that a model was trained on.
+class TableColumn:
+    """A column that a model's pipeline reads, and how it was parsed in training.
 
     Attributes:
-        name: The column name; empty if the file had no header.
-        categories: The one-hot encoded categories in feature order, or None for a numeric column.
+        name: Its name; its index if the file had no header.
+        type: The type that later files are parsed as, however few rows they have.
+        date_format: The `strptime` format of dates that were text.
     """
 
     name: str
-    categories: tuple[str, ...] | None = None
-
-    @property
-    def width(self) -> int:
-        """The number of features that the column is encoded as."""
-        return 1 if self.categories is None else len(self.categories)
+    type: ColumnType
+    date_format: str | None = None
 
 
 @dataclass(frozen=True)
-class TableLayout:
-    """The positions of the feature columns in the training table, not counting the label column.
+class TableSchema:
+    """The table that a model was trained on, and how its rows become features.
 
     Attributes:
-        indices: The index of each feature column.
-        width: The number of columns, including dropped ones.
+        pipeline: The `FittedPipeline` as JSON. Workers never parse it, so they need no Arrow.
+        columns: The columns that the pipeline reads.
+        names: All columns in order, to locate `columns` in a file without a header.
+        label: The label column, one of `names`.
+        named: False if the file had no header; `names` are then "0", "1", ….
+        decimal_comma: Numbers were written as in 1,5.
+        from_query: The table was the result of `data.sql`.
+        inherited: The pipeline extends that of a model that was fine-tuned.
     """
 
-    indices: tuple[int, ...]
-    width: int
+    pipeline: str = field(repr=False)
+    columns: tuple[TableColumn, ...]
+    names: tuple[str, ...]
+    label: str
+    named: bool = True
+    decimal_comma: bool = False
+    from_query: bool = False
+    inherited: bool = False
+
+    def __post_init__(self) -> None:
+        features = set(self.names) - {self.label}
+        if len(features) != len(self.names) - 1 or not {c.name for c in self.columns} <= features:
+            raise ValueError("names must list the label and each column once")
 
 
 @dataclass(frozen=True)
@@ -53,10 +70,8 @@ class Schema:
         shape: The shape of one example before flattening.
         outputs: The number of classes or regression targets.
         class_names: The class names; empty if the classes are integers from 0.
-        transform: The feature preprocessing.
-        columns: The feature columns, if the data was a table.
-        label: The name of the label column, if the table had a header.
-        layout: Locates `columns` in a file without a header.
+        transform: The preprocessing of arrays and pixels.
+        table: The columns and their preprocessing, if the data was a table.
         target: The standardization of the regression targets, or None if they are unscaled.
         positions: The number of labels per example: 1, or the sequence length for text.
         text_labels: True if the labels were an array of strings, so that "1" is predicted as a
@@ -69,9 +84,7 @@ class Schema:
     outputs: int
     class_names: tuple[str, ...] = ()
     transform: Transform = field(default_factory=Transform)
-    columns: tuple[InputColumn, ...] = ()
-    label: str = ""
-    layout: TableLayout | None = field(default=None, compare=False)
+    table: TableSchema | None = None
     target: TargetScale | None = None
     positions: int = 1
     text_labels: bool = field(default=False, compare=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import io
 from collections.abc import Callable, Mapping
+from dataclasses import asdict
 from importlib import resources
 from importlib.resources.abc import Traversable
 from pathlib import Path
@@ -12,16 +13,16 @@ from pathlib import Path
 import numpy as np
 
 from nodes.data.assemble import Examples, assemble
-from nodes.data.config import SOURCE_KEYS, DataConfig
+from nodes.data.config import SOURCE_KEYS, TABLE_SOURCES, DataConfig
 from nodes.data.dataset import Dataset
 from nodes.data.images.load import load_images
 from nodes.data.prepared import identify_files, load_prepared
 from nodes.data.readers.idx import find_images_file, find_labels_file
 from nodes.data.readers.mnist import find_mnist, load_mnist
 from nodes.data.readers.npz import load_npz
-from nodes.data.readers.tables import load_table
 from nodes.data.remote.mirror import Mirror, local_sources
 from nodes.data.remote.urls import ObjectUrl
+from nodes.data.schema import Schema
 from nodes.data.table_paths import exists, pattern_root
 from nodes.data.text.reader import load_text
 from nodes.data.text.shakespeare import find_shakespeare
@@ -30,11 +31,12 @@ from nodes.errors import DataError
 DIGITS_SCALE = 1.0 / 16.0
 
 
-def load_dataset(config: DataConfig) -> Dataset:
+def load_dataset(config: DataConfig, base: Schema | None = None) -> Dataset:
     """Return a dataset from the cache, or else read, validate, split and preprocess it.
 
     Args:
         config: A recipe's `data` section.
+        base: The schema of a model to fine-tune. A table keeps its preprocessing and its classes.
 
     Returns:
         The dataset. Its rows are read from the cache on demand.
@@ -45,12 +47,23 @@ def load_dataset(config: DataConfig) -> Dataset:
             be written.
     """
     config = resolve_paths(config)
-    return load_prepared(config, lambda: _identify(config), lambda: _prepare(config))
+    if base is None or base.table is None or config.kind not in TABLE_SOURCES:
+        return load_prepared(config, lambda: _identify(config), lambda: _prepare(config, None))
+    inherited = [asdict(base.table), base.labels]
+    return load_prepared(
+        config,
+        lambda: (files := _identify(config)) and [files, inherited],
+        lambda: _prepare(config, base),
+    )
 
 
-def _prepare(config: DataConfig) -> Dataset:
+def _prepare(config: DataConfig, base: Schema | None) -> Dataset:
     with local_sources(config) as local:
-        return _LOADERS[local.kind](local)
+        if local.kind not in TABLE_SOURCES:
+            return _LOADERS[local.kind](local)
+        from nodes.data.tables.training import prepare_table  # slow to import
+
+        return prepare_table(local, base)
 
 
 def _identify(config: DataConfig) -> object:
@@ -58,6 +71,10 @@ def _identify(config: DataConfig) -> object:
     urls = {key: url for key in SOURCE_KEYS if isinstance(url := getattr(config, key), ObjectUrl)}
     if urls:
         return _identify_with_urls(config, urls)
+    if config.kind in TABLE_SOURCES:
+        from nodes.data.tables.training import identify_tables  # slow to import
+
+        return identify_tables(config)
     path = config.path
     if config.kind == "mnist":
         path = find_mnist(config)
@@ -138,10 +155,6 @@ _LOADERS: dict[str, Callable[[DataConfig], Dataset]] = {
     "digits": _load_digits,
     "iris": _load_iris,
     "mnist": load_mnist,
-    "csv": load_table,
-    "jsonl": load_table,
-    "parquet": load_table,
-    "libsvm": load_table,
     "npz": load_npz,
     "images": load_images,
     "text": load_text,

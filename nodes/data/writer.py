@@ -283,9 +283,7 @@ class BlockWriter:
         assert self._layout is not None
         schema, reconstruct = self._schema, self._config.reconstruct
         if reconstruct:
-            schema = replace(
-                schema, task="regression", outputs=schema.features, class_names=(), label=""
-            )
+            schema = replace(schema, task="regression", outputs=schema.features, class_names=())
         elif moments is not None and self._config.standardize_target:
             schema = replace(schema, target=moments.scale())
         return Manifest(

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from nodes.data.dataset import Dataset
-from nodes.data.readers.arrays import ARRAYS_FILE, InMemoryData, write_arrays
+from nodes.data.readers.arrays import ARRAYS_FILE, FRAME_FILES, InMemoryData, is_frame, write_arrays
 from nodes.data.schema import Schema
 from nodes.driver.resume import TOPOLOGY
 from nodes.driver.session import TrainingSession, record_outcome
@@ -85,8 +85,9 @@ def train(
     Args:
         recipe: A bundled recipe's name, a TOML file, a dict with the same keys, or a `Recipe`. Given
             a data file such as a CSV, or in-memory data, a recipe is generated.
-        data: A `Dataset`, or arrays ``(x, y)`` or ``(x, y, x_test, y_test)``, with ``x`` of shape
-            [examples, ...]. Replaces the recipe's data.
+        data: A pandas or Polars data frame or an Arrow table, with the column ``label``; or ``(x,
+            y)`` or ``(x, y, x_test, y_test)``, with ``x`` a data frame or an array of shape
+            [examples, ...]; or a `Dataset`. Replaces the recipe's data.
         model: A `paramserver.Sequential` or `paramserver.Graph` that replaces the recipe's model.
         output: The run's directory; defaults to a new one under ``runs/``.
         progress: Show progress on stderr, or below the cell in a notebook.
@@ -109,15 +110,18 @@ def train(
         print(result.accuracy, result.history["loss"])
         ```
     """
-    if isinstance(recipe, Dataset | list | tuple):
+    if isinstance(recipe, Dataset | list | tuple) or (
+        is_frame(recipe) and not isinstance(recipe, Mapping)
+    ):
         if data is not None:
             raise UserError("paramserver.train: data was passed both positionally and as data=")
-        recipe, data = None, recipe
+        recipe, data = None, cast(InMemoryData, recipe)
     if recipe is None and data is None:
         raise UserError("paramserver.train: give a recipe, a file of data, or data=(x, y)")
     if not isinstance(recipe, str | Path | Mapping | Recipe | None):
         raise UserError(
-            "paramserver.train: expected a recipe (name, path or dict) or data ((x, y) or Dataset), "
+            "paramserver.train: expected a recipe (name, path or dict) or data "
+            "(a data frame, (x, y) or Dataset), "
             f"not {type(recipe).__name__}"
         )
     name = _recipe_name(recipe)
@@ -146,15 +150,18 @@ def evaluate(
     *,
     label: str | None = None,
     header: bool | None = None,
+    sql: str | None = None,
     device: str = "auto",
 ) -> dict[str, object]:
     """Evaluate a trained model on labeled data.
 
     Args:
         model: A model, or a path that `paramserver.load` accepts.
-        data: A file of labeled rows, or arrays ``(x, y)``; defaults to the test split of its recipe.
+        data: A file or a data frame of labeled rows, or ``(x, y)``; defaults to the test split of
+            its recipe.
         label: The label column of a CSV file; defaults to the recipe's.
         header: Whether a CSV file has a header line; defaults to the recipe's setting.
+        sql: A query that derives the model's columns from the table, which it calls ``data``.
         device: "auto", "cpu", "gpu", a device index or name, or "numpy".
 
     Returns:
@@ -172,7 +179,7 @@ def evaluate(
     trained = model if isinstance(model, TrainedModel) else load(model)
     try:
         with suppress_echo():
-            return evaluate_model(trained, data, label=label, header=header, device=device)
+            return evaluate_model(trained, data, label=label, header=header, sql=sql, device=device)
     except KernelError as error:
         raise NotReady(str(error)) from error
 
@@ -210,28 +217,40 @@ def _prepare(
     model: ModelConfig | None,
     flags: Mapping[str, object],
 ) -> None:
-    """Prepare a session; in-memory data is first written to the run's directory for the workers."""
+    """Prepare a session; in-memory data is first written to the run's directory."""
     if isinstance(recipe, Recipe):
         recipe = _as_document(recipe, flags)
     if data is None:
         assert recipe is not None  # checked by `train`
         session.prepare(_load_recipe(recipe, flags, model))
         return
-    path = (session.directory / ARRAYS_FILE).absolute()
+    parts = data if isinstance(data, list | tuple) else ()
+    is_table = is_frame(data) or (len(parts) in (2, 4) and is_frame(parts[0]))
+    names = FRAME_FILES if is_table else (ARRAYS_FILE,)
+    paths = [(session.directory / name).absolute() for name in names]
     try:
-        keys = write_arrays(data, path)
-        session.track_file(path)
-        loaded = _load_recipe(recipe if recipe is not None else path, {**flags, **keys}, model)
+        if is_table:
+            from nodes.data.tables.in_memory import write_frames  # slow to import
+
+            keys = write_frames(data, paths)
+        else:
+            keys = write_arrays(data, paths[0])
+        for path in paths[: len(parts) // 2 or 1]:
+            session.track_file(path)
+        loaded = _load_recipe(recipe if recipe is not None else paths[0], {**flags, **keys}, model)
         schema: Schema | None = None
         replaced_keys: list[str] = []  # these files of the recipe must not be read
         if isinstance(data, Dataset):
             schema, replaced_keys = data.schema, ["test_path", "validation_path"]
-        elif len(data) > 2:
+        elif len(parts) > 2 and not is_table:
             replaced_keys = ["test_path"]
         own = loaded.data.model_copy(update=dict.fromkeys(replaced_keys))
         session.prepare(loaded.model_copy(update={"data": own}), schema)
     except DataError as error:
-        raise DataError(str(error).replace(str(path), "data")) from None
+        message = str(error)
+        for path in paths:
+            message = message.replace(str(path), path.stem)
+        raise DataError(message) from None
 
 
 def _as_document(recipe: Recipe, flags: Mapping[str, object]) -> dict[str, object]:

@@ -18,6 +18,7 @@ from nodes.driver.resume import changes, resume_plan
 from nodes.driver.sanity_checks import check_data, suggest_learning_rate
 from nodes.driver.solving.checks import check_solver
 from nodes.driver.task import RecipeTask
+from nodes.models.file import MODEL_FILE, read_table_schema
 from nodes.models.warm_start import warm_start
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import RECIPE_FILE
@@ -182,7 +183,13 @@ class TrainingSession:
             if self._peers is not None
             else None
         )
-        dataset = load_dataset(recipe.data)
+        start = recipe.model.weights
+        if start is not None and checkpoint is not None:  # the original file may be gone
+            start = checkpoint.directory / MODEL_FILE
+        base = read_table_schema(start) if start is not None else None
+        if checkpoint is not None and base is not None and base.table and not base.table.inherited:
+            base = None
+        dataset = load_dataset(recipe.data, base)
         if schema is not None:
             dataset = replace(dataset, schema=schema)
         task = RecipeTask(recipe, dataset)
@@ -199,11 +206,7 @@ class TrainingSession:
         plan = task.plan(result.run, self._join)
         if recipe.model.weights is not None and checkpoint is None:
             weights = pretraining.initial_weights(recipe.seed)
-            notes.append(
-                warm_start(
-                    model, recipe.model.weights, weights, dataset.transform, dataset.class_names
-                )
-            )
+            notes.append(warm_start(model, recipe.model.weights, weights, dataset.schema))
             plan = replace(plan, weights=weights)
         if checkpoint is not None:
             plan = resume_plan(checkpoint, plan, self.directory)

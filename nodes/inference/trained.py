@@ -6,31 +6,33 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+from pydantic import ValidationError
 
 from nodes.data.assemble import fits_float32
-from nodes.data.config import infer_source
+from nodes.data.config import TABLE_SOURCES, DataConfig, infer_source, parse_column
 from nodes.data.label_encoding import label_key
-from nodes.data.readers.arrays import infer_objects
-from nodes.data.readers.npz import match_channel_order
+from nodes.data.readers.arrays import DataFrame
 from nodes.data.schema import Schema
-from nodes.data.tables.features import TableFeatures
-from nodes.data.tables.load import read_feature_table
-from nodes.data.tables.memory import ColumnsByName, InMemoryTable, rows_to_columns
-from nodes.data.types import RawFeatures
+from nodes.data.types import Labels
 from nodes.errors import DataError, ModelError
+from nodes.inference.inputs import InputBatches, InputOptions, open_inputs
 from nodes.models.file import MODEL_FILE, SavedModel, read_model
-from nodes.models.forward import MAX_BATCH_ROWS, Forward, HostForward
+from nodes.models.forward import Forward, HostForward
 from nodes.models.model import Model
 from paramserver.base.arrays import Doubles, Floats
-from paramserver.base.wording import echo, pluralize, suppress_echo
+from paramserver.base.wording import pluralize
+from paramserver.config.error_messages import format_first_error
 from paramserver.config.sections import expand_path
 
-Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | ColumnsByName | TableFeatures
+Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | Mapping[str, Any] | DataFrame | str | Path
 """The inputs that `TrainedModel.predict` accepts."""
+
+READING_KEYS = ("header", "missing", "on_error", "delimiter", "decimal", "encoding")
+"""The keys of a stored recipe that apply to later files. `sql` must never be among them."""
 
 
 def load(path: str | Path) -> TrainedModel:
@@ -116,21 +118,22 @@ class TrainedModel:
         """The class names, in the order of `predict`'s columns; empty in a regression."""
         return self.schema.labels
 
-    def predict(self, x: Inputs) -> Floats:
+    def predict(self, x: Inputs, *, sql: str | None = None) -> Floats:
         """Predict class probabilities or regression values.
 
         The computation runs in float64, so that a row's result does not depend on the rest of the
         batch.
 
-        For a model trained on a table, extra columns are ignored and unknown categories are encoded
-        as all zeros. Missing numbers are imputed with the training mean if the model stores it,
-        with a warning unless it was trained with `data.missing = "mean"`.
+        For a model trained on a table, columns are matched by name and extra ones are ignored.
+        Values that are imputed, clipped or not recognized are counted on stderr.
 
         Args:
             x: Raw features [rows, features], or [rows, *shape] with the example shape used in
-                training. A model trained on a table also accepts a list of rows of numbers, strings
-                and booleans in column order. If the table had a header, it also accepts a
-                `pandas.DataFrame`, a dict of columns, or a dict of scalars for one row.
+                training, or the path of a file. A model trained on a table also accepts a pandas or
+                Polars data frame, an Arrow table, a dict of columns, a dict of scalars for one row,
+                or a list of rows with the training table's columns in order.
+            sql: A query that derives the model's columns from the table, which it calls `data`. The
+                query used in training is never run implicitly.
 
         Returns:
             float32 probabilities [rows, classes], or regression values [rows, targets] in the
@@ -146,17 +149,23 @@ class TrainedModel:
             model.predict({"age": 31, "city": "Oslo"})  # one row of a table
             ```
         """
-        return self.postprocess(self.compute_outputs(x))
+        batches = [np.empty((0, self.schema.outputs * self.schema.positions), np.float32)]
+        return np.concatenate([*batches, *self.predict_batches(x, sql=sql)])
 
-    def predict_classes(self, x: Inputs) -> npt.NDArray[Any]:
+    def predict_batches(self, x: Inputs, *, sql: str | None = None) -> Iterator[Floats]:
+        """Yield the result of `predict` in consecutive batches, for a table larger than memory."""
+        return map(self.postprocess, self.iter_outputs(x, sql=sql))
+
+    def predict_classes(self, x: Inputs, *, sql: str | None = None) -> npt.NDArray[Any]:
         """Predict the most probable class of each row.
 
         Args:
             x: Raw features, as for `predict`.
+            sql: A query, as for `predict`.
 
         Returns:
-            The class labels [rows]. They are integers if all class names are integers and the
-            training labels were not a string array, otherwise strings.
+            The class labels [rows]. They are integers or booleans if all class names are, unless
+            the training labels had a string type; otherwise strings.
 
         Raises:
             DataError: `x` is invalid; see `predict`.
@@ -164,11 +173,14 @@ class TrainedModel:
         """
         if self.schema.task == "regression":
             raise ModelError(f"{self.path}: a regression model has no classes: use predict()")
-        keys = [label_key(name) for name in self.class_names]
-        integers = not self.schema.text_labels and all(isinstance(key, int) for key in keys)
-        labels: npt.NDArray[Any] = np.array(keys if integers else self.class_names)[
-            self.compute_outputs(x).argmax(axis=1)
-        ]
+        keys: Sequence[object] = [label_key(name) for name in self.class_names]
+        words = [name.lower() for name in self.class_names]
+        if words == ["false", "true"] and not self.schema.text_labels:
+            keys = [False, True]
+        elif self.schema.text_labels or not all(isinstance(key, int) for key in keys):
+            keys = self.class_names
+        best = [outputs.argmax(axis=1) for outputs in self.iter_outputs(x, sql=sql)]
+        labels: npt.NDArray[Any] = np.array(keys)[np.concatenate([np.empty(0, np.intp), *best])]
         return labels
 
     def compute_outputs(self, x: Inputs, forward: Forward | None = None) -> Doubles:
@@ -185,30 +197,56 @@ class TrainedModel:
             DataError: `x` is invalid; see `predict`.
             ModelError: An output overflows float32.
         """
-        raw = self._to_features(x)
-        outputs = np.empty((len(raw), self.schema.outputs * self.schema.positions))
-        start = 0
-        for batch in self.iter_outputs(raw, forward):
-            outputs[start : start + len(batch)] = batch
-            start += len(batch)
-        return outputs
+        empty = np.empty((0, self.schema.outputs * self.schema.positions))
+        return np.concatenate([empty, *self.iter_outputs(x, forward)])
 
-    def iter_outputs(self, x: Inputs, forward: Forward | None = None) -> Iterator[Doubles]:
-        """Yield the result of `compute_outputs` in batches of at most `MAX_BATCH_ROWS` rows."""
-        raw, transform = self._to_features(x), self.schema.transform
-        if isinstance(raw, TableFeatures):
-            transform = transform.with_imputation()
-        for start in range(0, len(raw), MAX_BATCH_ROWS):
-            batch = np.asarray(raw[start : start + MAX_BATCH_ROWS])
-            with np.errstate(over="ignore", invalid="ignore"):
-                prepared = transform.apply(batch)
-            if not np.isfinite(prepared).all():
-                row, column = (int(i) for i in np.argwhere(~np.isfinite(prepared))[0])
-                raise DataError(
-                    f"row {start + row}, feature {column}: {batch[row, column]!s} is not a finite "
-                    "float32"
-                )
-            yield self.run_preprocessed(prepared, forward, start)
+    def iter_outputs(
+        self, x: Inputs, forward: Forward | None = None, *, sql: str | None = None
+    ) -> Iterator[Doubles]:
+        """Yield the result of `compute_outputs` in consecutive batches."""
+        with open_inputs(x, self.schema, self.input_options(sql=sql)) as inputs:
+            for outputs, _ in self.run_batches(inputs, forward):
+                yield outputs
+
+    def run_batches(
+        self, inputs: InputBatches, forward: Forward | None = None
+    ) -> Iterator[tuple[Doubles, Labels | None]]:
+        """Yield the result of `run_preprocessed` for each batch, with the batch's labels."""
+        start = 0
+        for features, labels in inputs.batches:
+            yield self.run_preprocessed(features, forward, start), labels
+            start += len(features)
+
+    def input_options(
+        self, label: str | None = None, header: bool | None = None, sql: str | None = None
+    ) -> InputOptions:
+        """Return how to read a table: as in training, but for the arguments that are given.
+
+        Args:
+            label: The label column, by name or index.
+            header: Whether a CSV file has a header row.
+            sql: A query to run over the table.
+
+        Raises:
+            DataError: The recipe stored in the model file is corrupt.
+        """
+        config = self._reading_config
+        if header is not None:
+            config = config.model_copy(update={"header": header})
+        return InputOptions(config, parse_column(label) if label is not None else None, sql)
+
+    @cached_property
+    def _reading_config(self) -> DataConfig:
+        recipe = self.recipe.get("data")
+        stored = recipe if isinstance(recipe, dict) else {}
+        keys = {key: stored[key] for key in READING_KEYS if key in stored}
+        source = stored.get("source")  # only table formats need the source
+        keys |= {"source": source, "path": "."} if source in TABLE_SOURCES else {"source": "digits"}
+        try:
+            return DataConfig.model_validate(keys)
+        except ValidationError as error:
+            description = format_first_error(error, DataConfig)
+            raise DataError(f"{self.path}: corrupt recipe: data.{description}") from None
 
     def run_preprocessed(
         self, features: Floats, forward: Forward | None = None, first_row: int = 0
@@ -247,56 +285,3 @@ class TrainedModel:
     @cached_property
     def _forward(self) -> HostForward:
         return HostForward(self.model, self.weights)
-
-    def _to_features(self, x: Inputs) -> RawFeatures:
-        if isinstance(x, TableFeatures):
-            return x
-        columns, features = self.schema.columns, self.schema.features
-        if hasattr(x, "keys") and (columns or isinstance(x, Mapping)):
-            return self._from_named_columns(cast(ColumnsByName, x))
-        try:
-            raw = infer_objects(np.asarray(x))
-        except ValueError as error:  # rows of different lengths
-            if columns:
-                return self._from_columns(rows_to_columns(x, columns))
-            raise DataError(f"cannot convert the features to an array: {error}") from None
-        numeric = raw.dtype.kind in "buif"
-        raw = (
-            raw[:, None]
-            if raw.ndim == features == 1
-            else match_channel_order(raw, self.schema.shape)
-        )
-        if numeric and raw.ndim > 1 and raw.shape[1:] in ((features,), self.schema.shape):
-            raw = raw.reshape(len(raw), features)
-            if len(columns) != features or not np.isnan(raw).any():
-                return raw
-        if columns:
-            return self._from_columns(rows_to_columns(raw if numeric else x, columns))
-        if not numeric:
-            raise DataError(f"the features have dtype {raw.dtype}, expected numbers")
-        shape = self.schema.shape
-        alternative = f" or [rows, {', '.join(map(str, shape))}]" if len(shape) > 1 else ""
-        raise DataError(
-            f"the features have shape {list(raw.shape)}, but the model expects [rows, "
-            f"{features}]{alternative}"
-        )
-
-    def _from_named_columns(self, columns: ColumnsByName) -> TableFeatures:
-        if not all(column.name for column in self.schema.columns) or not self.schema.columns:
-            raise DataError(
-                f"{self.path}: the model was trained without column names: pass an array of rows"
-            )
-        return self._from_columns(columns)
-
-    def _from_columns(self, columns: ColumnsByName) -> TableFeatures:
-        schema = self.schema
-        with suppress_echo():
-            features = read_feature_table(
-                InMemoryTable(columns),
-                schema.columns,
-                schema.label,
-                fill=schema.transform.with_imputation().fill is not None,
-            )
-        if schema.transform.fill is None and (missing := features.missing_count):
-            echo(f"data: imputed {pluralize(missing, 'missing value')} with the training mean")
-        return features

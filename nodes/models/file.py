@@ -15,26 +15,23 @@ Tensors. `<i>` is the layer's name or, if it has none, its index. A dense layer 
     pretraining.<...>   float32, used only by pretraining
     input.mean          float64 [features], only if the data was standardized
     input.factor        float64 [features], only if the data was standardized
-    input.fill          float64 [features], only if missing values were imputed
 
 The first layer's input is `(raw - input.mean) * input.factor`, or `raw * scale` without those
-tensors. In a regression, the prediction is the last layer's output, or `output * std + mean`
-if the metadata has a `target`. In a classification, apply softmax to get probabilities.
+tensors; for a table it is the output of the pipeline. In a regression, the prediction is the last
+layer's output, or `output * std + mean` if the metadata has a `target`.
+In a classification, apply softmax to get probabilities.
 
 Metadata (all values are strings):
 
-    format      paramserver-model/7
+    format      paramserver-model/8
     model       JSON with these keys:
         task         classification or regression
         shape        shape of one example; its product is the number of features
         outputs      number of classes or targets
         class_names  empty if the classes are integers from 0
         scale        factor for raw features that are not standardized
-        columns      the training table's feature columns, in feature order: name and, for a
-                     one-hot encoded text column, categories
-        label        name of the label column
-        layout       index of each feature column in that table and the number of columns,
-                     both not counting the label
+        table        null, or the training table's columns and their fitted pipeline: see
+                     nodes.data.schema.TableSchema
         positions    targets per example: 1, or the sequence length
         extras       name, shape and state flag of the tensors that belong to no layer
         network      the recipe's model section, with defaults resolved
@@ -65,9 +62,9 @@ from safetensors.numpy import save
 from nodes.data import Schema, Transform
 from nodes.data.config import Task
 from nodes.data.images.format import ImageFormat
-from nodes.data.schema import InputColumn, TableLayout
+from nodes.data.schema import TableSchema
 from nodes.data.transforms.target import TargetScale
-from nodes.errors import ModelError
+from nodes.errors import DataError, ModelError
 from nodes.models.config import CLASSIFICATION_LOSSES, ModelConfig
 from nodes.models.layers.interface import Weight
 from nodes.models.model import Model
@@ -75,8 +72,8 @@ from paramserver.base.arrays import Floats
 from paramserver.base.files import regular_file_size, write_atomic
 from paramserver.config.sections import PositiveInt, Section, field_error
 
-FORMAT = "paramserver-model/7"
-MEAN, FACTOR, FILL = "input.mean", "input.factor", "input.fill"
+FORMAT = "paramserver-model/8"
+MEAN, FACTOR = "input.mean", "input.factor"
 
 MODEL_FILE = "model.safetensors"
 
@@ -96,20 +93,6 @@ class SavedModel:
     schema: Schema
     weights: Floats
     recipe: str
-
-
-class _Column(Section):
-    """One feature column of the training table."""
-
-    name: str
-    categories: tuple[str, ...] | None
-
-
-class _Layout(Section):
-    """The positions of the feature columns in the training table."""
-
-    indices: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)]
-    width: PositiveInt
 
 
 class _TargetScale(Section):
@@ -135,9 +118,7 @@ class _ModelInfo(Section):
     outputs: PositiveInt
     class_names: tuple[str, ...]
     scale: float
-    columns: tuple[_Column, ...]
-    label: str
-    layout: _Layout | None
+    table: TableSchema | None
     positions: PositiveInt
     extras: tuple[_ExtraTensor, ...]
     network: ModelConfig
@@ -151,14 +132,6 @@ class _ModelInfo(Section):
             raise field_error(
                 "class_names", f"{len(self.class_names)} names for {self.outputs} classes"
             )
-        widths = [1 if c.categories is None else len(c.categories) for c in self.columns]
-        if self.columns and (sum(widths),) != self.shape:
-            raise field_error(
-                "columns", f"expand to {sum(widths)} features, but the shape is {self.shape}"
-            )
-        indices = self.layout.indices if self.layout else ()
-        if self.layout and (len(indices) != len(self.columns) or max(indices) >= self.layout.width):
-            raise field_error("layout", f"needs an index below {self.layout.width} per column")
         for output in self.network.output_configs:
             loss = output.loss or self.network.loss or "cross_entropy"
             if (self.task == "classification") != (loss in CLASSIFICATION_LOSSES):
@@ -196,7 +169,7 @@ def write_model(
         t.name: np.ascontiguousarray(weights[t.span]).reshape(t.shape) for t in model.layout
     }
     transform = schema.transform
-    optional = {MEAN: transform.mean, FACTOR: transform.factor, FILL: transform.fill}
+    optional = {MEAN: transform.mean, FACTOR: transform.factor}
     tensors |= {name: value for name, value in optional.items() if value is not None}
     network = model.resolved()
     info = _ModelInfo(
@@ -205,9 +178,7 @@ def write_model(
         outputs=schema.outputs,
         class_names=schema.class_names,
         scale=transform.scale,
-        columns=tuple(_Column(name=c.name, categories=c.categories) for c in schema.columns),
-        label=schema.label,
-        layout=_Layout(**asdict(schema.layout)) if schema.layout is not None else None,
+        table=schema.table,
         positions=schema.positions,
         extras=tuple(_ExtraTensor(name=e.name, shape=e.shape, state=e.state) for e in model.extras),
         network=network,
@@ -274,13 +245,13 @@ def _parse(path: Path, file: Any) -> SavedModel:
         raise ModelError(f"{path}: corrupt: metadata {key}: {first['msg']}") from None
     schema = Schema(
         *(info.task, info.shape, info.outputs, info.class_names),
-        columns=tuple(InputColumn(c.name, c.categories) for c in info.columns),
-        label=info.label,
-        layout=TableLayout(**info.layout.model_dump()) if info.layout is not None else None,
+        table=info.table,
         positions=info.positions,
         text_labels=info.text_labels,
         image=info.image,
     )
+    if schema.table is not None:
+        _check_pipeline(path, schema.table, schema.shape)
     extras = [Weight(e.name, e.shape, state=e.state) for e in info.extras]
     try:
         model = Model(info.network, schema.shape, schema.outputs, schema.positions, extras)
@@ -290,8 +261,6 @@ def _parse(path: Path, file: Any) -> SavedModel:
     names = set(file.keys())
     if MEAN in names or FACTOR in names:
         expected |= dict.fromkeys((MEAN, FACTOR), ("F64", [schema.features]))
-    if FILL in names:
-        expected[FILL] = ("F64", [schema.features])
     # Check all shapes first, so that a malformed file cannot cause a huge allocation.
     for name in sorted(names | set(expected)):
         stored = file.get_slice(name) if name in names else None
@@ -312,10 +281,37 @@ def _parse(path: Path, file: Any) -> SavedModel:
     weights = np.empty(model.size, np.float32)
     for tensor in model.layout:
         weights[tensor.span] = tensors[tensor.name].reshape(-1)
-    transform = Transform(info.scale, *(tensors.get(name) for name in (MEAN, FACTOR, FILL)))
+    transform = Transform(info.scale, *(tensors.get(name) for name in (MEAN, FACTOR)))
     target = TargetScale(**info.target.model_dump()) if info.target is not None else None
     schema = replace(schema, transform=transform, target=target)
     return SavedModel(model, schema, weights, metadata.get("recipe", ""))
+
+
+def _check_pipeline(path: Path, table: TableSchema, shape: tuple[int, ...]) -> None:
+    from nodes.data.tables.model_inputs import load_pipeline  # slow to import
+
+    try:
+        width = load_pipeline(table).width
+    except DataError as error:
+        raise ModelError(f"{path}: corrupt: {error}") from None
+    if (width,) != shape:
+        raise ModelError(f"{path}: corrupt: its pipeline makes {width} features, not {list(shape)}")
+
+
+def read_table_schema(path: Path) -> Schema | None:
+    """Return the schema of a model that was trained on a table; None for any other file.
+
+    Raises:
+        ModelError: It is such a model, but is corrupt.
+    """
+    try:
+        regular_file_size(path)
+        with safe_open(path, "numpy") as file:
+            metadata = file.metadata() or {}
+        is_table = metadata["format"] == FORMAT and json.loads(metadata["model"])["table"]
+    except (OSError, SafetensorError, ValueError, LookupError, TypeError, RecursionError):
+        return None
+    return read_model(path).schema if is_table else None
 
 
 def _checksum(tensors: Mapping[str, npt.NDArray[Any]], *texts: str) -> str:

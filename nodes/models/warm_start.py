@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import numpy as np
+import numpy.typing as npt
 from safetensors import SafetensorError, safe_open
 
-from nodes.data import Transform
+from nodes.data import Schema, Transform
 from nodes.data.error_messages import join_first
 from nodes.errors import ModelError
-from nodes.models.file import FACTOR, MEAN
-from nodes.models.graph import feature_indices
+from nodes.models.file import FACTOR, MEAN, read_table_schema
+from nodes.models.graph import INPUT_VERTEX, feature_indices
 from nodes.models.layers.dense import Dense
 from nodes.models.layers.merging import Slice
 from nodes.models.layers.sequences import Embedding
@@ -29,10 +30,11 @@ Beyond it, the loaded weights would be extrapolating far outside their training 
 """
 
 
-def warm_start(
-    model: Model, path: Path, weights: Floats, transform: Transform, classes: Sequence[str] = ()
-) -> str:
+def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str:
     """Load the tensors of a file that match the model's by name and shape.
+
+    Classes, a language model's characters and a table's features are matched by name too. The
+    weights of a new feature start at 0, so that it does not disturb what was learned.
 
     If both the file's model and the new data use standardized features, the dense layers that read
     the features directly are rescaled to the new mean and standard deviation.
@@ -41,9 +43,7 @@ def warm_start(
         model: The model to initialize.
         path: A safetensors file.
         weights: The initial weights, float32 [model.size]; updated in place.
-        transform: The preprocessing of the new data.
-        classes: The new data's class names. A language model's are its characters, whose weights
-            are matched by name.
+        schema: The description of the new data.
 
     Returns:
         A log line that lists the randomly initialized layers, the frozen layers, and the layers
@@ -52,28 +52,36 @@ def warm_start(
     Raises:
         ModelError: The file is unreadable, no tensor matches, or a matching tensor is not finite.
     """
+    classes, features = schema.class_names, _match_features(model, path, schema)
     try:
         regular_file_size(path)
         with safe_open(path, "numpy") as file:
             shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118
-            known = _class_indices(file.metadata() or {}) if model.positions > 1 else {}
+            known = _class_indices(file.metadata() or {}) if classes else {}
             axes = _class_axes(model) if known else {}
             needed = {tensor.name: list(tensor.shape) for tensor in model.layout}
             for name, axis in axes.items():
                 if needed[name][axis] == model.outputs:  # unless vocab_size reserves more rows
                     needed[name][axis] = len(known)
+            for name, (_, width) in features.items():
+                needed[name][0] = width
             matched = [t for t in model.layout if shapes.get(t.name) == needed[t.name]]
+            shared = [index for index, name in enumerate(classes) if name in known]
+            if not shared:  # nothing of these layers applies to other classes
+                matched = [tensor for tensor in matched if tensor.name not in axes]
             for tensor in matched:
                 values = np.asarray(file.get_tensor(tensor.name), np.float32)
                 if not np.isfinite(values).all():
                     raise ModelError(f"model.weights: {path}: tensor {tensor.name} is not finite")
+                if tensor.name in features:
+                    rows = features[tensor.name][0]
+                    values = np.where(rows[:, None] >= 0, values[rows], np.float32(0))
                 target = weights[tensor.span].reshape(tensor.shape)
                 if (axis := axes.get(tensor.name, -1)) < 0:
                     target[...] = values
                     continue
-                shared = [index for index, name in enumerate(classes) if name in known]
-                rows = [known[classes[index]] for index in shared]
-                np.moveaxis(target, axis, 0)[shared] = np.moveaxis(values, axis, 0)[rows]
+                indices = [known[classes[index]] for index in shared]
+                np.moveaxis(target, axis, 0)[shared] = np.moveaxis(values, axis, 0)[indices]
             old = Transform()
             if shapes.get(MEAN) == shapes.get(FACTOR) == [model.inputs]:
                 old = Transform(mean=file.get_tensor(MEAN), factor=file.get_tensor(FACTOR))
@@ -105,13 +113,51 @@ def warm_start(
         f"{_format_layers(frozen)}"
     )
     if axes and (new := [repr(name) for name in classes if name not in known]):
-        text += f"; new characters: {join_first(new, MAX_LISTED_NAMES)}"
-    if unscaled := _rescale(model, weights, names, old, transform):
+        noun = "characters" if model.positions > 1 else "classes"
+        text += f"; new {noun}: {join_first(new, MAX_LISTED_NAMES)}"
+    if unscaled := _rescale(model, weights, names, old, schema.transform):
         text += (
             f"; features are scaled differently than in that file for {_format_layers(unscaled)}: "
             "scale them yourself, and set data.standardize = false"
         )
     return text
+
+
+def _match_features(
+    model: Model, path: Path, schema: Schema
+) -> dict[str, tuple[npt.NDArray[np.intp], int]]:
+    """Match a table's features with those of a model file, by name.
+
+    Returns:
+        For the weight of each dense layer that reads all features: the file's row for each feature,
+        or -1 for a new one, and the number of the file's rows. Empty unless both are tables.
+
+    Raises:
+        ModelError: The features differ, and another kind of layer reads them by position.
+    """
+    base = read_table_schema(path) if schema.table is not None else None
+    if base is None or base.table is None or schema.table is None:
+        return {}
+    from nodes.data.tables.model_inputs import load_pipeline  # slow to import
+
+    old, new = (load_pipeline(table).feature_names() for table in (base.table, schema.table))
+    if old == new:
+        return {}
+    index = {name: row for row, name in enumerate(old)}
+    rows = np.array([index.get(name, -1) for name in new], np.intp)
+    shared, matches = (rows >= 0).any(), {}
+    for vertex, tensors in zip(model.vertices, model.vertex_tensors, strict=False):
+        if all(source.vertex != INPUT_VERTEX for source in vertex.sources):
+            continue
+        if isinstance(vertex.layer, Dense) and vertex.layer.steps is None:
+            # Without a shared feature, no width matches, so that the layer starts at random.
+            matches[tensors[0].name] = rows, len(old) if shared else -1
+        elif shared:
+            raise ModelError(
+                f"model.weights: {path}: the table's features differ from that model's, and layer "
+                f"{vertex.name} reads them by position: use the same columns and categories"
+            )
+    return matches
 
 
 def _class_indices(metadata: Mapping[str, str]) -> dict[str, int]:

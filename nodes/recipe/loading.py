@@ -107,23 +107,16 @@ def load_recipe(
             document["data"] = {**document.get("data", {}), "pipeline": steps}
             preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
     if "model" not in document:
-        from nodes.data.remote.mirror import local_sources
         from nodes.recipe.auto import infer_recipe  # slow to import
 
         given = {key for key, source in preliminary.provenance.items() if source != DEFAULT}
-        with local_sources(preliminary.config.data) as data:
-            inferred = infer_recipe(data, given)
-        drop = inferred["data"].pop("drop", None)
+        inferred = infer_recipe(with_absolute_paths(preliminary.config).data, given)
         if preliminary.config.train.solver is not None:
             inferred["train"] = {}  # the inferred keys apply only to optimizers
         for section in ("data", "train"):
             inferred[section] |= document.get(section, {})
         others = {key: document[key] for key in document if key not in inferred}
         document = {**inferred, **others, **model_override}
-        if drop is not None:  # it includes the user's columns, so it must override their source
-            inferred["data"]["drop"] = drop
-            if preliminary.provenance.get("data.drop", DEFAULT) not in (DEFAULT, name):
-                flags["data.drop"] = drop
     loaded = merged(document)
     if not isinstance(recipe, Mapping):
         check_auth_file_source(loaded, name)

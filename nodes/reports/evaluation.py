@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import tempfile
+import shlex
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -13,31 +13,29 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from nodes.data import DataConfig, Dataset, Schema, load_dataset
-from nodes.data.assemble import Examples
-from nodes.data.config import PATH_KEYS, TABLE_SOURCES, parse_column
-from nodes.data.readers.arrays import ARRAYS_FILE, write_arrays
-from nodes.data.readers.rows import read_labeled
-from nodes.data.types import Labels
+from nodes.data import DataConfig, Dataset, load_dataset
+from nodes.data.config import PATH_KEYS
+from nodes.data.readers.arrays import ARRAYS_FILE, DataFrame, is_frame
 from nodes.errors import DataError
 from nodes.inference.baseline import find_warnings
+from nodes.inference.inputs import InputBatches, open_inputs
 from nodes.inference.metric_state import MetricState, compute_state, merge_states
 from nodes.inference.metrics import compute_metrics
 from nodes.inference.trained import TrainedModel
 from nodes.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
-from nodes.recipe.loading import parse_path
-from paramserver.base.arrays import Doubles
+from paramserver.base.arrays import Floats
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.documents import MAX_DOCUMENT_BYTES
-from paramserver.config.error_messages import format_first_error
 from paramserver.training.events.progress_lines import RowProgress
 from paramserver.training.result import RESULT_FILE
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.factory import open_engine
 
-LabeledData = str | Path | Sequence[Any]
-"""The path of a file with labeled rows, or arrays (x, y)."""
+LabeledData = str | Path | DataFrame | Sequence[Any]
+"""A file or a data frame with labeled rows, or (x, y)."""
+
+MAX_UNMERGED_STATES = 64
 
 
 def evaluate_model(
@@ -46,6 +44,7 @@ def evaluate_model(
     *,
     label: str | None = None,
     header: bool | None = None,
+    sql: str | None = None,
     device: str = "auto",
     data_root: Path | None = None,
 ) -> dict[str, object]:
@@ -56,6 +55,7 @@ def evaluate_model(
         data: The data to evaluate on; None for the test split of the model's recipe.
         label: Label column of a table; by default the column used in training.
         header: Whether a CSV file has a header row; by default as in training.
+        sql: A query over the table. The one in the model's recipe is never run.
         device: Device selector, as for ``--device``.
         data_root: Overrides the recipe's ``data.root`` when `data` is None.
 
@@ -68,28 +68,27 @@ def evaluate_model(
         DeviceError: No device matches `device`.
     """
     schema = trained.schema
-    rows = dataset = None
-    targets: Labels | Doubles
-    if data is not None:
-        rows = _read_rows(data, *data_layout(trained, label, header))
-        targets, description = rows.y, str(data) if isinstance(data, str | Path) else "arrays"
-    else:
-        dataset = _load_recipe_dataset(trained, data_root)
-        targets, description = dataset.test_targets, f"the test split of {dataset.name}"
-    with open_forward(device, trained) as (forward, name):
-        echo(f"evaluating {trained!r} on {pluralize(len(targets), 'row')}: {description}")
-        if rows is not None:
-            parts = trained.iter_outputs(rows.x, forward)
+    with contextlib.ExitStack() as stack:
+        if data is not None:
+            options = trained.input_options(label, header, sql)
+            inputs = stack.enter_context(open_inputs(data, schema, options, labeled=True))
+            in_memory = "a data frame" if is_frame(data) else "arrays"
+            description = str(data) if isinstance(data, str | Path) else in_memory
         else:
-            assert dataset is not None
-            parts = _test_outputs(trained, dataset, forward)
+            dataset = _load_recipe_dataset(trained, data_root, sql)
+            inputs = InputBatches(len(dataset.test), _test_batches(dataset))
+            description = f"the test split of {dataset.name}"
+        forward, name = stack.enter_context(open_forward(device, trained))
+        echo(f"evaluating {trained!r} on {pluralize(inputs.rows, 'row')}: {description}")
         states: list[MetricState] = []
-        progress = RowProgress(len(targets), time.monotonic())
-        for outputs in parts:
-            start = sum(state.rows for state in states) // schema.positions
-            batch_targets = targets[start : start + len(outputs)]
-            states.append(compute_state(schema, outputs, batch_targets, len(targets)))
-            if line := progress.update(start + len(batch_targets), time.monotonic()):
+        progress, done = RowProgress(inputs.rows, time.monotonic()), 0
+        for outputs, targets in trained.run_batches(inputs, forward):
+            assert targets is not None
+            states.append(compute_state(schema, outputs, targets, inputs.rows))
+            if len(states) > MAX_UNMERGED_STATES:
+                states = [merge_states(states)]
+            done += len(outputs)
+            if line := progress.update(done, time.monotonic()):
                 echo(line)
     state = merge_states(states)
     metrics = compute_metrics(schema, state)
@@ -106,30 +105,14 @@ def evaluate_model(
     }
 
 
-def _test_outputs(
-    trained: TrainedModel, data: Dataset, forward: Forward | None
-) -> Iterator[Doubles]:
-    """Yield the model's outputs for the test split of `data`, in batches."""
+def _test_batches(data: Dataset) -> Iterator[tuple[Floats, Any]]:
+    """Yield the test split's features, with its labels or its targets in their original units."""
+    target = data.schema.target
     for start in range(0, len(data.test), MAX_BATCH_ROWS):
         stop = min(start + MAX_BATCH_ROWS, len(data.test))
         x, y = data.buffers(stop - start)
         data.test_batch(start, stop, x, y)
-        yield trained.run_preprocessed(x, forward, start)
-
-
-def _read_rows(data: LabeledData, schema: Schema, config: DataConfig) -> Examples:
-    """Read labeled rows. Arrays go through a temporary file, so they get the same validation."""
-    if isinstance(data, str | Path):
-        return read_labeled(parse_path(data), schema, config)
-    if not isinstance(data, list | tuple) or len(data) != 2:
-        raise DataError(f"data: expected a file or arrays (x, y), not {type(data).__name__}")
-    with tempfile.TemporaryDirectory() as directory:
-        path = Path(directory) / ARRAYS_FILE
-        write_arrays(data, path)
-        try:
-            return read_labeled(path, schema, config)
-        except DataError as error:
-            raise DataError(str(error).replace(str(path), "data")) from None
+        yield x, y if target is None else target.inverse(y)
 
 
 @contextlib.contextmanager
@@ -151,43 +134,14 @@ def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward |
         engine.close()
 
 
-def data_layout(
-    trained: TrainedModel, label: str | None, header: bool | None
-) -> tuple[Schema, DataConfig]:
-    """Return the expected schema and the reader settings for a model's input file.
-
-    Args:
-        trained: The model; its recipe supplies the default settings.
-        label: Overrides the label column.
-        header: Overrides whether a CSV file has a header row.
-
-    Raises:
-        DataError: The recipe stored in the model file is corrupt.
-    """
-    recipe = trained.recipe.get("data")
-    stored = recipe if isinstance(recipe, dict) else {}
-    keys = ("label", "header", "missing", "delimiter", "decimal", "encoding")
-    layout = {key: stored[key] for key in keys if key in stored}
-    source = stored.get("source")  # only table formats need the source
-    layout |= {"source": source, "path": "."} if source in TABLE_SOURCES else {"source": "digits"}
-    schema = trained.schema
-    if label is not None:
-        layout["label"] = parse_column(label)
-        schema = replace(schema, label="")
-    if header is not None:
-        layout["header"] = header
-    try:
-        return schema, DataConfig.model_validate(layout)
-    except ValidationError as error:
-        description = format_first_error(error, DataConfig)
-        raise DataError(f"{trained.path}: corrupt recipe: data.{description}") from None
-
-
-def _load_recipe_dataset(trained: TrainedModel, root: Path | None) -> Dataset:
+def _load_recipe_dataset(
+    trained: TrainedModel, root: Path | None, sql: str | None = None
+) -> Dataset:
     """Load the dataset named in the model's recipe.
 
     Raises:
-        DataError: The dataset has no test split, or changed since the model was trained.
+        DataError: The dataset has no test split, or changed since the model was trained, or needs a
+            query that was not given.
     """
     try:
         config = DataConfig.model_validate(
@@ -199,10 +153,15 @@ def _load_recipe_dataset(trained: TrainedModel, root: Path | None) -> Dataset:
         ) from None
     if root is not None:
         config = config.model_copy(update={"root": root})
-    dataset = load_dataset(config)
+    if config.sql is not None and sql is None:
+        raise DataError(
+            f"{trained.path}: was trained on the result of a query, which is never run implicitly: "
+            f"pass DATA, or --sql {shlex.quote(' '.join(config.sql.split()))}"
+        )
+    table = trained.schema.table
+    base = trained.schema if table is not None and table.inherited else None
+    dataset = load_dataset(config.model_copy(update={"sql": sql}), base)
     schema = dataset.schema
-    if not trained.schema.columns:  # the model file stores no column names
-        schema = replace(schema, columns=(), label="")
     if _in_run_directory(config.path, trained.path) and schema.features == trained.schema.features:
         schema = trained.schema  # an in-memory `Dataset` was saved already preprocessed
         dataset = replace(dataset, schema=schema)

@@ -7,7 +7,8 @@ import errno
 import hashlib
 import os
 import stat
-from io import BufferedReader, BytesIO
+from collections.abc import Iterator
+from io import BufferedReader, BufferedWriter, BytesIO
 from pathlib import Path
 
 from paramserver.errors import NotReady
@@ -69,14 +70,27 @@ def write_atomic(path: Path, data: bytes) -> None:
     Raises:
         NotReady: The disk is full, or the directory is not writable.
     """
+    with open_atomic(path) as file:
+        file.write(data)
+
+
+@contextlib.contextmanager
+def open_atomic(path: Path) -> Iterator[BufferedWriter]:
+    """Open a file that replaces ``path`` at the end of the block, unless the block raises.
+
+    Raises:
+        NotReady: The disk is full, or the directory is not writable.
+    """
     part = path.with_name(path.name + ".part")
     try:
         with part.open("wb") as file:
-            file.write(data)
+            yield file
             file.flush()
             os.fsync(file.fileno())
         part.replace(path)
-    except OSError as error:
+    except BaseException as error:
         with contextlib.suppress(OSError):
             part.unlink()
+        if not isinstance(error, OSError):
+            raise
         raise NotReady(f"cannot write {path}: {error.strerror}: free some disk space") from error

@@ -39,7 +39,7 @@ def test_csv_trains_without_a_recipe_and_predicts_on_new_files(tmp_path: Path) -
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["accuracy"] > 0.9
     assert "classification of column 'kind'" in done.stderr
-    assert done.stderr.count("one-hot encoding 'color' (3)") == 1
+    assert done.stderr.count("left out: column 'Unnamed: 0'") == 1
 
     checked = run("nodes", "config", "show", "run/recipe.toml", cwd=tmp_path)
     assert checked.returncode == 0, checked.stderr

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from numbers import Real
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -16,10 +16,27 @@ from nodes.errors import DataError
 from paramserver.errors import NotReady, UserError
 
 ARRAYS_FILE = "data.npz"
+FRAME_FILES = ("data.parquet", "test.parquet")
 ARRAY_NAMES = ("x", "y", "x_test", "y_test")
 
-InMemoryData = Dataset | Sequence[Any]
-"""A `Dataset`, or the arrays (x, y) or (x, y, x_test, y_test)."""
+
+class DataFrame(Protocol):
+    """A pandas or Polars data frame, or an Arrow table."""
+
+    @property
+    def columns(self) -> Any:
+        """The columns, or their names."""
+
+
+InMemoryData = Dataset | DataFrame | Sequence[Any]
+"""A `Dataset`, a data frame with a label column, (x, y), or (x, y, x_test, y_test)."""
+
+
+def is_frame(data: object) -> bool:
+    """Return True for a data frame, an Arrow table or a dict of columns."""
+    return isinstance(data, Mapping) or (
+        hasattr(data, "columns") and (hasattr(data, "__arrow_c_stream__") or hasattr(data, "iloc"))
+    )
 
 
 def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:
@@ -69,7 +86,7 @@ def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:
     return keys
 
 
-def _validate_arrays(data: Sequence[Any]) -> dict[str, npt.NDArray[Any]]:
+def _validate_arrays(data: object) -> dict[str, npt.NDArray[Any]]:
     if not isinstance(data, list | tuple) or len(data) not in (2, 4):
         raise DataError(
             "data: expected (x, y), (x, y, x_test, y_test) or a Dataset, "

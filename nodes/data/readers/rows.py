@@ -1,4 +1,4 @@
-"""Reads input files for prediction and evaluation with a trained model."""
+"""Reads arrays, images and text for prediction and evaluation with a trained model."""
 
 from __future__ import annotations
 
@@ -14,12 +14,8 @@ from nodes.data.images import load as images
 from nodes.data.images.folders import list_media
 from nodes.data.label_encoding import LabelEncoder
 from nodes.data.readers import idx, npz
-from nodes.data.readers.csv.dialect import CsvOptions
 from nodes.data.readers.numpy_files import read_npy
-from nodes.data.readers.tables import infer_table_source, open_table
-from nodes.data.schema import InputColumn, Schema
-from nodes.data.tables.load import read_feature_table, read_labeled_table
-from nodes.data.tables.selection import TableFile
+from nodes.data.schema import Schema
 from nodes.data.text.reader import read_windows
 from nodes.data.types import RawFeatures
 from nodes.errors import DataError
@@ -28,14 +24,12 @@ PREFERRED_SPLITS = (npz.TEST, npz.TRAIN)
 """A file's test split is used if it has one, otherwise its only or training arrays."""
 
 
-def read_features(path: Path, schema: Schema, config: DataConfig) -> RawFeatures:
+def read_features(path: Path, schema: Schema) -> RawFeatures:
     """Read raw features for prediction.
 
     Args:
-        path: A table, an .npz or .npy file, an image or image directory, or IDX images. A table's
-            label column is ignored.
+        path: An .npz or .npy file, an image or image directory, or IDX images.
         schema: The model's schema.
-        config: The format options and label column of a table.
 
     Returns:
         Features [rows, features], not yet preprocessed.
@@ -43,17 +37,12 @@ def read_features(path: Path, schema: Schema, config: DataConfig) -> RawFeatures
     Raises:
         DataError: The file is missing or invalid, or does not match the schema.
     """
-    match _infer_format(path, schema):
+    match infer_format(path, schema):
         case "text":
             raise DataError(
                 f"{path}: a language model cannot predict on a file: "
                 "use `paramserver generate` or `paramserver evaluate`"
             )
-        case "table":
-            file = _open_table(path, schema, config)
-            label = _label(file, schema, config)
-            fill = schema.transform.with_imputation().fill is not None
-            return read_feature_table(file, _columns(schema), label, schema.layout, fill=fill)
         case ".npz":
             return _check_features(*npz.read_x(path, PREFERRED_SPLITS), schema)
         case ".npy":
@@ -71,10 +60,10 @@ def read_labeled(path: Path, schema: Schema, config: DataConfig) -> Examples:
     A label is a class name. If the names are not numeric, it may also be a class index.
 
     Args:
-        path: A table with a label column, an .npz file with x and y, a directory with one
+        path: An .npz file with x and y, a directory with one
             subdirectory of images per class, IDX images with a label file, or text.
         schema: The model's schema.
-        config: The format options and label column of a table.
+        config: The encoding of a text.
 
     Returns:
         The features, with the model's class indices or with targets in their original units.
@@ -85,16 +74,9 @@ def read_labeled(path: Path, schema: Schema, config: DataConfig) -> Examples:
     encoder = None
     if schema.task == "classification":
         encoder = LabelEncoder(schema.labels, accept_indices=True)
-    match _infer_format(path, schema):
+    match infer_format(path, schema):
         case "text":
             return Examples(*read_windows(path, schema, config))
-        case "table":
-            file = _open_table(path, schema, config)
-            columns, label = _columns(schema), _label(file, schema, config)
-            rows = read_labeled_table(file, columns, label, encoder, config.missing, schema.layout)
-            if rows.y.ndim > 1 and rows.y.shape[1] != schema.outputs:
-                raise DataError(f"{path}: has one target, but the model has {schema.outputs}")
-            return rows
         case ".npz":
             return _check_examples(*npz.read_xy(path, PREFERRED_SPLITS), schema, encoder)
         case ".npy":
@@ -118,7 +100,7 @@ def _read_images(path: Path, files: list[str], schema: Schema) -> npt.NDArray[An
     return np.concatenate([x for _, x in images.read_for_model(path, files, schema, skip=False)])
 
 
-def _infer_format(path: Path, schema: Schema) -> str:
+def infer_format(path: Path, schema: Schema) -> str:
     """Return a file's format from its suffix, falling back to the format of the training data."""
     if schema.positions > 1:
         return "text"
@@ -128,23 +110,7 @@ def _infer_format(path: Path, schema: Schema) -> str:
         return "table"
     if list_media(path):
         return "images"
-    return "table" if schema.columns else "idx"
-
-
-def _open_table(path: Path, schema: Schema, config: DataConfig) -> TableFile:
-    known = [column.name for column in schema.columns if column.name]
-    kind = infer_table_source(path, config.kind)
-    return open_table(path, CsvOptions.for_inference(config), known, kind)
-
-
-def _columns(schema: Schema) -> tuple[InputColumn, ...]:
-    """Return the model's columns; a model trained on arrays gets one unnamed column per feature."""
-    return schema.columns or (InputColumn(""),) * schema.features
-
-
-def _label(file: TableFile, schema: Schema, config: DataConfig) -> str | int:
-    """Return the training label's name if the file has a header, otherwise `data.label`."""
-    return schema.label if schema.label and file.named else config.label
+    return "idx"
 
 
 def _check_features(location: str, array: npt.NDArray[Any], schema: Schema) -> npt.NDArray[Any]:

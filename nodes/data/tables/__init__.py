@@ -1,1 +1,4 @@
-"""Tabular data: column parsing, missing values, and encoding as features and labels."""
+"""From a table's typed batches, through the pipeline, to a dataset or to a trained model's inputs.
+
+Importing a module of this package loads Arrow.
+"""

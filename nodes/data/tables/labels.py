@@ -2,81 +2,149 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections import Counter
+from collections.abc import Collection, Iterator
 
 import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from nodes.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
-from nodes.data.tables.cell_parsing import is_missing_token, parse_number
-from nodes.data.tables.features import as_strings, first_row_with, read_numbers
-from nodes.data.tables.table import MISSING_CODE, NumericColumn, StringColumn, Table
+from nodes.data.pipeline.values import CellError
+from nodes.data.readers.tabular.cells import is_missing_token, parse_number
+from nodes.data.readers.tabular.source import TableSource
+from nodes.data.tables.selection import describe_column
 from nodes.data.types import Labels
 from nodes.errors import DataError
 
+MAX_DISTINCT_LABELS = 1 << 17
+"""Counting stops here: no classification has as many classes."""
+BOOLEANS = ("false", "true")
 
-def mark_missing_labels(table: Table, name: str) -> Table:
-    """Return the table with tokens such as "nan" in the label column marked as missing.
 
-    This applies only if all other labels are numeric, since a class may be named "NaN".
+def count_labels(table: TableSource, label: str, columns: Iterator[pa.Array]) -> Counter[str]:
+    """Count the rows of each label, given the batches of a column of strings.
+
+    Raises:
+        DataError: There are far too many distinct labels for a classification.
     """
-    column = table.columns[name]
-    if isinstance(column, NumericColumn):
-        return table
-    absent = [is_missing_token(text) for text in column.strings]
-    numbers = [parse_number(text) for text in column.strings if not is_missing_token(text)]
-    if not any(absent) or not numbers or None in numbers:
-        return table
-    new_codes = np.where([*absent, True], MISSING_CODE, np.arange(len(absent) + 1))
-    labels = StringColumn(new_codes[column.codes].astype(np.int32), column.strings)
-    return replace(table, columns={**table.columns, name: labels})
+    counts: Counter[str] = Counter()
+    for column in columns:
+        values, rows = pc.value_counts(column.drop_null()).flatten()
+        counts.update(dict(zip(values.to_pylist(), rows.to_pylist(), strict=True)))
+        if len(counts) > MAX_DISTINCT_LABELS:
+            raise DataError(
+                f"{table.name}: {describe_column(table, label)} has more than "
+                f'{MAX_DISTINCT_LABELS:,} distinct values: set data.task = "regression"'
+            )
+    return counts
 
 
-def find_classes(table: Table, name: str, classes: int | None) -> LabelEncoder:
-    """Fit a label encoder on the training labels; ``classes`` is `data.classes`.
+def only_numbers(labels: Collection[str]) -> bool:
+    """Return True if "NA" and the like mean a missing label. Among words, they name a class."""
+    present = [text for text in labels if not is_missing_token(text)]
+    return bool(present) and all(
+        parse_number(text) is not None or text.lower() in BOOLEANS for text in present
+    )
+
+
+def find_classes(
+    table: TableSource, label: str, labels: Collection[str], classes: int | None
+) -> LabelEncoder:
+    """Fit a label encoder to the distinct training labels; ``classes`` is `data.classes`.
 
     Raises:
         DataError: The column is empty, or looks like a regression target.
     """
-    column = as_strings(table.columns[name])
-    present = [column.strings[code] for code in np.unique(column.codes) if code != MISSING_CODE]
-    numbers = [parse_number(text) for text in present]
-    if classes is None and None not in numbers:
-        pairs = zip(present, numbers, strict=True)
-        fractional = next((text for text, x in pairs if x is not None and not x.is_integer()), None)
-        if fractional is not None:
-            raise DataError(
-                f"{table.locate_row(first_row_with(column, fractional))}: label {fractional} is "
-                'not an integer: set data.task = "regression" to predict numbers, or set '
-                "data.classes if the labels are classes"
-            )
-    if not present:
-        raise DataError(f"{table.path}: label {table.describe_column(name)} is empty in every row")
-    location = f"{table.path}: {table.describe_column(name)}"
-    return fit_label_encoder([label_key(text) for text in present], location, classes)
+    location = f"{table.name}: {describe_column(table, label)}"
+    if not labels:
+        raise DataError(
+            f"{table.name}: label {describe_column(table, label)} is empty in every row"
+        )
+    numbers = {text: parse_number(text) for text in labels}
+    if classes is None and None not in numbers.values():
+        for text, number in numbers.items():
+            if number is not None and not number.is_integer():
+                raise DataError(
+                    f"{table.locate(_first_row(table, label, text))}: label {text} is not an "
+                    'integer: set data.task = "regression" to predict numbers, or set '
+                    "data.classes if the labels are classes"
+                )
+    return fit_label_encoder([label_key(text) for text in labels], location, classes)
 
 
-def read_labels(table: Table, name: str, encoder: LabelEncoder | None) -> Labels:
-    """Return int32 class indices [rows], or float32 targets [rows, 1] if ``encoder`` is None.
+def _first_row(table: TableSource, name: str, text: str) -> int:
+    start = 0
+    for batch in table.batches():
+        if (row := pc.index(batch[name], text).as_py()) >= 0:
+            return start + int(row)
+        start += len(batch)
+    raise ValueError(f"{text!r} is not in column {name!r}")
+
+
+def missing_labels(column: pa.Array, encoder: LabelEncoder | None) -> npt.NDArray[np.bool_]:
+    """Return a mask [rows] of the labels that are empty, or are "NA" and the like and no class."""
+    missing = column.is_null()
+    if encoder is not None:
+        tokens = [
+            text
+            for text in pc.unique(column).drop_null().to_pylist()
+            if is_missing_token(text) and encoder.find(text) is None
+        ]
+        if tokens:
+            missing = pc.or_(missing, pc.is_in(column, pa.array(tokens)))
+    return np.asarray(missing.to_numpy(zero_copy_only=False))
+
+
+def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
+    """Return int32 class indices [rows] for a column of strings without missing values.
 
     Raises:
-        DataError: A label is missing or unknown, or a target is not a number.
+        CellError: Labels are not among the classes.
     """
-    column = table.columns[name]
-    if column.missing.any():
-        row = int(column.missing.argmax())
-        raise DataError(
-            f"{table.locate_row(row)}: missing label in {table.describe_column(name)}: fill it in, "
-            'or set data.missing = "drop" to drop such rows'
-        )
-    if encoder is None:
-        return read_numbers(table, name)[:, None].astype(np.float32)
-    strings = as_strings(column)
-    indices = [encoder.find(label_key(text)) for text in strings.strings]
-    labels = np.array([-1 if i is None else i for i in indices], np.int32)[strings.codes]
-    if (labels < 0).any():
-        row = int((labels < 0).argmax())
-        raise DataError(
-            f"{table.locate_row(row)}: label {strings.strings[strings.codes[row]]!r} is not one of "
-            f"the {len(encoder.names)} classes ({encoder.listed})"
+    encoded = pc.dictionary_encode(column)
+    found = [encoder.find(label_key(text)) for text in encoded.dictionary.to_pylist()]
+    codes = np.array([-1 if index is None else index for index in found], np.int32)
+    labels: npt.NDArray[np.int32] = codes[encoded.indices.to_numpy()]
+    if len(unknown := np.flatnonzero(labels < 0)):
+        raise CellError(
+            name,
+            unknown,
+            f"has the label {column[unknown[0]].as_py()!r:.60}, which is not one of the "
+            f"{len(encoder.names)} classes ({encoder.listed})",
         )
     return labels
+
+
+def count_targets(table: TableSource, label: str) -> int:
+    """Return the number of regression targets: 1, or the length of the label column's lists.
+
+    Raises:
+        DataError: The column holds neither numbers nor lists of them.
+    """
+    kind = table.schema.field(label).type
+    if pa.types.is_list(kind) and pa.types.is_floating(kind.value_type):
+        lengths = (pc.max(pc.list_value_length(batch[label])).as_py() for batch in table.batches())
+        return next(filter(None, lengths), 1)
+    if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_boolean(kind):
+        return 1
+    raise DataError(f"{table.name}: label {describe_column(table, label)} is {kind}, not a number")
+
+
+def targets(name: str, column: pa.Array, outputs: int) -> Labels:
+    """Return float32 targets [rows, outputs] for a column of numbers or lists without missing rows.
+
+    Raises:
+        CellError: Lists have another length than ``outputs``, or a missing item.
+    """
+    if pa.types.is_list(column.type):
+        lengths = pc.list_value_length(column).to_numpy()
+        if len(bad := np.flatnonzero(lengths != outputs)):
+            raise CellError(name, bad, f"has {lengths[bad[0]]} targets, not {outputs}")
+        column = pc.list_flatten(column)
+    values: npt.NDArray[np.float32] = column.to_numpy(zero_copy_only=False).astype(np.float32)
+    values = values.reshape(-1, outputs)
+    if len(bad := np.flatnonzero(np.isnan(values).any(axis=1))):
+        raise CellError(name, bad, "has a missing target")
+    return values

@@ -15,7 +15,7 @@ from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset
 from nodes.data.encoded import Encoded
 from nodes.data.progress import Progress
-from nodes.data.readers.csv.text import encoding_error, open_text
+from nodes.data.readers.text_files import encoding_error, open_text
 from nodes.data.schema import Schema
 from nodes.data.text.shakespeare import find_shakespeare
 from nodes.data.transforms import scaling

@@ -1,10 +1,10 @@
-"""Feature scaling and imputation, applied identically in training and prediction."""
+"""Scaling of arrays and pixels, applied identically in training and prediction."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -22,7 +22,7 @@ CONSTANT_TOLERANCE_EPS = 16
 
 @dataclass(frozen=True, eq=False)
 class Transform:
-    """Feature preprocessing: optional imputation, then standardization or rescaling.
+    """Feature preprocessing: standardization or rescaling.
 
     If ``mean`` and ``factor`` are set, the result is ``(x - mean) * factor``, computed in float64
     and rounded once to float32. Otherwise it is ``x * scale``, computed in float32.
@@ -31,13 +31,11 @@ class Transform:
         scale: The factor for features that are not standardized, such as 1/255 for pixels.
         mean: float64 [features]: the mean, or the minimum for min-max scaling.
         factor: float64 [features]: the reciprocal of the standard deviation or of the range.
-        fill: float64 [features]: the values that replace NaN before scaling.
     """
 
     scale: float = 1.0
     mean: StoredDoubles | None = None
     factor: StoredDoubles | None = None
-    fill: StoredDoubles | None = None
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Transform):
@@ -46,45 +44,23 @@ class Transform:
             self.scale == other.scale
             and _equal(self.mean, other.mean)
             and _equal(self.factor, other.factor)
-            and _equal(self.fill, other.fill)
         )
 
     @classmethod
-    def fit(
-        cls,
-        x: RawFeatures,
-        *,
-        standardize: Standardize = True,
-        fill: bool = False,
-        one_hot: npt.NDArray[np.bool_] | None = None,
-    ) -> Transform:
+    def fit(cls, x: RawFeatures, *, standardize: Standardize = True) -> Transform:
         """Fit a transform to the training features, ignoring NaN.
 
         Args:
             x: Training features [rows, features].
             standardize: True scales to mean 0 and variance 1, "min_max" to the range 0 to 1. Either
                 maps constant features to 0.
-            fill: Impute NaN with the feature's mean.
-            one_hot: A mask [features] of the features to leave unscaled.
         """
-        if not standardize and not fill:
+        if not standardize:
             return cls()
         mean, std, low, high, constant = _moments(x)
-        filled = mean if fill else None
-        if not standardize:
-            return cls(fill=filled)
         if standardize == "min_max":
             mean, std = np.where(constant, mean, low), high - low
-        unscaled = constant | (one_hot if one_hot is not None else False)
-        factor = 1.0 / np.where(unscaled, 1.0, std)
-        return cls(mean=mean if one_hot is None else mean * ~one_hot, factor=factor, fill=filled)
-
-    def with_imputation(self) -> Transform:
-        """Return this transform with ``fill`` defaulting to ``mean``.
-
-        Used for prediction, where values can be missing even if none was in training.
-        """
-        return replace(self, fill=self.mean) if self.fill is None else self
+        return cls(mean=mean, factor=1.0 / np.where(constant, 1.0, std))
 
     def is_unscaled(self, features: npt.NDArray[np.intp]) -> bool:
         """Return True if none of the features with these indices is standardized."""
@@ -109,8 +85,6 @@ class Transform:
         return out
 
     def _apply(self, x: npt.NDArray[Any], out: Floats) -> None:
-        if self.fill is not None:
-            x = np.where(np.isnan(x), self.fill, x)
         if self.mean is None or self.factor is None:
             np.multiply(x, self.scale, out=out, dtype=np.float32, casting="same_kind")
             return

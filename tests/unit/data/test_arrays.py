@@ -177,7 +177,7 @@ def test_channels_last_images_are_converted(path: Path, rng: np.random.Generator
     first = load(path, {"x": images, "y": y}, test=0.0)
     last = load(path, {"x": images.transpose(0, 2, 3, 1), "y": y}, test=0.0)
     assert (first.shape, first.fingerprint()) == (last.shape, last.fingerprint())
-    x = read_features(path, last.schema, DataConfig(source="digits"))
+    x = read_features(path, last.schema)
     np.testing.assert_array_equal(x, last.train_x)
 
 

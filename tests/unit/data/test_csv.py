@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 from nodes.data import DataConfig, Dataset, load_dataset
-from nodes.data.readers.csv import text
+from nodes.data.readers import text_files as text
 from nodes.errors import DataError
 
 PLAIN = "".join(f"{row},{row * 0.5},{row % 3}\n" for row in range(30))
-ADVICE = 'fill it in, or train with data.missing = "mean" or "drop"'
+ADVICE = 'fill it in, or train with data.missing = "impute" or "drop"'
 NAMED = "kind,width,height\n" + "".join(f"{'ab'[row % 2]},{row},{-row}\n" for row in range(20))
 
 

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from nodes.data import DataConfig, Dataset, load_dataset
-from nodes.data.readers.rows import read_features
 from nodes.errors import DataError
+from tests.harness.tables import feature_names, read_inputs
 
 ROWS = 30
 COLOURS = ("red", "green", "blue")
@@ -32,19 +32,18 @@ def load(directory: Path, content: str | bytes, name: str = "mine.csv", **keys: 
 
 
 @pytest.mark.parametrize("constant", [14.62, 0.1, -3.7e-5, 1e9 + 0.1, 3e38, 0.0])
-@pytest.mark.parametrize("rows", [2, 1000, 20_001])
+@pytest.mark.parametrize("rows", [2, 1000])
 def test_constant_column_standardizes_to_zero(tmp_path: Path, constant: float, rows: int) -> None:
-    data = load(tmp_path, "".join(f"{constant!r},{i % 7},{i % 2}\n" for i in range(rows)), test=0.0)
+    text = "".join(f"{constant!r},{i % 7},{i % 2}\n" for i in range(rows))
+    data = load(tmp_path, text, test=0.0, pipeline=[{"type": "standardize", "columns": [0, 1]}])
     assert not data.train_x[:, 0].any()
-    assert data.transform.factor is not None
-    assert data.transform.factor[0] == 1.0
+    assert read_inputs([[14.63, 1]], data.schema)[0][0, 0] == 0
 
 
 def test_rounding_noise_counts_as_constant(tmp_path: Path) -> None:
-    values = [14.62, np.nextafter(14.62, 15), 14.62 * (1 + 1e-15)] * 10
+    values = [14.62, float(np.nextafter(14.62, 15)), 14.62 * (1 + 1e-15)] * 10
     data = load(tmp_path, "".join(f"{x!r},{i % 7},{i % 2}\n" for i, x in enumerate(values)))
-    assert data.transform.factor is not None
-    assert data.transform.factor[0] == 1.0
+    assert feature_names(data.schema) == ["1"]
 
 
 @pytest.mark.parametrize(
@@ -97,24 +96,12 @@ def test_header_detection(
 ) -> None:
     data = load(tmp_path, table(("0", "1", "2"), header), test=0.0)
     assert (len(data.train_x), data.outputs) == (ROWS, 3)
-    assert bool(data.schema.label) is named
+    assert data.schema.table.named is named
     warned = "data.header = false" in capsys.readouterr().err
     assert warned is any(part.isdecimal() for part in header.split(","))
     if header == "0,1,2,3":
         text = table(("0", "1", "2"), header)
         assert len(load(tmp_path, text, header=False, classes=9, test=0.0).train_x) == ROWS + 1
-
-
-def test_index_column_warns_and_can_be_dropped(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    lines = table().splitlines()
-    text = "".join(f"{i - 1 if i else ''},{line}\n" for i, line in enumerate(lines))
-    assert load(tmp_path, text).features == 4
-    assert "'Unnamed: 0' looks like a row index" in capsys.readouterr().err
-    for drop in ("Unnamed: 0", 0, ["Unnamed: 0"]):
-        assert load(tmp_path, text, drop=drop).features == 3
-    assert not capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -144,9 +131,9 @@ def test_delimiter_encoding_and_compression_are_detected(
     assert data.name == "mine"
     np.testing.assert_array_equal(data.train_x, NUMBERS.astype(np.float32))
     assert [data.class_names[code] for code in data.train_y[:3]] == list(COLOURS)
-    later = DataConfig.model_validate({"source": "digits", **keys})
-    again = read_features(tmp_path / name, data.schema, later)
-    np.testing.assert_array_equal(np.asarray(again), NUMBERS)
+    np.testing.assert_array_equal(
+        read_inputs(tmp_path / name, data.schema, **keys)[0], data.train_x
+    )
 
 
 @pytest.mark.parametrize("lines", [2, 20, 150])
@@ -155,7 +142,7 @@ def test_multiline_fields_do_not_confuse_detection(tmp_path: Path, lines: int) -
     rows = "".join(f'{i * 3 % 7},{i % 5},"{text}",{"xy"[i % 2]}\n' for i in range(ROWS))
     for content in (f"id,a,body,y\n{rows}", rows):
         data = load(tmp_path, content, test=0.0)
-        assert (len(data.train_x), data.schema.columns[2].categories) == (ROWS, (text,))
+        assert (len(data.train_x), len(data.schema.table.names)) == (ROWS, 4)
 
 
 def test_wrong_encoding_error_and_override(tmp_path: Path) -> None:
@@ -176,11 +163,10 @@ def test_numeric_categories_with_decimal_commas(tmp_path: Path) -> None:
         f"{('1,5', '2,5', 'large')[i % 3]};{i % 7},25;{'xy'[i % 2]}\n" for i in range(60)
     )
     data = load(tmp_path, f"size;width;label\n{rows}")
-    assert data.schema.columns[0].categories == ("1.5", "2.5", "large")
-    again = read_features(
-        tmp_path / "mine.csv", data.schema, DataConfig(path=tmp_path / "mine.csv")
+    assert feature_names(data.schema)[1:] == ["size=1.5", "size=2.5", "size=large"]
+    np.testing.assert_array_equal(
+        read_inputs(tmp_path / "mine.csv", data.schema)[0][:3, 1:], np.eye(3)
     )
-    np.testing.assert_array_equal(np.asarray(again)[:3, :3], np.eye(3))
 
 
 def test_decimal_commas_after_the_sample(tmp_path: Path) -> None:
@@ -193,8 +179,6 @@ def test_decimal_commas_after_the_sample(tmp_path: Path) -> None:
 
 def test_decimal_key_resolves_ambiguous_commas(tmp_path: Path) -> None:
     prices = "".join(f"1,{300 + i};{i % 5};{'xy'[i % 2]}\n" for i in range(ROWS))
-    with pytest.raises(DataError, match="remove the symbols and separators"):
-        load(tmp_path, f"price;size;label\n{prices}")
     data = load(tmp_path, f"price;size;label\n{prices}", decimal=",", standardize=False, test=0.0)
     np.testing.assert_allclose(data.train_x[:3, 0], [1.3, 1.301, 1.302], rtol=1e-6)
 

@@ -203,7 +203,7 @@ def test_malformed_header_errors(path: Path, data: bytes, message: str) -> None:
     schema = Schema("regression", (1,), 1)
     for read in (
         lambda: load_dataset(DataConfig(path=path)),
-        lambda: read_features(other, schema, DataConfig(source="digits")),
+        lambda: read_features(other, schema),
     ):
         with pytest.raises(DataError) as caught:
             read()
@@ -229,9 +229,7 @@ def test_pickled_array_is_not_unpickled(path: Path, tmp_path: Path) -> None:
     with pytest.raises(DataError, match="array 'x' contains objects, expected numbers"):
         load_dataset(DataConfig(path=path))
     with pytest.raises(DataError, match="contains objects, expected numbers"):
-        read_features(
-            tmp_path / "x.npy", Schema("regression", (1,), 1), DataConfig(source="digits")
-        )
+        read_features(tmp_path / "x.npy", Schema("regression", (1,), 1))
     assert not (tmp_path / "owned").exists()
     np.load(tmp_path / "x.npy", allow_pickle=True)
     assert (tmp_path / "owned").exists(), "the exploit is real"

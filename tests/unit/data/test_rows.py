@@ -7,16 +7,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nodes.data import DataConfig, Schema
-from nodes.data.readers.rows import read_features, read_labeled
+from nodes.data import Schema
 from nodes.errors import DataError
+from tests.harness.tables import read_inputs
 
 SCHEMA = Schema("classification", (2, 2), 3, ("red", "green", "blue"))
 NUMBERED = Schema("classification", (2, 2), 3, ("7", "8", "10"))
 REGRESSION = Schema("regression", (2, 2), 1)
 X = np.arange(12.0).reshape(3, 4)
-LAST = DataConfig(source="digits")
-BY_NAME = DataConfig(source="digits", label="k")
+LAST: dict[str, object] = {}
 
 
 def lines(*rows: object) -> str:
@@ -28,32 +27,34 @@ def lines(*rows: object) -> str:
     [
         (lines("0,1,2,3", "4,5,6,7", "8,9,10,11"), LAST),
         (lines("0,1,2,3,?", "4,5,6,7,?", "8,9,10,11,?"), LAST),
-        (lines("?,0,1,2,3", "?,4,5,6,7", "?,8,9,10,11"), DataConfig(source="digits", label=0)),
+        (lines("?,0,1,2,3", "?,4,5,6,7", "?,8,9,10,11"), {"label": 0}),
         (
             lines("a,b,k,c,d", "0,1,?,2,3", "4,5,?,6,7", "8,9,?,10,11"),
-            DataConfig(source="digits", label="k"),
+            {"label": "k"},
         ),
         (
             lines("a,b,c,d", "0,1,2,3", "4,5,6,7", "8,9,10,11"),
-            DataConfig(source="digits", label="k"),
+            {"label": "k"},
         ),
         (
             lines("1,2,3,4", "0,1,2,3", "4,5,6,7", "8,9,10,11"),
-            DataConfig(source="digits", header=True),
+            {"header": True},
         ),
     ],
 )
-def test_csv_label_column_is_optional(tmp_path: Path, text: str, columns: DataConfig) -> None:
+def test_csv_label_column_is_optional(
+    tmp_path: Path, text: str, columns: dict[str, object]
+) -> None:
     path = tmp_path / "rows.csv"
     path.write_text(text)
-    np.testing.assert_array_equal(read_features(path, SCHEMA, columns), X)
+    np.testing.assert_array_equal(read_inputs(path, SCHEMA, **columns)[0], X)
 
 
 def test_arrays_are_flattened(tmp_path: Path) -> None:
     np.save(tmp_path / "x.npy", X.reshape(3, 2, 2))
     np.savez(tmp_path / "x.npz", x=X.astype(np.uint8))
     for name in ("x.npy", "x.npz"):
-        np.testing.assert_array_equal(read_features(tmp_path / name, SCHEMA, LAST), X)
+        np.testing.assert_array_equal(read_inputs(tmp_path / name, SCHEMA)[0], X)
 
 
 @pytest.mark.parametrize(
@@ -71,12 +72,12 @@ def test_label_is_a_class_name_or_index(
     path = tmp_path / "rows.csv"
     text = zip(X.tolist(), labels, strict=True)
     path.write_text(lines(*(",".join(map(str, [*row, label])) for row, label in text)))
-    rows = read_labeled(path, schema, LAST)
-    assert (rows.y.tolist(), rows.y.dtype) == ([2, 0, 1], np.int32)
+    rows = read_inputs(path, schema, labeled=True)
+    assert (rows[1].tolist(), rows[1].dtype) == ([2, 0, 1], np.int32)
     if not isinstance(labels[0], str):
         np.savez(tmp_path / "rows.npz", x=X, y=np.array(labels))
-        again = read_labeled(tmp_path / "rows.npz", schema, LAST)
-        assert again.y.tolist() == [2, 0, 1]
+        again = read_inputs(tmp_path / "rows.npz", schema, labeled=True)
+        assert again[1].tolist() == [2, 0, 1]
 
 
 def test_idx_labels_are_found_by_file_name(tmp_path: Path) -> None:
@@ -86,21 +87,21 @@ def test_idx_labels_are_found_by_file_name(tmp_path: Path) -> None:
     labels = struct.pack(">HBBI", 0, 8, 1, 3) + bytes([10, 7, 8])
     (tmp_path / "t10k-labels-idx1-ubyte").write_bytes(labels)
     for source in (path, tmp_path):
-        rows = read_labeled(source, NUMBERED, LAST)
-        np.testing.assert_array_equal(rows.x, X)
-        assert rows.y.tolist() == [2, 0, 1]
-        np.testing.assert_array_equal(read_features(source, NUMBERED, LAST), X)
+        rows = read_inputs(source, NUMBERED, labeled=True)
+        np.testing.assert_array_equal(rows[0], X)
+        assert rows[1].tolist() == [2, 0, 1]
+        np.testing.assert_array_equal(read_inputs(source, NUMBERED)[0], X)
 
 
 def test_regression_targets(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     path.write_text(lines("0,1,2,3,0.5", "4,5,6,7,-1"))
-    assert read_labeled(path, REGRESSION, LAST).y.tolist() == [[0.5], [-1.0]]
+    assert read_inputs(path, REGRESSION, labeled=True)[1].tolist() == [[0.5], [-1.0]]
     np.savez(tmp_path / "rows.npz", x=X, y=np.ones((3, 2)))
     with pytest.raises(DataError, match="'y' has 2 targets, but the model has 1"):
-        read_labeled(tmp_path / "rows.npz", REGRESSION, LAST)
-    with pytest.raises(DataError, match="has one target, but the model has 2"):
-        read_labeled(path, Schema("regression", (4,), 2), LAST)
+        read_inputs(tmp_path / "rows.npz", REGRESSION, labeled=True)
+    with pytest.raises(DataError, match="has 1 of the model's 2 targets"):
+        read_inputs(path, Schema("regression", (4,), 2), labeled=True)
 
 
 @pytest.mark.parametrize(
@@ -112,15 +113,15 @@ def test_regression_targets(tmp_path: Path) -> None:
             "r.csv",
             "1,2,3,4,red\n1,2,3,4,pink\n",
             SCHEMA,
-            "line 2: label 'pink' is not one of the 3",
+            "line 2: column '4' has the label 'pink', which is not one of the 3",
         ),
         (
             "r.csv",
             "1,2,3,4,0\n",
             NUMBERED,
-            "line 1: label '0' is not one of the 3 classes (7, 8, 10)",
+            "label '0', which is not one of the 3 classes (7, 8, 10)",
         ),
-        ("r.csv", "1,nan,3,4,red\n", SCHEMA, "line 1: missing value in column 1: fill it in"),
+        ("r.csv", "1,nan,3,4,red\n", SCHEMA, "line 1: column '1' is missing"),
         ("r.npy", X, SCHEMA, "has no labels"),
         ("r.npz", {"x": X}, SCHEMA, "no array 'y' ("),
         ("r.npz", {"y": X}, SCHEMA, "no array 'x' ("),
@@ -143,7 +144,7 @@ def test_error_messages(
     else:
         path.write_text(str(content))
     with pytest.raises(DataError) as caught:
-        read_labeled(path, schema, LAST)
+        read_inputs(path, schema, labeled=True)
     assert str(caught.value).startswith(str(path))
     assert message in str(caught.value)
     assert len(str(caught.value).splitlines()) == 1
@@ -152,7 +153,7 @@ def test_error_messages(
 @pytest.mark.parametrize("name", ["no.csv", "no.npz", "no.npy", "no", "."])
 def test_missing_file_error(tmp_path: Path, name: str) -> None:
     with pytest.raises(DataError, match="no such file|no IDX image file"):
-        read_features(tmp_path / name, SCHEMA, LAST)
+        read_inputs(tmp_path / name, SCHEMA)[0]
 
 
 def test_corrupt_npy_error(tmp_path: Path) -> None:
@@ -166,5 +167,5 @@ def test_corrupt_npy_error(tmp_path: Path) -> None:
     ):
         path.write_bytes(data)
         with pytest.raises(DataError) as caught:
-            read_features(path, SCHEMA, LAST)
+            read_inputs(path, SCHEMA)[0]
         assert message in str(caught.value)

@@ -108,7 +108,7 @@ def test_evaluation_uses_the_training_vocabulary(tmp_path: Path) -> None:
     assert as_text(data, np.asarray(rows.x).reshape(-1)) == TEXT[50:74]
     assert as_text(data, rows.y.reshape(-1)) == TEXT[51:75]
     with pytest.raises(DataError, match="paramserver generate"):
-        read_features(other, data.schema, config)
+        read_features(other, data.schema)
     with pytest.raises(DataError, match=r"b\.txt: has 8 characters, but a context length of 8"):
         read_labeled(write_text(tmp_path, TEXT[:8], "b.txt"), data.schema, config)
 

@@ -1,22 +1,25 @@
 """A model trained on a table matches its columns in prediction inputs by name or position."""
 
 import json
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
+import pyarrow as pa
 import pytest
 from safetensors import safe_open
 
 import nodes
-from nodes.data import DataConfig, load_dataset
-from nodes.data.readers.rows import read_features, read_labeled
-from nodes.errors import DataError
+from nodes.cli import model as commands
+from nodes.cli.summary import summary
+from nodes.data.readers.tabular import sql
+from nodes.errors import DataError, ModelError
 from nodes.inference.trained import TrainedModel
-from nodes.models import Model, ModelConfig
-from nodes.models.file import write_model
-from nodes.reports.evaluation import data_layout
-from tests.unit.inference.test_trained import rewrite
+from tests.harness.tables import build_model, feature_names, read_inputs
+from tests.harness.tables import csv_text as text
+from tests.unit.inference.test_trained import edit_metadata
 
 ROWS = 120
 RNG = np.random.default_rng(4)
@@ -29,25 +32,6 @@ TABLE = {
 }
 
 
-def text(table: dict[str, list[object]], *, header: bool = True) -> str:
-    rows = [list(table)] if header else []
-    rows += list(map(list, zip(*table.values(), strict=True)))
-    return "".join(",".join(map(str, row)) + "\n" for row in rows)
-
-
-def build_model(directory: Path, content: str, **data: object) -> TrainedModel:
-    """Save a randomly initialized model for a table, as training would, and load it."""
-    path = directory / "train.csv"
-    path.write_text(content)
-    config = DataConfig.model_validate({"path": path, **data})
-    dataset = load_dataset(config)
-    model = Model.for_dataset(ModelConfig.model_validate({"layers": [{"units": 5}, {}]}), dataset)
-    recipe = json.dumps({"data": {**config.model_dump(mode="json"), "path": None, "source": "csv"}})
-    model_file = directory / "model.safetensors"
-    write_model(model_file, model.initial_weights(3), model, dataset.schema, recipe)
-    return nodes.load(model_file)
-
-
 @pytest.fixture
 def model(tmp_path: Path) -> TrainedModel:
     return build_model(tmp_path, text(TABLE), label="colour")
@@ -55,7 +39,7 @@ def model(tmp_path: Path) -> TrainedModel:
 
 def predict(model: TrainedModel, directory: Path, content: str) -> np.ndarray:
     (directory / "new.csv").write_text(content)
-    return model.predict(read_features(directory / "new.csv", *data_layout(model, None, None)))
+    return model.predict(directory / "new.csv")
 
 
 def test_columns_are_matched_by_name_in_any_order(
@@ -69,8 +53,8 @@ def test_columns_are_matched_by_name_in_any_order(
     more = {"id": range(ROWS), **reordered, "colour": TABLE["colour"], "note": ["x"] * ROWS}
     np.testing.assert_array_equal(predict(model, tmp_path, text(more)), expected)
     assert "ignoring columns not used in training: 'id', 'note'" in capsys.readouterr().err
-    columns = [column.name for column in model.schema.columns]
-    assert (columns, model.schema.label) == (["a", "b", "size", "new"], "colour")
+    columns = [column.name for column in model.schema.table.columns]
+    assert (columns, model.schema.table.label) == (["a", "b", "size", "new"], "colour")
 
 
 @pytest.mark.parametrize(
@@ -118,13 +102,13 @@ def test_headerless_columns_are_matched_by_training_position(
     del features[dropped]
     alone = read_features_of(model, tmp_path, text(features, header=False))
     np.testing.assert_array_equal(alone, expected)
-    with pytest.raises(DataError, match=r"expects 4 \(including those dropped in training"):
+    with pytest.raises(DataError, match=r"expects 4 \(including those left out in training"):
         predict(model, tmp_path, "1,2\n")
 
 
 def test_short_file_uses_the_training_decimal_separator(tmp_path: Path) -> None:
     rows = "".join(f"{i % 9},5;{i % 7},25;{'xy'[i % 2]}\n" for i in range(60))
-    model = build_model(tmp_path, f"a;b;label\n{rows}", decimal=",")
+    model = build_model(tmp_path, f"a;b;label\n{rows}", standardize=False)
     assert read_features_of(model, tmp_path, "a;b\n1,125;1,500\n").tolist() == [[1.125, 1.5]]
 
 
@@ -133,65 +117,46 @@ def test_unknown_category_warns_and_encodes_as_zeros(
 ) -> None:
     table = {**TABLE, "size": ["XXL", *TABLE["size"][1:]]}
     features = read_features_of(model, tmp_path, text(table))
-    assert features[0, 2:6].tolist() == [0, 0, 0, 0]
-    assert features[1, 2:6].tolist() == [0, 1, 0, 0]  # L, M, S, XL
-    assert "'size' has 1 row with a category not seen in training, such as 'XXL'" in (
+    sizes = [name.startswith("size=") for name in feature_names(model.schema)]
+    assert features[:2, sizes].tolist() == [[0, 0, 0, 0], [0, 1, 0, 0]]  # L, M, S, XL
+    assert "categories not seen in training in 'size' (1 row, such as 'XXL')" in (
         capsys.readouterr().err
     )
 
 
 def read_features_of(model: TrainedModel, directory: Path, content: str) -> np.ndarray:
     (directory / "new.csv").write_text(content)
-    return np.asarray(read_features(directory / "new.csv", *data_layout(model, None, None)))
+    return read_inputs(directory / "new.csv", model.schema)[0]
 
 
 def test_label_column_is_matched_by_name(tmp_path: Path, model: TrainedModel) -> None:
     path = tmp_path / "new.csv"
     path.write_text(text({name: TABLE[name] for name in reversed(TABLE)}))
-    rows = read_labeled(path, *data_layout(model, None, None))
-    assert [model.class_names[code] for code in rows.y] == TABLE["colour"]
+    _, y = read_inputs(path, model.schema, labeled=True)
+    assert [model.class_names[code] for code in y] == TABLE["colour"]
     for name in ("truth", "2024"):  # a numeric name takes precedence over an index
         path.write_text(text({**TABLE, "colour": TABLE["size"], name: TABLE["colour"]}))
-        rows = read_labeled(path, *data_layout(model, name, True))
-        assert [model.class_names[code] for code in rows.y] == TABLE["colour"]
+        _, y = read_inputs(path, model.schema, labeled=True, label=name, header=True)
+        assert [model.class_names[code] for code in y] == TABLE["colour"]
     path.write_text(text({name: TABLE[name] for name in ("a", "b", "size", "new")}))
     with pytest.raises(DataError, match="no label column 'colour'"):
-        read_labeled(path, *data_layout(model, None, None))
-
-
-def test_missing_values_use_the_training_mean(tmp_path: Path) -> None:
-    incomplete = {**TABLE, "b": ["", *TABLE["b"][1:]], "size": ["", *TABLE["size"][1:]]}
-    for standardize in (True, False):
-        model = build_model(
-            tmp_path,
-            text(incomplete),
-            label="colour",
-            missing="mean",
-            standardize=standardize,
-            test=0.0,
-        )
-        mean = float(np.mean(TABLE["b"][1:]))
-        given = {"a": 1.0, "b": mean, "size": "", "new": True}
-        expected = model.predict(given)
-        np.testing.assert_allclose(model.predict({**given, "b": None}), expected, rtol=1e-5)
-        actual = predict(model, tmp_path, "a,b,size,new\n1,,,True\n1,NA,,True\n")
-        np.testing.assert_allclose(actual, np.repeat(expected, 2, axis=0), rtol=1e-5)
+        read_inputs(path, model.schema, labeled=True)
 
 
 def test_imputation_warns_if_training_had_no_missing_values(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = build_model(tmp_path, text(TABLE), label="colour", test=0.0)
-    expected = model.predict([[1, float(np.mean(TABLE["b"])), "M", True]])
+    expected = model.predict([[1, float(np.median(TABLE["b"])), "M", True]])
     capsys.readouterr()
     actual = predict(model, tmp_path, "a,b,size,new\n1,,M,True\n")
     np.testing.assert_allclose(actual, expected, rtol=1e-5)
     stderr = capsys.readouterr().err
-    assert "new.csv: imputed 1 missing value ('b': 1) with the training mean" in stderr
+    assert "new.csv: imputed missing values in 'b' (1 row)" in stderr
     single = {"a": 1, "size": "M", "new": True}
-    for empty in (None, np.nan, np.array([NotAvailable()])):
+    for empty in (None, np.nan, [pd.NA]):
         np.testing.assert_array_equal(model.predict({**single, "b": empty}), actual)
-        assert "imputed 1 missing value with the training mean\n" in capsys.readouterr().err
+        assert "data: imputed missing values in 'b' (1 row)\n" in capsys.readouterr().err
     np.testing.assert_array_equal(model.predict([[1, np.nan, "M", True]]), actual)
 
 
@@ -202,17 +167,9 @@ def test_numeric_array_may_contain_nan(tmp_path: Path) -> None:
     np.testing.assert_array_equal(model.predict(np.array([[1, np.nan]])), expected)
 
 
-def test_missing_values_are_rejected_without_stored_means(tmp_path: Path) -> None:
-    model = build_model(tmp_path, text(TABLE), label="colour", standardize=False)
-    with pytest.raises(DataError, match=r"new\.csv: line 2: missing value in column 'b'"):
-        predict(model, tmp_path, "a,b,size,new\n1,,M,True\n")
-    with pytest.raises(DataError, match="missing value in column 'b'"):
-        model.predict({"a": 1, "b": np.array([NotAvailable()]), "size": "M", "new": True})
-
-
 def test_predict_accepts_a_dict(tmp_path: Path, model: TrainedModel) -> None:
     expected = predict(model, tmp_path, text(TABLE))
-    np.testing.assert_array_equal(model.predict({**TABLE, "more": 1}), expected)
+    np.testing.assert_array_equal(model.predict({**TABLE, "more": range(ROWS)}), expected)
     single = {name: column[7] for name, column in TABLE.items()}
     np.testing.assert_array_equal(model.predict(single), expected[7:8])
     assert model.predict_classes(single).tolist() == [model.class_names[expected[7].argmax()]]
@@ -222,23 +179,14 @@ def test_predict_accepts_a_dict(tmp_path: Path, model: TrainedModel) -> None:
         model.predict({**single, "a": [1, 2]})
 
 
-class NotAvailable:
-    """Mimics the comparison behavior of pandas.NA."""
-
-    def __ne__(self, other: object) -> Any:
-        return self
-
-    def __bool__(self) -> bool:
-        raise TypeError("boolean value of NA is ambiguous")
-
-
 def test_invalid_column_values_are_rejected(model: TrainedModel) -> None:
     single = {name: column[7] for name, column in TABLE.items()}
-    for odd, text in (
-        ([[1.0], [2.0, 3.0]], "column 'b' must have one value per row"),
-        (np.array(["2024-01-31"], "M8[ns]"), "column 'b' has dtype datetime64"),
+    for odd, message in (
+        ([[1.0, 2.0]], "column 'b' has the type list"),
+        (np.array(["2024-01-31"], "M8[ns]"), "column 'b' has the type timestamp"),
+        ("high", "data: row 0: column 'b' is 'high', not a number"),
     ):
-        with pytest.raises(DataError, match=text):
+        with pytest.raises(DataError, match=message):
             model.predict({**single, "b": odd})
 
 
@@ -246,22 +194,22 @@ def test_model_without_column_names_rejects_a_dict(tmp_path: Path) -> None:
     model = build_model(
         tmp_path, text(TABLE, header=False).replace("True", "1").replace("False", "0")
     )
-    assert [column.name for column in model.schema.columns] == [""] * 4
     with pytest.raises(DataError, match="trained without column names"):
         model.predict({"a": 1})
 
 
-def test_model_without_column_metadata_reads_columns_in_order(tmp_path: Path) -> None:
-    numbers = {"a": TABLE["a"], "b": TABLE["b"], "colour": TABLE["colour"]}
-    new = build_model(tmp_path, text(numbers), label="colour")
-    with safe_open(new.path, "numpy") as file:
-        metadata = json.loads(file.metadata()["model"])
-    metadata |= {"columns": [], "label": "", "layout": None}
-    rewrite(new.path, {"model": json.dumps(metadata), "checksum": None})
-    old = nodes.load(new.path)
-    assert old.schema.columns == ()
-    actual = predict(old, tmp_path, text(numbers))
-    np.testing.assert_array_equal(actual, new.predict(numbers))
+def test_invalid_pipeline_is_rejected_on_load(model: TrainedModel) -> None:
+    with safe_open(model.path, "numpy") as file:
+        table = json.loads(file.metadata()["model"])["table"]
+    for edits, message in (
+        ({"pipeline": "{}"}, "corrupt: invalid pipeline"),
+        ({"pipeline": table["pipeline"].replace('"XL"', '"XL","XXL"')}, "its pipeline makes"),
+        ({"columns": table["columns"][1:]}, "does not read the table's columns"),
+        ({"label": "other"}, "must list the label"),
+    ):
+        edit_metadata(model.path, table=table | edits)
+        with pytest.raises(ModelError, match=message):
+            nodes.load(model.path)
 
 
 FEATURES = ("a", "b", "size", "new")
@@ -282,23 +230,89 @@ def test_predict_accepts_rows_in_training_order(tmp_path: Path, model: TrainedMo
     assert model.predict_classes(booleans[:1]).tolist() == [model.class_names[expected[0].argmax()]]
 
 
-class Frame:
-    """A minimal stand-in for pandas.DataFrame: named columns that are arrays."""
-
-    def __init__(self, **columns: object) -> None:
-        self._columns = {name: np.array(column) for name, column in columns.items()}
-
-    def keys(self) -> list[str]:
-        return list(self._columns)
-
-    def __getitem__(self, name: str) -> np.ndarray:
-        return self._columns[name]
-
-
-def test_predict_accepts_a_data_frame(tmp_path: Path, model: TrainedModel) -> None:
+@pytest.mark.parametrize(
+    "library", ["pandas", "pyarrow", pytest.param("polars", marks=pytest.mark.integration)]
+)
+def test_data_frames_behave_like_files(tmp_path: Path, model: TrainedModel, library: str) -> None:
     expected = predict(model, tmp_path, text(TABLE))
-    booleans = [value == "True" for value in TABLE["new"]]
-    np.testing.assert_array_equal(model.predict(Frame(**{**TABLE, "new": booleans})), expected)
+    columns = {**dict(reversed(TABLE.items())), "new": [value == "True" for value in TABLE["new"]]}
+    make = pa.table if library == "pyarrow" else pytest.importorskip(library).DataFrame
+    np.testing.assert_array_equal(model.predict(make(columns)), expected)
+    loss = nodes.evaluate(model, tmp_path / "new.csv", device="numpy")["loss"]
+    assert nodes.evaluate(model, make(columns), device="numpy")["loss"] == loss
+    y = columns.pop("colour")
+    assert nodes.evaluate(model, (make(columns), y), device="numpy")["loss"] == loss
+
+
+def test_a_single_row_is_read_with_the_training_types(tmp_path: Path) -> None:
+    days = [f"{day % 28 + 1}/{day // 28 + 1}/2024" for day in range(ROWS)]
+    table = {"day": days, "code": ["007", "7", "x"] * 40, "colour": TABLE["colour"]}
+    model = build_model(tmp_path, text(table))
+    expected = predict(model, tmp_path, text(table))
+    np.testing.assert_array_equal(
+        predict(model, tmp_path, "code,day\n007,4/1/2024\n"), expected[3:4]
+    )
+
+
+def test_rows_are_never_left_out_of_predictions(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model = build_model(tmp_path, text(TABLE), missing="drop", on_error="skip")
+    assert len(predict(model, tmp_path, text({**TABLE, "a": ["", *TABLE["a"][1:]]}))) == ROWS
+    commands.evaluate(model.path, tmp_path / "new.csv", json_=True, device="numpy")
+    printed = capsys.readouterr()
+    assert json.loads(printed.out)["rows"] == ROWS - 1
+    assert "left out 1 of 120 rows with missing values" in printed.err
+    with pytest.raises(DataError, match="line 2: column 'a' is 'x', not a number"):
+        predict(model, tmp_path, text({**TABLE, "a": ["x", *TABLE["a"][1:]]}))
+
+
+def test_a_models_query_runs_only_when_given(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    query = "SELECT a, a / b AS ratio, colour FROM data"
+    model = build_model(tmp_path, text(TABLE), sql=query)
+    expected = model.predict({"a": TABLE["a"], "ratio": np.divide(TABLE["a"], TABLE["b"])})
+    np.testing.assert_array_equal(model.predict(tmp_path / "train.csv", sql=query), expected)
+    np.testing.assert_array_equal(model.predict(TABLE, sql=query), expected)
+    assert nodes.evaluate(model, sql=query, device="numpy")["rows"] == 24
+    monkeypatch.delattr(sql.Query, "__init__")
+    with pytest.raises(DataError, match="trained on: 'ratio' .* derive the columns with --sql"):
+        nodes.load(model.path).predict(tmp_path / "train.csv")
+    with pytest.raises(DataError, match=f"never run implicitly: pass DATA, or --sql '{query}'"):
+        nodes.evaluate(model.path, device="numpy")
+
+
+def test_predict_streams_sparse_rows(tmp_path: Path) -> None:
+    steps = [{"type": "hash", "columns": "size", "features": 50_000}]
+    model = build_model(tmp_path, text(TABLE), pipeline=steps)
+    (tmp_path / "new.csv").write_text(text({name: column * 10 for name, column in TABLE.items()}))
+    tracemalloc.start()
+    try:
+        commands.predict(model.path, tmp_path / "new.csv", tmp_path / "out.npy")
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 10 * ROWS * 50_000 * 4 / 2
+    np.testing.assert_allclose(np.load(tmp_path / "out.npy")[-ROWS:], model.predict(TABLE), 1e-6)
+
+
+def test_failed_prediction_leaves_no_file(tmp_path: Path) -> None:
+    model = build_model(
+        tmp_path, text(TABLE), pipeline=[{"type": "log", "columns": "a", "offset": 9}]
+    )
+    (tmp_path / "new.csv").write_text(text({**TABLE, "a": [*TABLE["a"][1:], -10]}))
+    with pytest.raises(DataError, match="line 121: column 'a' is -10"):
+        commands.predict(model.path, tmp_path / "new.csv", tmp_path / "out.csv")
+    assert not list(tmp_path.glob("out*"))
+
+
+def test_summary_shows_the_pipeline(
+    model: TrainedModel, capsys: pytest.CaptureFixture[str]
+) -> None:
+    summary(str(model.path))
+    lines = [line.split() for line in capsys.readouterr().out.splitlines()]
+    assert ["size", "4", "sparse", "features", "one_hot"] in lines
 
 
 @pytest.mark.parametrize(

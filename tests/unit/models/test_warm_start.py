@@ -1,5 +1,6 @@
 """Warm start from another model's file."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,9 @@ def warm_started(
     weights, first = model.initial_weights(1), model.initial_weights(2)
     schema = Schema("classification", (4,), 2, transform=old)
     write_model(directory / "old.safetensors", weights, model, schema, "{}")
-    message = warm_start(model, directory / "old.safetensors", first, new)
+    message = warm_start(
+        model, directory / "old.safetensors", first, replace(schema, transform=new)
+    )
     return HostForward(model, weights), old, HostForward(model, first), new, message
 
 
@@ -62,7 +65,7 @@ def test_same_standardization_leaves_weights_unchanged(tmp_path: Path, rows: np.
     schema = Schema("classification", (4,), 2, transform=Transform.fit(rows))
     write_model(tmp_path / "old.safetensors", model.initial_weights(1), model, schema, "{}")
     weights = model.initial_weights(2)
-    warm_start(model, tmp_path / "old.safetensors", weights, schema.transform)
+    warm_start(model, tmp_path / "old.safetensors", weights, schema)
     np.testing.assert_array_equal(weights, model.initial_weights(1))
 
 
@@ -74,7 +77,9 @@ def test_characters_are_matched_by_name(tmp_path: Path, vocabulary: str) -> None
     trained, weights = old.initial_weights(1) + np.float32(0.1), new.initial_weights(2)
     schema = Schema("classification", (3,), 4, tuple("abcd"), positions=3)
     write_model(tmp_path / "old.safetensors", trained, old, schema, "{}")
-    message = warm_start(new, tmp_path / "old.safetensors", weights, Transform(), tuple(vocabulary))
+    message = warm_start(
+        new, tmp_path / "old.safetensors", weights, replace(schema, class_names=tuple(vocabulary))
+    )
 
     def logits(model: Model, values: np.ndarray, characters: str) -> np.ndarray:
         a, b = (characters.index(name) for name in "abcd" if name in vocabulary[-2:])

@@ -31,14 +31,18 @@ def test_data_keys_are_inferred_from_a_table(
     data = recipe.data
     assert (recipe.name, data.path) == ("people", tmp_path / "people.csv")
     assert (data.label, data.task) == ("survived", "classification")
-    assert (data.drop, data.missing) == (("id", "name"), "mean")
     lines = capsys.readouterr().err.splitlines()
-    assert len(lines) == 2
+    assert len(lines) == 1
     assert (
         "classification of column 'survived' (the last column; --label selects another)" in lines[0]
     )
     assert "--set data.task=regression predicts numbers" in lines[0]
-    assert "dropped 'id' (row index), 'name' (200 distinct strings); --set" in lines[1]
+    assert [column.name for column in load_dataset(data).schema.table.columns] == [
+        "sex",
+        "age",
+        "fare",
+    ]
+    assert "left out: column 'id' looks like an ID" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -51,7 +55,7 @@ def test_data_keys_are_inferred_from_a_table(
     ],
 )
 def test_task_is_inferred_from_the_label(tmp_path: Path, label: str | int, task: str) -> None:
-    assert infer(tmp_path, data__label=label).data.task == task
+    assert infer(tmp_path, data__label=label, data__missing="drop").data.task == task
 
 
 @pytest.mark.parametrize(("label", "odd"), [("{}", "90+"), ('"${},500"', "$0,500")])
@@ -60,7 +64,8 @@ def test_malformed_numeric_label_is_rejected(tmp_path: Path, label: str, odd: st
     text = f"size,age\n{rows}1,90+\n"
     with pytest.raises(DataError) as caught:
         infer(tmp_path, text)
-    assert f"column 'age' is {odd!r}, not a number: correct it, or predict" in str(caught.value)
+    assert f"column 'age' is {odd!r}, not a number" in str(caught.value)
+    assert str(caught.value).endswith("to predict classes, --set data.task=classification")
     assert infer(tmp_path, text, data__task="classification").data.task == "classification"
 
 
@@ -71,36 +76,6 @@ def test_user_keys_override_inference(tmp_path: Path) -> None:
     assert recipe.train.epochs == 7
 
 
-def test_inferred_drops_extend_user_drops(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert infer(tmp_path, data__drop="fare").data.drop == ("fare", "id", "name")
-    assert infer(tmp_path, data__drop=[]).data.drop == ()
-    assert infer(tmp_path, data__columns="id,age").data.drop == ()
-    sets = ["data.drop=fare"]
-    assert load_recipe(tmp_path / "people.csv", sets=sets, environ={}).config.data.drop[1:] == (
-        "id",
-        "name",
-    )
-
-
-def test_date_columns_are_dropped_and_reported(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    rows = "".join(f"c{i}x,2024-01-{i % 28 + 1:02},{i * 3},{i % 2}\n" for i in range(300))
-    recipe = infer(tmp_path, f"customer_id,signup,size,churn\n{rows}")
-    assert recipe.data.drop == ("customer_id", "signup")
-    assert (
-        "'customer_id' (300 distinct strings), 'signup' (dates); convert" in capsys.readouterr().err
-    )
-    assert load_dataset(recipe.data).features == 1
-
-
-def test_malformed_numeric_column_is_not_dropped(tmp_path: Path) -> None:
-    rows = "".join(f"${i}.5,{i * 3},{i % 2}\n" for i in range(60))
-    assert infer(tmp_path, f"price,size,label\n{rows}$7,x,1\n").data.drop == ()
-
-
 def test_a_table_may_have_any_suffix(tmp_path: Path) -> None:
     assert infer(tmp_path, name="adult.data").data.kind == "csv"
     with pytest.raises(ConfigurationError, match=r"not a recipe, add --set data\.source=csv"):
@@ -108,12 +83,6 @@ def test_a_table_may_have_any_suffix(tmp_path: Path) -> None:
     sets = ["data.source=csv"]
     data = load_recipe(tmp_path / "adult.test", sets=sets, environ={}).config.data
     assert (data.path, data.label) == (tmp_path / "adult.test", "survived")
-
-
-def test_decimal_commas_are_kept_in_the_recipe(tmp_path: Path) -> None:
-    rows = "".join(f"{i % 9},5;{i % 7};{'xy'[i % 2]}\n" for i in range(60))
-    assert infer(tmp_path, f"a;b;label\n{rows}").data.decimal == ","
-    assert infer(tmp_path).data.decimal is None
 
 
 def test_larger_tables_get_fewer_epochs_and_larger_batches(tmp_path: Path) -> None:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 from scipy.sparse import csr_array
+from sklearn.datasets import load_svmlight_file
 
-from nodes.data.readers.libsvm import LibsvmFile
 from tests.unit.solvers.vectors import Array
 
 
@@ -15,11 +15,9 @@ class LogisticRegression:
     """The sum of the losses, plus half the squared norm of the weights; the last weight is the bias."""
 
     def __init__(self, path: Path) -> None:
-        file = LibsvmFile(path)
-        table = file.read(file.names)
-        *features, labels = (table.columns[name].values for name in file.names)
+        features, labels = load_svmlight_file(str(path))
         signs = np.where(labels > 0, 1, -1)
-        rows = np.column_stack([*features, np.ones(len(labels))]) * signs[:, None]
+        rows = np.column_stack([features.toarray(), np.ones(len(labels))]) * signs[:, None]
         self.rows = csr_array(rows.astype(np.float32))
         self.columns = csr_array(self.rows.T)
         self.size = rows.shape[1]

@@ -23,6 +23,9 @@ class Frame:
             columns. In a mapping, a scalar is a column with one row.
         name: What messages call it.
 
+    Attributes:
+        table: The columns in Arrow's format.
+
     Raises:
         DataError: ``data`` is not a table, or its columns differ in length.
     """
@@ -40,16 +43,16 @@ class Frame:
             if len(set(map(len, columns))) > 1:
                 lengths = (f"{key!r}: {len(c)}" for key, c in zip(names, columns, strict=True))
                 raise DataError(f"{name}: columns have different lengths ({', '.join(lengths)})")
-            self._table = pa.table(columns, names=list(names))
+            self.table = pa.table(columns, names=list(names))
         elif hasattr(data, "__arrow_c_stream__"):
             table = pa.table(data)
-            self._table = table.rename_columns(list(unique_names(table.column_names)))
+            self.table = table.rename_columns(list(unique_names(table.column_names)))
         else:
             raise DataError(
                 f"{name}: expected a data frame, an Arrow table or a dict of columns, not "
                 f"{type(data).__name__}"
             )
-        self.names = tuple(self._table.column_names)
+        self.names = tuple(self.table.column_names)
         if not self.names:
             raise DataError(f"{name}: has no columns")
 
@@ -62,7 +65,7 @@ class Frame:
     def identity(self) -> str:
         """A digest of the contents."""
         digest = hashlib.sha256()
-        for batch in self._batches(self._table.replace_schema_metadata()):
+        for batch in self._batches(self.table.replace_schema_metadata()):
             sink = pa.BufferOutputStream()
             with pa.ipc.new_stream(sink, batch.schema) as writer:
                 writer.write_batch(batch)
@@ -74,7 +77,7 @@ class Frame:
 
     def scan(self, columns: Sequence[str], reject: Reject) -> Iterator[pa.RecordBatch]:
         """Yield the rows; see `Part.scan`."""
-        return self._batches(self._table.select(columns))
+        return self._batches(self.table.select(columns))
 
     def locate(self, row: int) -> str:
         """Return the row's zero-based position."""
@@ -85,13 +88,6 @@ class Frame:
         rows = max(1, len(table) * BATCH_BYTES // max(table.get_total_buffer_size(), BATCH_BYTES))
         for start in range(0, len(table), rows):
             yield pa.concat_batches(table.slice(start, rows).to_batches())
-
-
-def is_frame(data: object) -> bool:
-    """Return True for a table in memory, as opposed to an array or a path."""
-    return isinstance(data, Mapping) or (
-        hasattr(data, "__arrow_c_stream__") and hasattr(data, "columns")
-    )
 
 
 def _to_arrow(values: Any, location: str) -> pa.Array | pa.ChunkedArray:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import islice
 from typing import Protocol, Self
 
 import pyarrow as pa
 
 from nodes.data.readers.tabular.columns import ColumnConverter, Kind
 from nodes.data.readers.tabular.parsing import ParsedTable
-from nodes.data.readers.tabular.parts import Part, ReadOptions
+from nodes.data.readers.tabular.parts import Part, ReadOptions, Reject
 from nodes.errors import DataError
 from paramserver.base.wording import echo
+
+HEAD_PARTS = 4
 
 
 class Origin(Protocol):
@@ -99,6 +102,20 @@ class TableSource:
     def named(self) -> bool:
         """False for a file without a header."""
         return self._readable[0].named
+
+    @property
+    def decimal_comma(self) -> bool:
+        """True if a text file writes numbers as in 1,5. It may be known only after parsing."""
+        return any(getattr(part, "decimal_comma", False) for part in self._readable)
+
+    def first_values(self, name: str) -> pa.Array | None:
+        """Return the first batch of a column as it is stored, or None if it has none."""
+        part = next(part for part in self._readable if name in part.names)
+        return next((batch[name] for batch in part.scan([name], lambda _: None)), None)
+
+    def head(self) -> TableSource:
+        """Return a table with only the first batch of each of the first few files."""
+        return TableSource(_Head(self._origin, self._readable[:HEAD_PARTS]), self._options)
 
     def select(
         self,
@@ -209,3 +226,30 @@ class TableSource:
                     "if day and month are the other way around, write them as in 2024-01-31"
                 )
         return parsed
+
+
+class _Head:
+    """The `Origin` of the first batches of some parts of another."""
+
+    skipped = 0
+
+    def __init__(self, origin: Origin, parts: Sequence[Part]) -> None:
+        self.name, self.identity, self.has_types = origin.name, origin.identity, origin.has_types
+        self.parts = [_FirstBatch(part) for part in parts]
+
+    def check_unchanged(self) -> None:
+        """Do nothing: whoever reads the whole table checks."""
+
+
+class _FirstBatch:
+    """A `Part` that ends after another's first batch."""
+
+    def __init__(self, part: Part) -> None:
+        self._part = part
+        self.name, self.names, self.named = part.name, part.names, part.named
+
+    def scan(self, columns: Sequence[str], reject: Reject) -> Iterator[pa.RecordBatch]:
+        return islice(self._part.scan(columns, reject), 1)
+
+    def locate(self, row: int) -> str:
+        return self._part.locate(row)

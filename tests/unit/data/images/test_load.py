@@ -284,15 +284,15 @@ def test_prediction_images_match_the_training_format(pillow: Any, photos: Path) 
     write_images(pillow, photos, "cat", "dog", color=True)
     data = load(photos)
     np.testing.assert_array_equal(
-        read_features(photos / "cat" / "3.png", data.schema, ANY)[0].reshape(3, 4, 6)[:, 0, 0], 3
+        read_features(photos / "cat" / "3.png", data.schema)[0].reshape(3, 4, 6)[:, 0, 0], 3
     )
     rows = read_labeled(photos, data.schema, ANY)
     assert (rows.x.shape, rows.y.tolist()) == ((10, 72), [0] * 5 + [1] * 5)
     small = Schema("classification", (2, 3), 2, ("cat", "dog"), Transform(scale=1 / 16))
-    x = read_features(photos, small, ANY)
+    x = read_features(photos, small)
     assert x.shape == (10, 6)
     assert x[-1, -1] == pytest.approx(100 * 16 / 255)
     with pytest.raises(DataError, match="has no labels: pass a directory of images by class"):
         read_labeled(photos / "cat" / "3.png", data.schema, ANY)
     with pytest.raises(DataError, match="the model was not trained on images"):
-        read_features(photos, Schema("classification", (4,), 2), ANY)
+        read_features(photos, Schema("classification", (4,), 2))

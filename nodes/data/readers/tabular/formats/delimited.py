@@ -16,7 +16,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nodes.data.readers.csv.text import encoding_error, is_plain_utf8, open_text
 from nodes.data.readers.tabular import cells, engine
 from nodes.data.readers.tabular.formats.dialect import (
     DECIMAL_COMMA,
@@ -32,6 +31,7 @@ from nodes.data.readers.tabular.formats.records import (
 )
 from nodes.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.data.readers.tabular.spool import no_space_error
+from nodes.data.readers.text_files import encoding_error, is_plain_utf8, open_text
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
 
@@ -64,7 +64,7 @@ class CsvFile:
         if dialect is None:
             raise DataError(f"{path}: contains no rows")
         self._dialect = dialect
-        self._decimal_comma = dialect.decimal == ","
+        self.decimal_comma = dialect.decimal == ","
         self._may_use_decimal_comma = known.decimal is None and dialect.delimiter != ","
         skipped = "".join(lines[: dialect.skip_lines])
         self._regular = (
@@ -156,9 +156,9 @@ class CsvFile:
         """Normalize newlines and decimal commas."""
         if cells.contains(strings, "\r"):
             strings = pc.replace_substring_regex(strings, r"\r\n?", "\n")
-        if (self._decimal_comma or self._may_use_decimal_comma) and cells.contains(strings, ","):
-            self._decimal_comma = self._decimal_comma or _has_decimal_commas(strings)
-            if self._decimal_comma:
+        if (self.decimal_comma or self._may_use_decimal_comma) and cells.contains(strings, ","):
+            self.decimal_comma = self.decimal_comma or _has_decimal_commas(strings)
+            if self.decimal_comma:
                 number = pc.match_substring_regex(strings, r"^\s*[+-]?\d*,\d+([eE][+-]?\d+)?\s*$")
                 strings = pc.if_else(number, pc.replace_substring(strings, ",", "."), strings)
         return strings

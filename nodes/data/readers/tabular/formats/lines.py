@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nodes.data.readers.csv.text import encoding_error, open_text
+from nodes.data.readers.text_files import encoding_error, open_text
 
 LineNumbers = npt.NDArray[np.int64]
 

@@ -1,1 +1,0 @@
-"""The CSV reader, which detects the delimiter, header, decimal separator and compression."""

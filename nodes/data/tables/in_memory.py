@@ -1,0 +1,127 @@
+"""Converts in-memory rows and data frames to tables."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from nodes.data.readers.arrays import is_frame
+from nodes.data.readers.tabular.frames import Frame
+from nodes.data.schema import TableSchema
+from nodes.data.tables.selection import list_names
+from nodes.errors import DataError
+from paramserver.base.wording import pluralize
+from paramserver.errors import NotReady, UserError
+
+DEFAULT_LABEL = "label"
+
+
+def rows_to_columns(rows: Any, known: TableSchema) -> dict[str, object]:
+    """Transpose an array or a list of rows to a dict of named columns.
+
+    A row has the training table's columns in order, without the label: all, or only those in use.
+
+    Raises:
+        DataError: ``rows`` is not a list of rows, or a row has the wrong length.
+    """
+    used = [column.name for column in known.columns]
+    names = [name for name in known.names if name != known.label]
+    expected = pluralize(len(names), "value") + (f": {list_names(names)}" if known.named else "")
+    kinds = (list, tuple, np.ndarray)
+    if isinstance(rows, np.ndarray) and rows.ndim == len(names) == 1:
+        rows = rows[:, None]
+    if isinstance(rows, np.ndarray) and rows.ndim != 2:
+        rows = ()
+    if not isinstance(rows, kinds) or not len(rows) or not all(isinstance(r, kinds) for r in rows):
+        raise DataError(f"expected a list of rows, each with {expected}")
+    if len(rows[0]) == len(used) < len(names):
+        names = used
+    for number, row in enumerate(rows):
+        if len(row) != len(names):
+            raise DataError(
+                f"row {number} has {pluralize(len(row), 'value')}, but the model expects {expected}"
+            )
+    columns = rows.T if isinstance(rows, np.ndarray) else map(list, zip(*rows, strict=True))
+    return dict(zip(names, columns, strict=True))
+
+
+def to_table(data: object, name: str = "data") -> pa.Table:
+    """Convert a data frame or a dict of columns to Arrow; see `Frame`."""
+    return Frame(data, name).table
+
+
+def with_labels(x: object, y: Any, label: str | None = None) -> tuple[pa.Table, str]:
+    """Return the data frame ``x`` with the labels ``y`` as its last column, and that column's name.
+
+    Args:
+        x: The features.
+        y: One label per row, or regression targets [rows, targets].
+        label: The name for the column; by default that of ``y``, if it has one that is not taken.
+
+    Raises:
+        DataError: The lengths differ.
+    """
+    table = to_table(x)
+    if label is None:
+        name = getattr(y, "name", None)
+        label = name.strip() if isinstance(name, str) and name.strip() else DEFAULT_LABEL
+        if label in table.column_names and label != DEFAULT_LABEL:
+            raise DataError(f"data: the label {label!r} is also a column of x: drop it from x")
+        while label in table.column_names:
+            label += "_"
+    elif label in table.column_names:
+        table = table.drop_columns(label)
+    if is_frame(y) or (isinstance(y, np.ndarray) and y.ndim == 2):
+        columns = to_table(y).columns if is_frame(y) else list(y.T)
+        y = columns[0] if len(columns) == 1 else np.stack(columns, axis=1)
+    column = to_table({label: y})[0]
+    if len(column) != len(table):
+        raise DataError(f"data: y has {len(column):,} rows, but x has {len(table):,}")
+    return table.append_column(label, column), label
+
+
+def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
+    """Write in-memory tables to new Parquet files, so that a run can be resumed and evaluated.
+
+    Args:
+        data: A data frame with a label column, or ``(x, y)`` or ``(x, y, x_test, y_test)`` with
+            data frames as the features.
+        paths: The files to create, for the training rows and for any test rows.
+
+    Returns:
+        The recipe values that load the files, by dotted key.
+
+    Raises:
+        DataError: ``data`` is not a table.
+        UserError: A file already exists.
+        NotReady: The disk is full, or the directory is not writable.
+    """
+    keys: dict[str, object] = {"data.source": "parquet"}
+    if is_frame(data):
+        tables = [to_table(data)]
+    else:
+        table, label = with_labels(*data[:2])
+        tables = [table, with_labels(data[2], data[3], label)[0]] if len(data) > 2 else [table]
+        keys["data.label"] = label
+    for key, table, path in zip(("data.path", "data.test_path"), tables, paths, strict=False):
+        keys[key] = str(path)
+        try:
+            with path.open("xb") as file:
+                pq.write_table(table.replace_schema_metadata(), file)
+        except FileExistsError:
+            raise UserError(f"{path} already exists: use another run directory") from None
+        except BaseException as error:
+            path.unlink(missing_ok=True)
+            if isinstance(error, OSError):
+                raise NotReady(
+                    f"cannot write {path}: {error.strerror}: check the free space and permissions"
+                ) from error
+            if isinstance(error, pa.ArrowException):
+                raise DataError(f"data: cannot be stored as Parquet: {error}") from None
+            raise
+    return keys

@@ -1,0 +1,81 @@
+"""Opens whatever a user passes to a model as a table: a file, a data frame, arrays or rows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from nodes.data.config import DataConfig
+from nodes.data.readers import npz
+from nodes.data.readers.arrays import is_frame
+from nodes.data.readers.numpy_files import read_npy
+from nodes.data.readers.rows import PREFERRED_SPLITS
+from nodes.data.readers.tabular.opening import open_frame, open_table
+from nodes.data.readers.tabular.parts import ReadOptions
+from nodes.data.schema import Schema
+from nodes.data.tables.in_memory import rows_to_columns, with_labels
+from nodes.data.tables.model_inputs import ModelInputs
+from nodes.errors import DataError
+
+
+def open_for_model(
+    data: Any,
+    schema: Schema,
+    config: DataConfig,
+    *,
+    labeled: bool,
+    label: str | int | None = None,
+    sql: str | None = None,
+) -> ModelInputs:
+    """Open a table for prediction or evaluation.
+
+    Args:
+        data: A path, a data frame or a dict of columns. For a model trained on a table also rows in
+            the order of its columns, or, if ``labeled``, ``(x, y)``.
+        schema: The model's schema.
+        config: The format keys, `missing` and `on_error`.
+        labeled: Read the labels too.
+        label: The label column, if it is not where it was in training.
+        sql: A query to run over the table first.
+
+    Raises:
+        DataError: The data is missing or invalid, or does not match the model.
+    """
+    known, name = schema.table, "data"
+    keys: dict[str, object] = {} if labeled else {"on_error": "error"}  # each row needs its answer
+    if known is not None and config.decimal is None and known.decimal_comma:
+        keys["decimal"] = ","  # a short file may not show it
+    config = config.model_copy(update=keys)
+    expected = [column.name for column in known.columns] if known and known.named else []
+    options = ReadOptions(config, expected, inference=True)
+    if isinstance(data, Path):
+        name = str(data)
+        if data.suffix.lower() not in (".npy", ".npz"):
+            table = open_table(data, options, sql=sql)
+            return ModelInputs(table, schema, config, labeled=labeled, label=label)
+        data = _read_arrays(data, labeled=labeled)
+    if known is not None:
+        x, y = data if labeled and not is_frame(data) else (data, None)
+        if isinstance(x, Mapping) and not known.named:
+            raise DataError("the model was trained without column names: pass an array of rows")
+        if not is_frame(x):
+            x = rows_to_columns(x, known)
+        data = x
+        if y is not None:
+            data, label = with_labels(x, y, known.label if known.named else "label")
+    table = open_frame(data, options, name=name, sql=sql)
+    return ModelInputs(table, schema, config, labeled=labeled, label=label)
+
+
+def _read_arrays(path: Path, *, labeled: bool) -> Any:
+    if path.suffix.lower() == ".npy":
+        if labeled:
+            raise DataError(f"{path}: has no labels: pass a table or an .npz file")
+        return read_npy(path)
+    if not labeled:
+        return npz.read_x(path, PREFERRED_SPLITS)[1]
+    (_, x), (_, y) = npz.read_xy(path, PREFERRED_SPLITS)
+    return x, np.asarray(y)

@@ -1,0 +1,62 @@
+"""Tables as datasets and as model files, without running a cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+import nodes
+from nodes.data import DataConfig, Dataset, Schema, load_dataset
+from nodes.data.tables.model_inputs import load_pipeline
+from nodes.inference.inputs import InputOptions, open_inputs
+from nodes.inference.trained import TrainedModel
+from nodes.models import Model, ModelConfig
+from nodes.models.file import write_model
+from nodes.recipe.loading import load_recipe
+
+
+def csv_text(table: Mapping[str, Sequence[Any] | np.ndarray], *, header: bool = True) -> str:
+    """Return columns as CSV, without any quoting."""
+    rows = [*([list(table)] if header else []), *zip(*table.values(), strict=True)]
+    return "".join(",".join(map(str, row)) + "\n" for row in rows)
+
+
+def load_text(path: Path, content: str | bytes, base: Schema | None = None, **keys: Any) -> Dataset:
+    """Write a file, and load it with some `data` keys."""
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    return load_dataset(DataConfig.model_validate({"path": path, **keys}), base)
+
+
+def feature_names(schema: Schema) -> list[str]:
+    """Return the names of the features of a table."""
+    assert schema.table is not None
+    return load_pipeline(schema.table).feature_names()
+
+
+def read_inputs(
+    data: object, schema: Schema, *, labeled: bool = False, label: Any = None, **keys: Any
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the preprocessed features that a model would get, and the labels if ``labeled``."""
+    options = InputOptions(DataConfig.model_validate({"source": "digits", **keys}), label)
+    with open_inputs(data, schema, options, labeled=labeled) as inputs:
+        xs, ys = zip(*inputs.batches, strict=True)
+    return np.concatenate(xs), np.concatenate(ys) if labeled else np.empty(0)
+
+
+def build_model(directory: Path, content: str, **data: Any) -> TrainedModel:
+    """Save a randomly initialized model for a CSV table, as training would, and load it."""
+    path = directory / "train.csv"
+    path.write_text(content)
+    network = {"layers": [{"units": 5, "activation": "tanh"}, {}]}
+    document = {"data": {"path": str(path), **data}, "model": network}
+    recipe = load_recipe(document, environ={}).config
+    dataset = load_dataset(recipe.data)
+    model = Model.for_dataset(ModelConfig.model_validate(network), dataset)
+    file, stored = directory / "model.safetensors", json.dumps(recipe.dump_for_model())
+    write_model(file, model.initial_weights(3), model, dataset.schema, stored)
+    (directory / "result.json").write_text(json.dumps({"settings": recipe.dump()}))
+    return nodes.load(file)
