@@ -18,6 +18,7 @@ nav:
   - How-to guides:
       - how-to/recipes.md
       - how-to/data.md
+      - how-to/table-files.md
       - how-to/pipelines.md
       - how-to/images.md
       - how-to/models.md

@@ -21,8 +21,9 @@ MAX_WORD_FRACTION = 0.1
 """If a smaller fraction of a column's distinct values are not numbers or dates, those are errors."""
 DECISIVE_ROWS = 10_000
 """The number of rows after which a column that looks like text is taken to be text."""
-MAX_DISTINCT = 100_000
-"""Distinct values are counted among this many."""
+MAX_WORDS = 100_000
+MAX_REMEMBERED = 500
+"""The number of distinct values that are kept per column, to count them across small batches."""
 
 
 class UnsupportedType(Exception):
@@ -65,7 +66,8 @@ class ColumnConverter:
         self._lossy = False
         self._plain = True
         self._words: set[str] = set()
-        self._parsed: list[pa.Array] = []
+        self._remembered = pa.array([], pa.float64())
+        self._distinct = 0
 
     @property
     def ambiguous(self) -> bool:
@@ -90,7 +92,7 @@ class ColumnConverter:
         Raises:
             UnsupportedType: The column's type is not supported, or differs between batches.
         """
-        values = _simplify(values)
+        values = simplify(values)
         invalid = None
         if values.null_count == len(values):
             values = pa.nulls(len(values))
@@ -132,9 +134,9 @@ class ColumnConverter:
         if self.kind == "text":
             return cells.normalize_text(strings), None
         values, invalid = self._parse_kind(strings)
-        if (room := MAX_DISTINCT - sum(map(len, self._parsed))) > 0:
-            self._parsed.append(values.drop_null()[:room])
-        if invalid is not None and not self._required and len(self._words) < MAX_DISTINCT:
+        if not self._required and (invalid is not None or self._rows < DECISIVE_ROWS):
+            self._count_distinct(values if invalid is not None else values[:MAX_REMEMBERED])
+        if invalid is not None and not self._required and len(self._words) < MAX_WORDS:
             self._words.update(pc.unique(strings.filter(invalid)).to_pylist())
             if self._rows + len(strings) >= DECISIVE_ROWS and self._is_text():
                 self._become_text()
@@ -184,6 +186,9 @@ class ColumnConverter:
         if not self._infer:
             self._become_text()
             return
+        if not strings.null_count and _are_plain_numbers(strings[:SAMPLE_VALUES]):
+            self.kind = "number"
+            return
         sample = _sample(strings)
         if not len(sample):
             return
@@ -196,15 +201,27 @@ class ColumnConverter:
         else:
             self._become_text()
 
+    def _count_distinct(self, values: pa.Array) -> None:
+        """Update the estimate of the number of distinct values that parsed."""
+        found = pc.unique(values.drop_null())
+        if pa.types.is_timestamp(found.type):
+            found = found.cast(pa.int64())
+        found = found.cast(pa.float64(), safe=False)
+        known = pc.unique(pa.concat_arrays([self._remembered, found]))
+        self._remembered = pa.concat_arrays([known[:MAX_REMEMBERED]])  # a slice would keep it all
+        self._distinct = max(self._distinct, len(known))
+        if 2 * len(found) > len(values) > MAX_REMEMBERED:  # continuous, so it grows with the rows
+            self._distinct = max(
+                self._distinct, len(found) + self._rows * len(found) // len(values)
+            )
+
     def _is_text(self) -> bool:
         """Return True if the strings that did not parse are too many to be mistakes."""
         if not self._words or self.kind == "text":
             return False
         if self._lossless or self.kind == "boolean":
             return True
-        parsed = [part.cast(pa.string()) for part in self._parsed]
-        distinct = pc.count_distinct(pa.chunked_array(parsed, pa.string())).as_py()
-        words = len(self._words)
+        distinct, words = self._distinct, len(self._words)
         few = distinct <= FEW_VALUES and self.kind == "number"
         return few or words >= MAX_WORD_FRACTION * (distinct + words)
 
@@ -222,6 +239,12 @@ class ColumnConverter:
             raise UnsupportedType(f"both {self.type} and {other}")
 
 
+def _are_plain_numbers(strings: pa.Array) -> bool:
+    """A shortcut for the usual column, which matters in tables with thousands of them."""
+    numbers = cells.cast_numbers(strings, integers=False)
+    return numbers is not None and bool(np.isfinite(numbers.to_numpy()).all())
+
+
 def _sample(strings: pa.Array) -> pa.Array:
     """Return the first distinct strings that are not missing values."""
     sample = pc.unique(cells.without_missing(strings[:DECISIVE_ROWS])).drop_null()
@@ -230,7 +253,7 @@ def _sample(strings: pa.Array) -> pa.Array:
     return sample[:SAMPLE_VALUES]
 
 
-def _simplify(values: pa.Array) -> pa.Array:
+def simplify(values: pa.Array) -> pa.Array:
     """Cast values to the one type of their family."""
     if pa.types.is_dictionary(values.type):
         values = values.dictionary.cast(_simple_type(values.type.value_type), safe=False).take(
@@ -299,11 +322,11 @@ def _beyond_float32(values: pa.Array) -> pa.Array | None:
     numbers = values.flatten() if is_list else values
     if not pa.types.is_floating(numbers.type):
         return None
-    large = pc.greater(pc.abs(numbers), FLOAT32_MAX).fill_null(False)
-    if not pc.any(large).as_py():
+    large = np.abs(numbers.to_numpy(zero_copy_only=False)) > FLOAT32_MAX
+    if not large.any():
         return None
     if not is_list:
-        return large
+        return pa.array(large)
     mask = np.zeros(len(values), np.bool_)
     mask[pc.list_parent_indices(values).filter(large).to_numpy()] = True
     return pa.array(mask)

@@ -11,7 +11,7 @@ from pathlib import Path
 import duckdb
 import pyarrow as pa
 
-MEMORY_LIMIT = "400MB"
+QUERY_MEMORY = "400MB"
 """Fixed, because the order of a result without ORDER BY can depend on when DuckDB spills."""
 MAX_THREADS = 2
 """More would only wait for the consumer, and each needs buffers."""
@@ -21,7 +21,9 @@ BATCH_BYTES = 16 << 20
 
 def connect() -> duckdb.DuckDBPyConnection:
     """Connect to the database that parses files. It is shared, because opening one takes 30 ms."""
-    return _parser().cursor().execute("SET enable_progress_bar = false")
+    connection = _parser().cursor()
+    # The buffer lets DuckDB parse the next batch while the caller converts this one.
+    return connection.execute("SET enable_progress_bar = false; SET streaming_buffer_size = '32MB'")
 
 
 @contextlib.contextmanager
@@ -29,24 +31,25 @@ def private_database(scratch: Path | None) -> Iterator[duckdb.DuckDBPyConnection
     """Open a database with one thread that spills to a directory under ``scratch``."""
     with (
         tempfile.TemporaryDirectory(prefix="paramserver-", dir=scratch) as spill,
-        _open(1, spill) as connection,
+        _open(1, QUERY_MEMORY, spill) as connection,
     ):
         yield connection
 
 
 @functools.cache
 def _parser() -> duckdb.DuckDBPyConnection:
-    return _open(MAX_THREADS, "")
+    # No limit: a scan's memory does not grow with its rows, but is reserved for each column.
+    return _open(MAX_THREADS, "-1", "")
 
 
-def _open(threads: int, spill: str) -> duckdb.DuckDBPyConnection:
+def _open(threads: int, memory_limit: str, spill: str) -> duckdb.DuckDBPyConnection:
     connection = duckdb.connect(
         config={
             "autoinstall_known_extensions": False,
             "autoload_known_extensions": False,
             "python_enable_replacements": False,
             "enable_external_file_cache": False,
-            "memory_limit": MEMORY_LIMIT,
+            "memory_limit": memory_limit,
             "temp_directory": spill,
             "threads": threads,
         }

@@ -218,6 +218,7 @@ class TableSource:
             if not any(converter.stale for converter in self._converters.values()):
                 break
             parsed.close()
+        pa.default_memory_pool().release_unused()
         parsed.report(self.name)
         for name, converter in self._converters.items():
             if converter.ambiguous:

@@ -11,11 +11,11 @@ import pyarrow as pa
 
 from paramserver.errors import NotReady
 
-MEMORY_BYTES = 64 << 20
+MEMORY_BYTES = 16 << 20
 
 
 class Spool:
-    """A sequence of batches, whose schemas may differ.
+    """A sequence of batches, whose schemas may differ but have no dictionary types.
 
     The file has no name, so that it disappears even if the process is killed.
 
@@ -27,8 +27,7 @@ class Spool:
         self._directory = directory
         folder = str(directory) if directory is not None else None
         self._file = tempfile.SpooledTemporaryFile(MEMORY_BYTES, dir=folder)  # noqa: SIM115
-        self._offsets: list[int] = []
-        self._end = 0
+        self._batches: list[tuple[pa.Schema, int]] = []
         self.close = weakref.finalize(self, self._file.close)
 
     def append(self, batch: pa.RecordBatch) -> None:
@@ -37,21 +36,20 @@ class Spool:
         Raises:
             NotReady: The disk is full.
         """
-        sink = pa.BufferOutputStream()
-        with pa.ipc.new_stream(sink, batch.schema) as writer:
-            writer.write_batch(batch)
         try:
-            size = self._file.write(sink.getvalue())
+            size = self._file.write(batch.serialize())
             self._file.flush()
         except OSError as error:
             raise no_space_error(self._directory, error) from None
-        self._offsets.append(self._end)
-        self._end += size
+        schema = self._batches[-1][0] if self._batches else None
+        self._batches.append((schema if schema == batch.schema else batch.schema, size))
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:
-        for start, end in zip(self._offsets, [*self._offsets[1:], self._end], strict=False):
-            self._file.seek(start)
-            yield pa.ipc.open_stream(self._file.read(end - start)).read_next_batch()
+        offset = 0
+        for schema, size in self._batches:
+            self._file.seek(offset)
+            offset += size
+            yield pa.ipc.read_record_batch(pa.py_buffer(self._file.read(size)), schema)
 
 
 def no_space_error(directory: Path | None, error: OSError) -> NotReady:

@@ -12,6 +12,7 @@ import duckdb
 import pyarrow as pa
 
 from nodes.data.readers.tabular import engine
+from nodes.data.readers.tabular.columns import simplify
 from nodes.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.data.readers.tabular.source import TableSource
 from nodes.data.readers.tabular.spool import Spool
@@ -103,7 +104,7 @@ class Query:
                 )
                 names = unique_names(connection.sql(self._sql).columns)
                 for batch in engine.stream(connection, self._sql):
-                    spool.append(batch.rename_columns(names))
+                    spool.append(pa.record_batch([simplify(c) for c in batch.columns], names))
             except duckdb.PermissionException:
                 raise DataError(f"data.sql: cannot open files itself: {_FILE_ADVICE}") from None
             except duckdb.Error as error:

@@ -21,7 +21,8 @@ def orders(tmp_path: Path) -> Path:
 def test_join_window_and_filter(orders: Path) -> None:
     sql = """
         SELECT city, month(day) AS month, sum(amount) OVER (PARTITION BY id) AS total, code,
-               id::VARCHAR AS name, count(*) OVER () AS n, 1.1 AS decimal
+               id::VARCHAR AS name, count(*) OVER () AS n, 1.1 AS decimal,
+               city::ENUM('Graz', 'Linz') AS kind
         FROM data JOIN 'customers.csv' ON customer = id WHERE day > '2024-01-01' ORDER BY day;
     """
     assert read(orders, sql=sql) == {
@@ -32,6 +33,7 @@ def test_join_window_and_filter(orders: Path) -> None:
         "name": ["1", "2", "1"],
         "n": [3] * 3,
         "decimal": [1.1] * 3,
+        "kind": ["Graz", "Linz", "Graz"],
     }
     before = source(orders, sql=sql).identity
     write(orders.with_name("customers.csv"), "id;city\n1;Wien\n")

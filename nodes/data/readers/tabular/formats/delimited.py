@@ -137,10 +137,11 @@ class CsvFile:
             f"delim = {engine.literal(self._dialect.delimiter)}, skip = {skip_lines}, "
             f"""columns = {{{types}}}, quote = '"', escape = '"', header = false, """
             "auto_detect = false, strict_mode = true, compression = 'none', "
-            f"hive_partitioning = false, max_line_size = {MAX_ROW_BYTES}"
+            f"hive_partitioning = false, max_line_size = {MAX_ROW_BYTES}, "
+            f"buffer_size = {4 * MAX_ROW_BYTES})"
         )
         with engine.connect() as connection:
-            for batch in engine.stream(connection, query + ")"):
+            for batch in engine.stream(connection, query):
                 yield batch.rename_columns(self.names)
 
     def _is_suspect(self, strings: pa.Array) -> bool:
