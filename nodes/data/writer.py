@@ -256,20 +256,18 @@ class BlockWriter:
         block, moments = group[rows], None
         low, high = self._feature_range(block)
         if self._config.reconstruct:
-            moments = Moments.of(block.x.to_dense(scale=self._scale(block)))
+            moments = Moments.of(block.features(self._schema.transform))
         elif not self._classes:
             moments = Moments.of(block.y)
         return _Written(self._write(block.tensors(), len(block)), low, high, moments)
 
-    def _scale(self, block: Block) -> float:
-        return 1.0 if block.x.dense.dtype == np.float32 else self._schema.transform.scale
-
     def _feature_range(self, block: Block) -> tuple[float, float]:
         """Return the range of a block's features; raise DataError if any value is not finite."""
-        dense, sparse, scale = block.x.dense, block.x.sparse, self._scale(block)
-        if dense.dtype != np.float32 and self._schema.transform.mean is not None:
-            dense = self._schema.transform.apply(np.stack([dense.min(axis=0), dense.max(axis=0)]))
-        ends = [float(dense.min()) * scale, float(dense.max()) * scale] if dense.size else []
+        dense, sparse = block.x.dense, block.x.sparse
+        if dense.dtype != np.float32:
+            extremes = np.stack([dense.min(axis=0), dense.max(axis=0)])
+            dense = self._schema.transform.apply(extremes)
+        ends = [float(dense.min()), float(dense.max())] if dense.size else []
         if sparse is not None:
             ends += [float(sparse.values.min(initial=0)), float(sparse.values.max(initial=0))]
         if not np.isfinite(ends).all() or not np.isfinite(block.y).all():

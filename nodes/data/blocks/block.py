@@ -20,6 +20,8 @@ import numpy.typing as npt
 
 from nodes.data.blocks.manifest import Manifest
 from nodes.data.encoded import Encoded, Rows, Sparse, take
+from nodes.data.transforms.scaling import Transform
+from paramserver.base.arrays import Floats
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 
@@ -58,6 +60,14 @@ class Block:
         """Stack the rows of one or more blocks."""
         x = Encoded.concatenate([part.x for part in parts])
         return Block(x, np.concatenate([part.y for part in parts]))
+
+    def features(self, transform: Transform, out: Floats | None = None) -> Floats:
+        """Return the model's inputs [rows, features]; ``transform`` applies only to integers."""
+        if self.x.dense.dtype == np.float32:
+            return self.x.to_dense(out)
+        if transform.mean is not None:
+            return transform.apply(self.x.dense, out)
+        return self.x.to_dense(out, transform.scale)
 
     def tensors(self) -> Tensors:
         """Return the tensors of the block's file."""

@@ -108,7 +108,7 @@ class Split:
         """Read all labels, or all targets as the model sees them, into memory."""
         y, done = self._label_buffer(len(self)), 0
         for rows in self._range(0, len(self)):
-            x = rows.x.to_dense(scale=self.scale) if self._manifest.reconstruct else None
+            x = rows.features(self._schema.transform) if self._manifest.reconstruct else None
             self._decode_labels(rows, x, y[done : done + len(rows)])
             done += len(rows)
         return y
@@ -133,11 +133,7 @@ class Split:
             start = end
 
     def _decode(self, rows: Block, x: Floats, y: npt.NDArray[Any]) -> None:
-        if self._manifest.dtype != "float32" and self._schema.transform.mean is not None:
-            self._schema.transform.apply(rows.x.dense, x)  # pixels are stored as bytes
-        else:
-            rows.x.to_dense(x, self.scale)
-        self._decode_labels(rows, x, y)
+        self._decode_labels(rows, rows.features(self._schema.transform, x), y)
 
     def _decode_labels(self, rows: Block, x: Floats | None, y: npt.NDArray[Any]) -> None:
         if self._manifest.reconstruct:

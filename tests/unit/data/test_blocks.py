@@ -131,6 +131,19 @@ def test_sparse_rows_stay_sparse_whatever_the_batches(rng: np.random.Generator) 
     assert data.manifest.feature_range == (0, 1999)
 
 
+def test_reconstruction_targets_are_the_standardized_pixels(rng: np.random.Generator) -> None:
+    x = rng.integers(0, 256, (1000, 9), np.uint8)
+    schema = Schema("classification", (9,), 2, transform=scaling.Transform.fit(x))
+    with BlockWriter("rows", DataConfig(source="iris", reconstruct=True), schema) as blocks:
+        blocks.add("train", Encoded(x), np.arange(1000) % 2)
+        data = blocks.finish()
+    found, y = read(data, 0, 0, 1000)
+    np.testing.assert_array_equal(y, found)
+    np.testing.assert_array_equal(data.train_y[data.order(1, 0)], found)
+    assert data.manifest.targets.variance == pytest.approx((1,) * 9)
+    assert data.manifest.feature_range == (found.min(), found.max())
+
+
 def test_blocks_are_safetensors_files() -> None:
     data = sorted_rows()
     block = data.test.blocks[0]
