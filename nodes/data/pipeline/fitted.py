@@ -174,21 +174,6 @@ class FittedPipeline(Section):
             problem = f"{'.'.join(map(str, first['loc']))}: {first['msg']}".removeprefix(": ")
             raise DataError(f"invalid pipeline: {' '.join(problem.split())[:300]}") from None
 
-    @property
-    def text_columns(self) -> list[str]:
-        """The inputs that a source must pass as text, so that 007 stays 007 and "$5" is no error."""
-        return [source.name for source in self.inputs if source.needs_text]
-
-    @property
-    def number_columns(self) -> list[str]:
-        """The inputs that a source can parse as numbers."""
-        return [s.name for s in self.inputs if s.kind == "number" and not s.needs_text]
-
-    @property
-    def date_formats(self) -> dict[str, str]:
-        """The inputs that a source can parse as dates, with their formats."""
-        return {s.name: s.format for s in self.inputs if s.kind == "date" and not s.needs_text}
-
     @cached_property
     def schemas(self) -> list[dict[str, Column]]:
         """The columns before the first stage and after each stage, in the order of `inputs`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
@@ -123,7 +123,14 @@ def _infer_strings(name: str, array: pa.Array) -> ColumnType:
     unique = len(distinct) > FEW_VALUES and _rarely_repeat(counts)
     if len(cells):
         if (number := _number_format(name, cells, unique=unique)) is not None:
-            return _infer_numbers(number, array)
+            inferred = _infer_numbers(number, array)
+            signs = pc.unique(pc.extract_regex(cells, r"(?P<sign>\p{Sc})").drop_null().field(0))
+            if len(signs) > 1:
+                remark = (
+                    f"mixes currencies ({' '.join(signs.to_pylist())}), which are not converted"
+                )
+                return replace(inferred, remark=remark)
+            return inferred
         if (date := infer_date_format(name, cells)) is not None:
             return date
     if len(distinct) == 1 and counts[0] == len(array):

@@ -51,12 +51,6 @@ class Input(Section):
     format: Annotated[str, Field(max_length=64)] = cells.ISO
     invalid: Literal["error", "missing"] = "error"
 
-    @property
-    def needs_text(self) -> bool:
-        """True if a source's own parsing would change or reject cells that `read` accepts."""
-        formatted = self.decimal is not None or self.unit or self.invalid == "missing"
-        return self.kind in ("category", "text") or bool(formatted)
-
     def read(self, array: pa.Array | pa.ChunkedArray, report: Report) -> Value:
         """Convert a column to the values of `kind`.
 

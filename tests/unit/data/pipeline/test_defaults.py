@@ -157,3 +157,8 @@ def test_wide_tables_share_a_budget_of_features_but_keep_their_hours(rng):
 def test_a_column_of_only_rare_categories_is_named():
     pipeline = fit({"c": [f"c{n // 2}" for n in N], "x": [n % 3 for n in N]})
     assert pipeline.notes == ("column 'c' has no value frequent enough for a feature",)
+
+
+def test_mixed_currencies_are_named():
+    (note,) = fit({"price": [f"{'$€'[n % 2]}{n}.5" for n in N]}).notes
+    assert note == "column 'price' mixes currencies ($ €), which are not converted"
