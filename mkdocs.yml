@@ -19,6 +19,7 @@ nav:
       - how-to/recipes.md
       - how-to/data.md
       - how-to/table-files.md
+      - how-to/analyze.md
       - how-to/pipelines.md
       - how-to/images.md
       - how-to/models.md

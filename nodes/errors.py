@@ -2,6 +2,7 @@
 
 UserError                 exit code 2
 ├── DataError             a data file is missing, malformed or incompatible
+│   └── EmptySplit        the data has too few rows for a validation split
 └── ModelError            a model is invalid, or does not match its data
 """
 
@@ -12,6 +13,10 @@ from paramserver.errors import UserError
 
 class DataError(UserError):
     """A data file is missing, malformed or incompatible. The message names the file and line."""
+
+
+class EmptySplit(DataError):
+    """The fraction `data.validation` of the data is less than one row."""
 
 
 class ModelError(UserError):

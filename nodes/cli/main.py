@@ -15,6 +15,11 @@ EXAMPLES = """\
 {0} COMMAND --help     show a command's options"""
 COMMANDS = {
     "Train and use models": {
+        "analyze": LazyCommand(
+            "nodes.cli.analyze:analyze",
+            "Describe a dataset before training on it.",
+            "{0} analyze mine.csv --label price",
+        ),
         "train": LazyCommand(
             "nodes.cli.train:train",
             "Train a model, or resume a run.",

@@ -10,7 +10,7 @@ import numpy.typing as npt
 from nodes.data.blocks.manifest import SplitName
 from nodes.data.config import DataConfig
 from nodes.data.sampling import TEST_SPLIT_STREAM, VALIDATION_SPLIT_STREAM, shuffle
-from nodes.errors import DataError
+from nodes.errors import EmptySplit
 
 TRAIN, VALIDATION, TEST = 0, 1, 2
 SPLIT_CODES: dict[SplitName, int] = {"train": TRAIN, "validation": VALIDATION, "test": TEST}
@@ -38,7 +38,7 @@ class Splitter:
         sizes: The number of rows that each split gets.
 
     Raises:
-        DataError: The requested validation split would be empty.
+        EmptySplit: The requested validation split would be empty.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class Splitter:
             "test": sum(self._test.held),
         }
         if fraction and not self.sizes["validation"]:
-            raise DataError(
+            raise EmptySplit(
                 f"{name}: data.validation = {fraction:g} gives an empty validation split: "
                 "increase it"
             )

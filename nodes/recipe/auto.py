@@ -5,38 +5,43 @@ Each choice is printed together with the key that overrides it. Keys that the us
 
 from __future__ import annotations
 
-import math
+import contextlib
 import shlex
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data import load_dataset
+from nodes.data import Dataset, load_dataset
 from nodes.data.config import TABLE_SOURCES, DataConfig
 from nodes.data.readers.npz import read_y
 from nodes.data.remote.mirror import local_sources
 from nodes.data.sources import resolve_paths
-from nodes.errors import DataError
+from nodes.errors import DataError, EmptySplit, ModelError
+from nodes.models.file import read_model
+from nodes.recipe.config import Recipe
 from nodes.recipe.image_defaults import infer_directory_recipe
+from nodes.recipe.table_defaults import PATIENCE, DataSize, default_model, default_training
 from paramserver.base.wording import echo, pluralize, suppress_echo
 
 MAX_INTEGER_CLASSES = 20
 """An integer label with more distinct values than this is treated as a regression target."""
 TEXT_RECIPE = "charlm-transformer"
 """The bundled recipe to suggest for plain text."""
-TARGET_STEPS = 1000
-"""Enough training steps for most tables. Small tables overfit with more."""
-EPOCH_RANGE = (5, 100)
+VALIDATION = 0.1
+MIN_VALIDATION_ROWS = 20
+"""Fewer rows are too noisy to choose an epoch by, and are better trained on."""
 
 
-def infer_recipe(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
-    """Choose a model and training settings for a dataset.
+def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> dict[str, Any]:
+    """Choose a model and training settings for a dataset, which is prepared for that.
 
     Args:
-        config: The `data` section so far.
+        recipe: The recipe so far.
         given: The dotted keys that the user set.
+        own_model: The user's own model will replace the chosen one.
 
     Returns:
         A recipe document, without the data's path.
@@ -44,45 +49,81 @@ def infer_recipe(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
     Raises:
         DataError: The file is unreadable or plain text, or its label column is ambiguous.
     """
-    with local_sources(resolve_paths(config)) as local:
-        return _infer_recipe(local, config, given)
+    config, solves = recipe.data, recipe.train.solver is not None
+    if config.kind == "images":
+        with local_sources(resolve_paths(config)) as local:
+            return infer_directory_recipe(local, given)
+    data = infer_task(config, given)
+    validates = not solves and not {"data.validation", "data.validation_path"} & set(given)
+    # The data's notes are printed when training finds it in the cache.
+    with _explain_plain_text(config), suppress_echo():
+        dataset = _load_validated(config.model_copy(update=data)) if validates else None
+        if dataset is None:
+            dataset = load_dataset(config.model_copy(update=data))
+        else:
+            data["validation"] = VALIDATION
+    size, inherited = DataSize.of(dataset), _inherited_model(recipe.model.weights)
+    own_model = own_model or inherited is not None
+    document = {
+        "data": data,
+        "model": inherited or default_model(size, deterministic=solves),
+        "train": default_training(size, recipe.train, own_model=own_model),
+    }
+    if len(dataset.validation) and not solves:
+        document["early_stopping"] = {"patience": PATIENCE, "restore_best": True}
+    return document
 
 
-def _infer_recipe(config: DataConfig, source: DataConfig, given: Collection[str]) -> dict[str, Any]:
-    """Infer from the local files ``config``. Datasets are loaded from ``source``, as training will."""
+def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
+    """Return `data.label` and `data.task` as far as they must be inferred, and print them.
+
+    Raises:
+        DataError: As in `infer_recipe`.
+    """
     if config.kind == "text":
         raise DataError(f"{config.path}: plain text needs a language model: {_text_hint(config)}")
     if config.kind in TABLE_SOURCES:
-        try:
-            data = _infer_table_keys(config, given)
-            with suppress_echo():  # its notes are printed when training finds it in the cache
-                rows = load_dataset(source.model_copy(update=data)).examples
-        except DataError as error:
-            if config.source is None and config.path and config.path.suffix.lower() == ".txt":
-                raise DataError(
-                    f"{error}; if this is plain text, it needs a language model: {_text_hint(config)}"
-                ) from None
-            raise
-    elif config.kind == "images":
-        return infer_directory_recipe(config, given)
-    else:
-        infer_task = config.kind == "npz" and not {"data.task", "data.classes"} & set(given)
-        data = _infer_npz_task(config) if infer_task else {}
-        with suppress_echo():
-            rows = load_dataset(source.model_copy(update=data)).examples
-    batch_size = 16 if rows < 1000 else 32 if rows < 10_000 else 128 if rows < 100_000 else 512
-    units = (32, 16) if rows < 10_000 else (128, 64)
-    min_epochs, max_epochs = EPOCH_RANGE
-    return {
-        "data": data,
-        "model": {"layers": [*({"units": width} for width in units), {}], "init": "he"},
-        "train": {
-            "optimizer": "adam",
-            "learning_rate": 0.002,
-            "batch_size": batch_size,
-            "epochs": min(max(math.ceil(TARGET_STEPS * batch_size / rows), min_epochs), max_epochs),
-        },
-    }
+        with _explain_plain_text(config), local_sources(resolve_paths(config)) as local:
+            return _infer_table_keys(local, given)
+    if config.kind == "npz" and not {"data.task", "data.classes"} & set(given):
+        with local_sources(resolve_paths(config)) as local:
+            return _infer_npz_task(local)
+    return {}
+
+
+def _load_validated(config: DataConfig) -> Dataset | None:
+    """Load a dataset with a validation split; None if it has too few rows for one."""
+    try:
+        dataset = load_dataset(config.model_copy(update={"validation": VALIDATION}))
+    except EmptySplit:
+        return None
+    return dataset if len(dataset.validation) >= MIN_VALIDATION_ROWS else None
+
+
+def _inherited_model(weights: Path | None) -> dict[str, Any] | None:
+    """Return the layers of the model to fine-tune: those for the new data's size may differ."""
+    try:
+        config = read_model(weights).model.config if weights is not None else None
+    except ModelError:  # it may be another program's file; the warm start reports any problem
+        return None
+    if config is None or config.outputs is not None:
+        return None
+    model = config.model_dump(mode="json", exclude_none=True)
+    model["layers"][-1].pop("units", None)  # the classes may differ
+    return {key: value for key, value in model.items() if key not in ("loss", "weights")}
+
+
+@contextlib.contextmanager
+def _explain_plain_text(config: DataConfig) -> Iterator[None]:
+    """Add a hint to an error about a .txt file that was taken for a table."""
+    try:
+        yield
+    except DataError as error:
+        if config.source is None and config.path and config.path.suffix.lower() == ".txt":
+            raise DataError(
+                f"{error}; if this is plain text, it needs a language model: {_text_hint(config)}"
+            ) from None
+        raise
 
 
 def _text_hint(config: DataConfig) -> str:

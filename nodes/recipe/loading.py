@@ -54,6 +54,7 @@ def load_recipe(
     flags: Mapping[str, object] | None = None,
     environ: Mapping[str, str] | None = None,
     model: ModelConfig | None = None,
+    data_only: bool = False,
 ) -> LoadedConfig[Recipe]:
     """Load and validate a recipe.
 
@@ -68,6 +69,8 @@ def load_recipe(
         flags: Typed overrides by dotted key. None values are ignored.
         environ: The environment variables; `os.environ` by default.
         model: A model that replaces the recipe's.
+        data_only: Infer only the label and the task, which needs no pass over the data. A missing
+            model is then a placeholder.
 
     Returns:
         The recipe, and the source of each key's value.
@@ -107,13 +110,18 @@ def load_recipe(
             document["data"] = {**document.get("data", {}), "pipeline": steps}
             preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
     if "model" not in document:
-        from nodes.recipe.auto import infer_recipe  # slow to import
+        from nodes.recipe.auto import infer_recipe, infer_task  # slow to import
 
         given = {key for key, source in preliminary.provenance.items() if source != DEFAULT}
-        inferred = infer_recipe(with_absolute_paths(preliminary.config).data, given)
-        if preliminary.config.train.solver is not None:
+        known = with_absolute_paths(preliminary.config)
+        inferred: dict[str, Any] = (
+            {"data": infer_task(known.data, given), "model": {"layers": [{}]}}
+            if data_only
+            else infer_recipe(known, given, own_model=model is not None)
+        )
+        if known.train.solver is not None:
             inferred["train"] = {}  # the inferred keys apply only to optimizers
-        for section in ("data", "train"):
+        for section in inferred:
             inferred[section] |= document.get(section, {})
         others = {key: document[key] for key in document if key not in inferred}
         document = {**inferred, **others, **model_override}

@@ -31,6 +31,7 @@ from scripts.benchmarks.suites import (
     scheduler,
     start,
     step,
+    tables,
     train,
     wire,
 )
@@ -52,6 +53,7 @@ SUITES: dict[str, Suite] = {
         memory.SUITE,
         faults.SUITE,
         start.SUITE,
+        tables.SUITE,
         data.SUITE,
     )
 }

@@ -102,7 +102,7 @@ def test_arrays_without_a_recipe_get_a_network(
     nodes.train((x, y), epochs=3, progress=False, output="two")
     for recipe in prepared:
         assert (recipe.name, recipe.data.task, recipe.train.epochs) == ("data", task, 3)
-        assert [layer.units for layer in recipe.model.layers] == [32, 16, None]
+        assert [layer.units for layer in recipe.model.layers] == [64, 64, None]
     assert len(prepared) == 2
 
 

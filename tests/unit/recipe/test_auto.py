@@ -1,15 +1,18 @@
 """Recipes inferred from a data file."""
 
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 
 from nodes.data import load_dataset
 from nodes.errors import DataError
-from nodes.recipe.config import Recipe
+from nodes.recipe.config import Recipe, TrainConfig
 from nodes.recipe.loading import load_recipe, recipe_name
+from nodes.recipe.table_defaults import DataSize, default_model, default_training
 from paramserver.errors import ConfigurationError
+from tests.harness.cluster import plan_of, recipe_of
 from tests.harness.images import write_shapes
 
 PEOPLE = "id,name,sex,age,fare,survived\n" + "".join(
@@ -87,7 +90,7 @@ def test_a_table_may_have_any_suffix(tmp_path: Path) -> None:
 
 def test_larger_tables_get_fewer_epochs_and_larger_batches(tmp_path: Path) -> None:
     rows = [f"{i * 0.37 % 1:.3f},{i % 2}\n" for i in range(20_000)]
-    small, large = (infer(tmp_path, "".join(rows[:count])).train for count in (200, 20_000))
+    small, large = (infer(tmp_path, "".join(rows[:count])).train for count in (50, 20_000))
     assert small.epochs > large.epochs
     assert small.batch_size < large.batch_size
 
@@ -140,3 +143,55 @@ def test_paths_under_data_root_stay_relative(
     monkeypatch.chdir(other)
     data = load_recipe("people.csv", environ={"PARAMSERVER_DATA": str(root)}).config.data
     assert data.path == other / "people.csv", "the current directory takes precedence"
+
+
+def numbers(rows: int) -> str:
+    return "x,y\n" + "".join(f"{i * 0.37 % 1:.3f},{i % 2}\n" for i in range(rows))
+
+
+def test_early_stopping_needs_enough_validation_rows(tmp_path: Path) -> None:
+    recipe = infer(tmp_path, numbers(400), early_stopping__patience=3)
+    assert recipe.data.validation == 0.1
+    assert (recipe.early_stopping.patience, recipe.early_stopping.restore_best) == (3, True)
+    without = [infer(tmp_path, numbers(rows)) for rows in (4, 100)]
+    without.append(infer(tmp_path, numbers(400), data__validation=0.0))
+    without.append(infer(tmp_path, numbers(400), train__solver="lbfgs"))
+    for recipe in without:
+        stopping = recipe.early_stopping
+        assert (recipe.data.validation, stopping.patience, stopping.restore_best) == (
+            0,
+            None,
+            False,
+        )
+
+
+def test_a_recipe_without_a_model_keeps_its_own_sections(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text(numbers(400))
+    document = {
+        "data": {"path": str(tmp_path / "a.csv")},
+        "train": {"epochs": 7, "batch_size": 32},
+        "early_stopping": {"patience": 2},
+    }
+    recipe = load_recipe(document, environ={}).config
+    assert recipe.early_stopping.patience == 2
+    assert recipe.train.learning_rate.steps == 7 * 288 // 32, "the schedule ends with the run"
+
+
+def test_fine_tuning_keeps_the_layers_of_the_model(tmp_path: Path) -> None:
+    task = plan_of(recipe_of(model__layers=[{"units": 5}, {"units": 10}])).task
+    task.save(tmp_path / "m.safetensors", task.model.initial_weights(0), {})
+    recipe = infer(tmp_path, numbers(50), model__weights=str(tmp_path / "m.safetensors"))
+    assert [layer.units for layer in recipe.model.layers] == [5, None]
+
+
+def test_defaults_scale_with_the_data() -> None:
+    def choose(rows: int, features: int, norm: float) -> dict[str, Any]:
+        size = DataSize(rows, features, 2, norm, "classification")
+        return default_model(size) | default_training(size, TrainConfig(), own_model=False)
+
+    tiny, huge, wide = choose(20, 4, 3), choose(50_000_000, 30, 24), choose(9000, 1 << 17, 4)
+    assert tiny["learning_rate"]["steps"] >= 400
+    assert (huge["epochs"], huge["batch_size"]) == (2, 1024)
+    assert huge["l1"] < wide["l1"] < tiny["l1"]
+    assert huge["learning_rate"]["start"] < wide["learning_rate"]["start"]
+    assert wide["layers"] == [{"units": 64}, {"type": "dropout", "rate": 0.2}, {}]

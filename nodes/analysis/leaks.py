@@ -1,0 +1,148 @@
+"""Finds columns that give the label away, alone or in a simple formula. NumPy only."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from paramserver.base.arrays import Doubles
+
+MIN_ROWS = 30
+MIN_DEPENDENCE = 0.98
+"""The share of the label's variation that a single column must explain."""
+MIN_FORMULA_R2 = 0.9999
+"""A formula must be exact but for rounding: a good linear model is not a leak."""
+MAX_TERMS = 5
+MAX_CANDIDATES = 256
+
+
+@dataclass(frozen=True)
+class Leak:
+    """Columns from which the label follows.
+
+    Attributes:
+        columns: Their names.
+        score: The share of the label's variation that they explain, up to 1.
+        formula: The label in terms of the columns, if it is a sum or a product.
+    """
+
+    columns: tuple[str, ...]
+    score: float
+    formula: str | None = None
+
+
+def find_leaks(
+    numbers: Mapping[str, Doubles],
+    categories: Mapping[str, Doubles],
+    label: Doubles,
+    *,
+    classes: bool,
+) -> list[Leak]:
+    """Return the likely leaks in a sample of rows.
+
+    Args:
+        numbers: The ordered columns [rows], NaN if missing.
+        categories: The unordered columns [rows], as codes.
+        label: The class code or target [rows]; none is missing.
+        classes: True for classification.
+    """
+    if len(label) < MIN_ROWS or label.min() == label.max():
+        return []
+    # Shuffled, so that ties do not keep the order of a file that is sorted by its label.
+    order = np.random.default_rng(0).permutation(len(label))
+    target = (label if classes else _ranks(label))[order]
+    leaks = []
+    for name, values in {**numbers, **categories}.items():
+        score = _dependence(values[order], target, ordered=name in numbers, classes=classes)
+        if score >= MIN_DEPENDENCE:
+            leaks.append(Leak((name,), score))
+    if not classes:
+        alone = {leak.columns[0] for leak in leaks}
+        others = {name: values for name, values in numbers.items() if name not in alone}
+        formula = _find_formula(others, label, product=False)
+        formula = formula or _find_formula(others, label, product=True)
+        leaks += [formula] if formula is not None else []
+    return leaks
+
+
+def _ranks(values: Doubles) -> Doubles:
+    ranks: Doubles = np.searchsorted(np.sort(values), values).astype(np.float64)
+    return ranks
+
+
+def _dependence(values: Doubles, label: Doubles, *, ordered: bool, classes: bool) -> float:
+    """Return how much less the labels of neighbors in ``values`` differ than those of random rows.
+
+    It is 1 for any function of the column and about 0 for noise, without a model to overfit
+    (Chatterjee 2021, "A new coefficient of correlation"). Being missing counts as a value.
+    """
+    values = np.nan_to_num(values, nan=np.inf)
+    order = np.argsort(values, kind="stable")
+    values, label = values[order], label[order]
+    pairs, boundaries = values[1:] == values[:-1], 0
+    counts = np.unique(label, return_counts=True)[1]
+    if pairs.mean() < 0.9 and ordered:
+        pairs[:], boundaries = True, len(counts) - 1
+    elif pairs.mean() < 0.5:
+        return 0.0
+    steps = np.diff(label)[pairs]
+    if not classes:
+        return float(1 - np.square(steps).mean() / (2 * label.var()))
+    expected = len(steps) * (1 - np.square(counts / len(label)).sum())
+    if expected < 10 * max(boundaries, 1):  # so few changes of class could be chance
+        return 0.0
+    return float(1 - max(np.count_nonzero(steps) - boundaries, 0) / expected)
+
+
+def _find_formula(numbers: Mapping[str, Doubles], label: Doubles, *, product: bool) -> Leak | None:
+    """Return the few columns of which the label is a weighted sum or, by logarithms, a product."""
+    columns = dict(list(numbers.items())[: min(MAX_CANDIDATES, len(label) // 5)])
+    if product:
+        rows = label > 0
+        columns = {name: _log(values[rows]) for name, values in columns.items()}
+        label = np.log(label[rows])
+    columns = {name: v for name, v in columns.items() if len(np.unique(v[~np.isnan(v)])) > 1}
+    if not columns:
+        return None
+    names, x = list(columns), np.stack(list(columns.values()), axis=1)
+    x = x - np.nanmean(x, axis=0)
+    scale = np.nanstd(x, axis=0)
+    x /= scale
+    # A fit to all columns at once also finds a difference whose terms say nothing by themselves.
+    ranking = np.argsort(-np.abs(_fit(np.nan_to_num(x), label)[0]), kind="stable")
+    for count in range(1, min(MAX_TERMS, len(names)) + 1):
+        chosen = np.sort(ranking[:count])
+        complete = ~np.isnan(x[:, chosen]).any(axis=1)
+        if complete.sum() < max(MIN_ROWS, len(label) // 2):
+            return None
+        weights, score = _fit(x[:, chosen][complete], label[complete])
+        if score >= MIN_FORMULA_R2:
+            terms = dict(zip((names[i] for i in chosen), weights / scale[chosen], strict=True))
+            return Leak(tuple(terms), score, _format(terms, product=product))
+    return None
+
+
+def _log(values: Doubles) -> Doubles:
+    logarithms: Doubles = np.log(np.where(values > 0, values, np.nan))
+    return logarithms
+
+
+def _fit(x: Doubles, y: Doubles) -> tuple[Doubles, float]:
+    """Return the least-squares weights [columns] of a fit with an intercept, and its R²."""
+    x, y = x - x.mean(axis=0), y - y.mean()
+    weights = np.linalg.lstsq(x, y, rcond=None)[0].astype(np.float64)
+    total = float(y @ y)
+    return weights, 1 - float(np.square(y - x @ weights).sum()) / total if total else 0.0
+
+
+def _format(terms: Mapping[str, float], *, product: bool) -> str:
+    """Return a formula such as "a - 2 * b" or "a / b", without its constant."""
+    parts = []
+    for name, weight in sorted(terms.items(), key=lambda term: term[1] < 0):
+        size = f"{abs(weight):.3g}"
+        term = name if size == "1" else f"{name}^{size}" if product else f"{size} * {name}"
+        parts.append(f"{('*/' if product else '+-')[int(weight < 0)]} {term}")
+    text = " ".join(parts)
+    return f"1 {text}" if text.startswith("/") else text.removeprefix("+ ").removeprefix("* ")

@@ -1,0 +1,199 @@
+"""Compares the accuracy of `paramserver train FILE`, without a recipe, with scikit-learn's."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+
+from paramserver.errors import NotReady
+from scripts.benchmarks.harness.frameworks import load
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case, Row
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.training_run import (
+    RUN_TIMEOUT,
+    log_tail,
+    set_options,
+    start_training,
+    terminate,
+)
+
+SPLITS = 5
+TEST_FRACTION = 0.2
+METRICS = {"AUC": "roc_auc", "R2": "r2", "accuracy": "accuracy"}
+TOLERANCES = {"AUC": 0.02, "R2": 0.05}
+"""How far below the better baseline the defaults may be."""
+MIN_TEXT_ACCURACY = 0.87
+DATE_PARTS = ("year", "month", "weekday", "hour")
+
+
+@dataclass(frozen=True)
+class Table:
+    """A CSV file in ``$PARAMSERVER_DATA/tables`` whose last column is the label.
+
+    Attributes:
+        name: Its name without the suffix.
+        unit: The metric.
+        header: Whether it has a header line; only the splitting and the baselines are told.
+        leaks: Columns that give the label away, which every contender leaves out.
+        ids: Columns that the baselines leave out.
+        dates: Columns that the baselines get as date parts.
+    """
+
+    name: str
+    unit: str
+    header: bool = True
+    leaks: tuple[str, ...] = ()
+    ids: tuple[str, ...] = ()
+    dates: tuple[str, ...] = ()
+
+
+TABLES = (
+    Table("german", "AUC", header=False),
+    Table("telco", "AUC", ids=("customerID",)),
+    Table("adult", "AUC", header=False),
+    Table("bikeshare", "R2", leaks=("casual", "registered"), dates=("datetime",)),
+)
+
+
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Train on each table that is present, and report the mean test metric over its splits."""
+    root = Path(os.environ.get("PARAMSERVER_DATA", ""))
+    splits = settings.rounds_or(SPLITS, quick=1)
+    with TemporaryDirectory(prefix="bench-") as scratch:
+        for table in TABLES[:1] if settings.quick else TABLES:
+            path = root / "tables" / f"{table.name}.csv"
+            if _is_wanted(Case(table.name, table.unit), path, reporter):
+                reporter.add(await _compare(table, path, splits, Path(scratch), settings, reporter))
+        train, test = root / "banking77/train.csv", root / "banking77/test.csv"
+        if not settings.quick and _is_wanted(Case("banking77", "accuracy"), train, reporter):
+            reporter.show_progress("banking77", 1, 1)
+            ours = await _train(train, test, {}, Path(scratch) / "banking77", settings)
+            other = await asyncio.to_thread(_score_words, train, test)
+            scores = {"linear": [other]}
+            reporter.add(_row("banking77", "accuracy", [ours["accuracy"]], scores))
+
+
+def _is_wanted(case: Case, path: Path, reporter: Reporter) -> bool:
+    if reporter.selects(case) and not path.is_file():
+        reporter.note(f"{case.name} is skipped: {path} not found; set PARAMSERVER_DATA")
+    return reporter.selects(case) and path.is_file()
+
+
+async def _compare(
+    table: Table, path: Path, splits: int, scratch: Path, settings: Settings, reporter: Reporter
+) -> Row:
+    lines = (await asyncio.to_thread(path.read_text)).strip().splitlines()
+    head, rows = lines[: table.header], lines[table.header :]
+    ours: list[float] = []
+    baselines: dict[str, list[float]] = {}
+    for seed in range(splits):
+        reporter.show_progress(table.name, seed + 1, splits)
+        order, held = np.random.default_rng(seed).permutation(len(rows)), TEST_FRACTION * len(rows)
+        test, train = (scratch / f"{table.name}-{seed}-{split}.csv" for split in ("test", "train"))
+        for file, part in zip((test, train), np.split(order, [round(held)]), strict=True):
+            file.write_text("\n".join([*head, *(rows[index] for index in part), ""]))
+        keys = {"data.drop": list(table.leaks)} if table.leaks else {}
+        metrics = await _train(train, test, keys, scratch / f"{table.name}-{seed}", settings)
+        ours.append(metrics[METRICS[table.unit]])
+        for name, score in (await asyncio.to_thread(_score_baselines, table, train, test)).items():
+            baselines.setdefault(name, []).append(score)
+    return _row(table.name, table.unit, ours, baselines)
+
+
+async def _train(
+    train: Path, test: Path, keys: Mapping[str, object], output: Path, settings: Settings
+) -> Any:
+    """Run `paramserver train` on a file, and return its test metrics."""
+    options = set_options({"data.test_path": str(test), "device.select": settings.device, **keys})
+    log = output.with_suffix(".log")
+    process = await start_training(str(train), options, settings.cores, output, log)
+    try:
+        async with asyncio.timeout(RUN_TIMEOUT):
+            out, _ = await process.communicate()
+    except TimeoutError:
+        raise NotReady(f"paramserver train {train} timed out after {RUN_TIMEOUT:g} s") from None
+    finally:
+        await terminate(process)
+    if process.returncode != 0:
+        raise NotReady(f"paramserver train exited with code {process.returncode}: {log_tail(log)}")
+    return json.loads(out)["metrics"]
+
+
+def _score_baselines(table: Table, train: Path, test: Path) -> dict[str, float]:
+    """Fit scikit-learn's linear model and gradient boosting, with their default settings."""
+    pandas, linear, trees = map(load, ("pandas", "sklearn.linear_model", "sklearn.ensemble"))
+    options = {"header": 0 if table.header else None, "skipinitialspace": True}
+    frames = [pandas.read_csv(path, **options).rename(columns=str) for path in (train, test)]
+    x, fitted = pandas.concat(frames, ignore_index=True), len(frames[0])
+    y = x.pop(x.columns[-1])
+    x = x.drop(columns=[*table.leaks, *table.ids])
+    for name in table.dates:
+        moments = pandas.to_datetime(x.pop(name)).dt
+        x = x.assign(**{part: getattr(moments, part).astype(str) for part in DATE_PARTS})
+    numbers = x.select_dtypes("number")
+    numbers = ((numbers - numbers[:fitted].mean()) / numbers[:fitted].std()).fillna(0)
+    categories = x.drop(columns=numbers.columns).astype("category")
+    regression = table.unit == "R2"
+    contenders = {
+        "linear": (
+            linear.Ridge() if regression else linear.LogisticRegression(max_iter=1000),
+            numbers.join(pandas.get_dummies(categories)),
+        ),
+        "boosting": (
+            trees.HistGradientBoostingRegressor(random_state=0)
+            if regression
+            else trees.HistGradientBoostingClassifier(random_state=0),
+            numbers.join(categories),
+        ),
+    }
+    scorer = load("sklearn.metrics").get_scorer(METRICS[table.unit])
+    return {
+        name: float(scorer(model.fit(inputs[:fitted], y[:fitted]), inputs[fitted:], y[fitted:]))
+        for name, (model, inputs) in contenders.items()
+    }
+
+
+def _score_words(train: Path, test: Path) -> float:
+    """Return the accuracy of logistic regression on the words of banking77."""
+    fitted, held = (load("pandas").read_csv(path) for path in (train, test))
+    words = load("sklearn.feature_extraction.text").CountVectorizer(
+        binary=True, token_pattern="[a-z0-9]+"
+    )
+    model = load("sklearn.linear_model").LogisticRegression(max_iter=1000)
+    model.fit(words.fit_transform(fitted["text"]), fitted["category"])
+    return float(model.score(words.transform(held["text"]), held["category"]))
+
+
+def _row(
+    case: str, unit: str, ours: Sequence[float], baselines: Mapping[str, Sequence[float]]
+) -> Row:
+    """Compare our mean score with that of the baseline whose mean is best."""
+    means = {name: statistics.fmean(scores) for name, scores in baselines.items()}
+    against = max(means, key=means.__getitem__)
+    mean, other = statistics.fmean(ours), means[against]
+    required = other - TOLERANCES[unit] if unit in TOLERANCES else MIN_TEXT_ACCURACY
+    ratios = tuple(a / b for a, b in zip(ours, baselines[against], strict=True))
+    target = round(required / other, 5)
+    return Row("tables", case, mean, other, against, unit, mean / other, ratios, means, {}, target)
+
+
+SUITE = Suite(
+    "tables",
+    "test metrics of `paramserver train FILE` with its defaults, vs. scikit-learn",
+    (
+        f"the mean over {SPLITS} random splits (--rounds) with {TEST_FRACTION:.0%} test rows; "
+        "banking77 has its own split",
+        "baselines: a linear model and HistGradientBoosting, given date parts and no ID column",
+    ),
+    run,
+)
