@@ -54,6 +54,12 @@ FITTERS: dict[StepType, type[Operation]] = {
 """The operation of each step type. `cast` has none: it changes how a column is read."""
 
 
+def text_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> list[str]:
+    """Return the columns among ``names`` that a source must pass as text, since a step casts them."""
+    patterns = [pattern for step in steps if step.type == "cast" for pattern in step.columns or ()]
+    return [name for name in names if any(name == p or fnmatchcase(name, p) for p in patterns)]
+
+
 def fit_pipeline(
     steps: Sequence[StepConfig],
     sample: pa.Table,

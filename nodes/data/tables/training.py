@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 from pathlib import Path
 
 import numpy as np
@@ -22,7 +21,7 @@ from nodes.data.config import DataConfig, dataset_name
 from nodes.data.dataset import PIXEL_SCALE, Dataset
 from nodes.data.label_encoding import LabelEncoder, label_key
 from nodes.data.pipeline.fitted import FittedPipeline
-from nodes.data.pipeline.fitting import fit_pipeline
+from nodes.data.pipeline.fitting import fit_pipeline, text_columns
 from nodes.data.pipeline.inputs import is_string, plain_array
 from nodes.data.prepared import identify_files
 from nodes.data.progress import Progress
@@ -118,10 +117,7 @@ def _select(
     """Select the training columns. Those that a step casts, or that were text before, stay text."""
     inherited = base.table.columns if base is not None and base.table is not None else ()
     columns = {c.name: c for c in inherited if c.name in features and c.type != "number"}
-    casts = [name for step in config.pipeline if step.type == "cast" for name in step.columns or ()]
-    for name in features:
-        if any(name == pattern or fnmatchcase(name, pattern) for pattern in casts):
-            columns[name] = TableColumn(name, "text")
+    columns |= {name: TableColumn(name, "text") for name in text_columns(config.pipeline, features)}
     classes = config.task == "classification"
     return select_as_trained(source, features, columns, label, classes=classes)
 

@@ -10,6 +10,7 @@ from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.preprocessing import MinMaxScaler, RobustScaler, StandardScaler
 
 from nodes.data.pipeline.config import Step
+from nodes.data.pipeline.fitting import text_columns
 from nodes.data.pipeline.operations.categories import hash_strings
 from nodes.data.pipeline.values import CellError, Report
 from nodes.errors import DataError
@@ -226,6 +227,7 @@ def test_cast():
         RAW,
     ]
     columns = {"zip": [10, 20], "size": ["3", "big"], "day": [20240131, 20240301]}
+    assert text_columns(steps, ["size", "other"]) == ["size"]
     assert encode(columns, *steps) == {
         "size": [3, 3], "size:missing": [0, 1], "day:month": [1, 3], "zip=10": [1, 0], "zip=20": [0, 1],
     }  # fmt: skip
