@@ -236,21 +236,26 @@ class BlockWriter:
             return (0.0, self._classes - 1.0), None
         low, high, moments = math.inf, -math.inf, None
         with Progress(f"shuffling {self._name}", self._scatter.rows) as progress:
-            for rows, order in self._scatter.groups():
-                count = min(math.ceil(rows.nbytes / BLOCK_BYTES), len(rows))
-                write = partial(self._write_training_block, rows)
-                if count == 1 and len(rows) == self._scatter.rows:
-                    results = iter([write(slice(None))])
-                else:
-                    results = self._threads.map(write, np.array_split(order, count))
-                for block in results:
-                    self._blocks["train"].append(block.info)
-                    low, high = min(low, block.low), max(high, block.high)
-                    if block.moments is not None:
-                        moments = moments.merge(block.moments) if moments else block.moments
-                    progress.advance(block.info.rows)
-                del rows, write
+            for block in self._training_blocks():
+                self._blocks["train"].append(block.info)
+                low, high = min(low, block.low), max(high, block.high)
+                if block.moments is not None:
+                    moments = moments.merge(block.moments) if moments else block.moments
+                progress.advance(block.info.rows)
         return (low, high), moments
+
+    def _training_blocks(self) -> Iterator[_Written]:
+        """Write the shuffled rows; each group is read while the one before it is written."""
+        pending: Iterator[_Written] = iter(())
+        for rows, order in self._scatter.groups():
+            count = min(math.ceil(rows.nbytes / BLOCK_BYTES), len(rows))
+            write = partial(self._write_training_block, rows)
+            if count == 1 and len(rows) == self._scatter.rows:
+                yield write(slice(None))
+                return
+            previous, pending = pending, self._threads.map(write, np.array_split(order, count))
+            yield from previous
+        yield from pending
 
     def _write_training_block(self, group: Block, rows: Rows) -> _Written:
         block, moments = group[rows], None

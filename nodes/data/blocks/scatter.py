@@ -8,8 +8,7 @@ sorted. The runs shrink as they are read, so the shuffle needs no more disk spac
 from __future__ import annotations
 
 import math
-import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -94,12 +93,8 @@ class Scatter:
         count = len(self._runs)
         for group in reversed(range(count)):
             # Each run rounds differently, or those with few rows would fill the same groups.
-            parts = [
-                run.pop((run.rows * group + number) // count)
-                for number, run in enumerate(self._runs)
-            ]
-            rows = Block.concatenate(parts)
-            del parts
+            keep = [(run.rows * group + number) // count for number, run in enumerate(self._runs)]
+            rows = _Run.pop(self._runs, keep)
             if len(rows):
                 yield rows, shuffle(0, SCATTER_STREAM, count + group, len(rows))
 
@@ -130,16 +125,21 @@ class _Run:
                 for stack, array in zip(self._sparse, arrays, strict=True):
                     stack.push(array)
 
-    def pop(self, keep: int) -> Block:
-        """Remove and return all but the first ``keep`` rows."""
-        count, self._left = self._left - keep, keep
+    @staticmethod
+    def pop(runs: Sequence[_Run], keep: Sequence[int]) -> Block:
+        """Remove and return all but the first ``keep`` rows of each run."""
+        counts = [run._left - left for run, left in zip(runs, keep, strict=True)]
+        for run, left in zip(runs, keep, strict=True):
+            run._left = left
         sparse = None
-        if self._sparse:
-            lengths, indices, values = self._sparse
-            indptr = offsets(lengths.pop(count))
-            entries = int(indptr[-1])
-            sparse = Sparse(indptr, indices.pop(entries), values.pop(entries), self._width)
-        return Block(Encoded(self._dense.pop(count), sparse), self._labels.pop(count))
+        if runs[0]._sparse:
+            lengths, indices, values = zip(*(run._sparse for run in runs), strict=True)
+            indptr = offsets(_Stack.pop(lengths, counts))
+            entries = np.diff(indptr[offsets(np.array(counts))]).tolist()
+            columns = _Stack.pop(indices, entries)
+            sparse = Sparse(indptr, columns, _Stack.pop(values, entries), runs[0]._width)
+        dense = _Stack.pop([run._dense for run in runs], counts)
+        return Block(Encoded(dense, sparse), _Stack.pop([run._labels for run in runs], counts))
 
 
 class _Stack:
@@ -154,13 +154,21 @@ class _Stack:
             array = np.ascontiguousarray(rows, self._dtype)
             self._size += file.write(array.reshape(-1).view(np.uint8).data)
 
-    def pop(self, count: int) -> npt.NDArray[Any]:
-        array = np.empty((count, *self._shape), self._dtype)
-        if array.nbytes:
-            self._size -= array.nbytes
-            with self._path.open("rb") as file:
-                file.seek(self._size)
-                if file.readinto(array.reshape(-1).view(np.uint8).data) != array.nbytes:
-                    raise OSError(f"{self._path.name} was truncated")
-            os.truncate(self._path, self._size)
+    @staticmethod
+    def pop(stacks: Sequence[_Stack], counts: Sequence[int]) -> npt.NDArray[Any]:
+        """Remove the last ``counts`` rows of each stack, and return them as one array."""
+        array = np.empty((sum(counts), *stacks[0]._shape), stacks[0]._dtype)
+        for stack, part in zip(
+            stacks, np.split(array, offsets(np.array(counts))[1:-1]), strict=True
+        ):
+            if part.nbytes:
+                stack._read_tail(part.reshape(-1).view(np.uint8).data)
         return array
+
+    def _read_tail(self, out: memoryview) -> None:
+        self._size -= len(out)
+        with self._path.open("r+b") as file:
+            file.seek(self._size)
+            if file.readinto(out) != len(out):
+                raise OSError(f"{self._path.name} was truncated")
+            file.truncate(self._size)
