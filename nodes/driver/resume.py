@@ -81,17 +81,18 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
         BadCheckpoint: The checkpoint is corrupt, or belongs to a different model or dataset.
     """
     spec, task, where = checkpoint.spec, plan.task, f"checkpoint {checkpoint.directory}"
+    if spec.data_fingerprint != (fingerprint := task.dataset.fingerprint()):
+        raise BadCheckpoint(
+            f"{where}: {task.recipe.data.path or task.dataset.name} has changed, or this version "
+            f"prepares it differently (fingerprint {fingerprint:.12}, was "
+            f"{spec.data_fingerprint:.12}): resume with the same data, or start a new run"
+        )
     if spec.table.size != task.model.size:
         raise BadCheckpoint(
             f"{where}: it has {spec.table.size:,} parameters, the recipe's model {task.model.size:,}"
         )
     saved = Recipe.model_validate(_recipe(checkpoint))
     expected = RecipeTask(saved, task.dataset).spec(spec.name, 1, spec.table.microbatches)
-    if spec.data_fingerprint != expected.data_fingerprint:
-        raise BadCheckpoint(
-            f"{where}: the run was trained on different data (fingerprint {spec.data_fingerprint}, "
-            f"here {expected.data_fingerprint}): resume it with the same data"
-        )
     # A resumed run keeps its slices, whatever its recipe asks of a new run.
     table = expected.table.model_copy(update={"min_slice_bytes": spec.table.min_slice_bytes})
     expected = expected.model_copy(update={"table": table})

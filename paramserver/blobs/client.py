@@ -62,7 +62,7 @@ class BlobClient:
         self._requests = asyncio.Semaphore(MAX_REQUESTS)
         self._tasks: dict[asyncio.Task[bytearray], None] = {}
         self._direct = True
-        self._uploaded = 0
+        self._driver_progress = 0
         self._closed = False
         self.transferred = 0
 
@@ -127,6 +127,7 @@ class BlobClient:
             raise BlobUnavailable(
                 f"the driver's copy of blob {digest:.12} of run {self._spec.name} is damaged"
             )
+        log.debug("fetched blob %.12s (%d bytes) from the driver", digest, len(blob))
         return blob
 
     async def _fetch_chunk(self, digest: str, offset: int, into: memoryview) -> int:
@@ -154,8 +155,8 @@ class BlobClient:
                         self.record_progress(len(into) or 1)
                         return reply.size
                     reason = "it does not respond"
-                    self.record_progress(abs(reply.uploaded - self._uploaded))
-                    self._uploaded = reply.uploaded
+                    self.record_progress(abs(reply.progress - self._driver_progress))
+                    self._driver_progress = reply.progress
                 now = self._now()
                 if self.transferred != seen:
                     seen, since = self.transferred, now

@@ -44,7 +44,7 @@ class _RelayedRun:
 
     wanted: dict[Chunk, _Delivery] = field(default_factory=dict)
     cached: dict[Chunk, _Delivery] = field(default_factory=dict)
-    uploaded: int = 0
+    progress: int = 0
 
 
 class BlobRelay:
@@ -82,7 +82,7 @@ class BlobRelay:
             self._changes.notify()
         await self._changes.until(lambda: delivery.upload is not None, self._wait)
         if delivery.upload is None:
-            return Response(ChunkPending(run.uploaded))
+            return Response(ChunkPending(run.progress))
         if delivery.upload.error is not None:
             raise BlobUnavailable(delivery.upload.error)
         return Response(ChunkReply(delivery.upload.size), [delivery.body] if delivery.body else ())
@@ -90,7 +90,7 @@ class BlobRelay:
     @handles(AwaitWantedChunks)
     async def _await_wanted(self, request: Request[AwaitWantedChunks]) -> Response:
         run, known = self._run(request.message.run, request.attempt), {*request.message.uploading}
-        run.uploaded = request.message.uploaded
+        run.progress = request.message.progress
         await self._changes.until(lambda: not known.issuperset(run.wanted), self._wait)
         return Response(WantedChunks([chunk for chunk in run.wanted if chunk not in known]))
 

@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 import logging
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from paramserver.base.identity import Consistency
 from paramserver.blobs.client import BlobClient
+from paramserver.blobs.server import BlobServer
 from paramserver.errors import BlobUnavailable, TryAgain
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
-from paramserver.wire.messages.blobs import CHUNK_SIZE, FetchChunk, UploadChunk
+from paramserver.wire.messages.blobs import CHUNK_SIZE, Chunk, FetchChunk, UploadChunk
 from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.invariants import check_final_state
-from tests.harness.simulation.loop import Process
+from tests.harness.simulation.loop import Process, WouldBlock
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 from tests.simulation.test_slow_runs import RECOVERY_TIMEOUT, TIMEOUT, simulate_run
 
@@ -150,3 +152,26 @@ def test_wait_for_a_dead_driver_is_bounded(tmp_path: Path, relayed: bool) -> Non
         tmp_path, fetch, table(), machines=SHARD_AND_WORKERS, recipe=data.recipe()
     )
     assert RECOVERY_TIMEOUT <= seconds <= RECOVERY_TIMEOUT + 2 * TIMEOUT
+
+
+@routes
+def test_worker_waits_while_the_driver_rebuilds_a_blob(tmp_path: Path, relayed: bool) -> None:
+    data = SimulatedData(64)
+
+    async def fetch(cluster: Cluster, run: SimulatedRun, _: object) -> None:
+        client = await client_of(cluster, run, None if relayed else cluster.address)
+        read, rebuilt = (
+            BlobServer._read_file,
+            asyncio.create_task(asyncio.sleep(1.5 * RECOVERY_TIMEOUT)),
+        )
+
+        def slow_read(server: BlobServer, chunk: Chunk) -> object:
+            if not rebuilt.done():
+                raise WouldBlock(rebuilt)
+            return read(server, chunk)
+
+        with patch.object(BlobServer, "_read_file", slow_read):
+            assert await client.start(data.digest(63)) == data.content(63)
+        assert rebuilt.done()
+
+    simulate_run(tmp_path, fetch, table(), machines=SHARD_AND_WORKERS, recipe=data.recipe())

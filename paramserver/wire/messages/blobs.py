@@ -36,9 +36,9 @@ class ChunkReply:
 
 @message(210)
 class ChunkPending:
-    """Reply to `FetchChunk`: ask again. ``uploaded`` changes while the driver makes progress."""
+    """Reply to `FetchChunk`: ask again. ``progress`` changes while the driver makes progress."""
 
-    uploaded: int
+    progress: int
 
 
 @message(208)
@@ -63,12 +63,12 @@ class AwaitWantedChunks(RequestMessage[WantedChunks]):
     Attributes:
         run: The run's name.
         uploading: The chunks that the driver already knows to be wanted.
-        uploaded: A byte count that grows while its uploads make progress.
+        progress: A count that grows while it uploads chunks or rebuilds a blob.
     """
 
     run: str
     uploading: Chunks
-    uploaded: int
+    progress: int
 
 
 @message(214)

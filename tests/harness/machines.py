@@ -1,0 +1,46 @@
+"""Two machines that share only a network link, made of namespaces."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+NEAR_ADDRESS, FAR_ADDRESS = "10.77.0.1", "10.77.0.2"
+
+
+@contextlib.contextmanager
+def two_machines(hidden: Path) -> Iterator[tuple[list[str], list[str]]]:
+    """Yield the command prefixes of a near and a far machine; ``hidden`` is empty on the far one.
+
+    Skips the test if unprivileged namespaces are not allowed.
+    """
+    mount = f"mount -t tmpfs none {shlex.quote(str(hidden))}"
+    with _hold(["unshare", "--map-root-user", "--net"], "true") as near_pid:
+        near = ["nsenter", f"--target={near_pid}", "--user", "--net", "--preserve-credentials"]
+        with _hold([*near, "unshare", "--net", "--mount"], mount) as far_pid:
+            far = [near[0], f"--target={far_pid}", *near[2:], "--mount", "--wd=."]
+            link = f"ip link add near type veth peer name far netns {far_pid}"
+            for prefix, script in (
+                (near, f"{link} && ip addr add {NEAR_ADDRESS}/24 dev near && ip link set near up"),
+                (far, f"ip addr add {FAR_ADDRESS}/24 dev far && ip link set far up"),
+            ):
+                if subprocess.run([*prefix, "sh", "-c", script], check=False).returncode:
+                    pytest.skip("NO NETWORK OF ONE'S OWN: cannot create a veth pair")
+            yield near, far
+
+
+@contextlib.contextmanager
+def _hold(prefix: Sequence[str], setup: str) -> Iterator[int]:
+    """Yield the PID of a process that keeps its namespaces alive until its stdin closes."""
+    script = f"ip link set lo up && {setup} && echo ready && exec cat"
+    command = ["env", *prefix, "sh", "-c", script]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout is not None
+        if not holder.stdout.readline():
+            pytest.skip("NO NETWORK OF ONE'S OWN: that needs unshare, ip and the right to use them")
+        yield holder.pid
