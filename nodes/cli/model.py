@@ -17,10 +17,11 @@ import typer
 
 from nodes.cli.runs import latest_run
 from nodes.data.images.folders import list_media
+from nodes.data.remote.mirror import local_path
 from nodes.inference.inputs import open_inputs
 from nodes.inference.trained import TrainedModel, load
 from nodes.models.file import MODEL_FILE
-from nodes.recipe.loading import SUFFIXES, bundled_recipes, recipe_name
+from nodes.recipe.loading import SUFFIXES, bundled_recipes, parse_path, recipe_name
 from nodes.reports.evaluation import evaluate_model, open_forward
 from nodes.reports.metrics_text import format_report
 from paramserver.base.arrays import Floats
@@ -67,6 +68,7 @@ def evaluate(
     ] = None,
 ) -> None:
     """Evaluate a trained model on labeled data."""
+    data = parse_path(data) if data is not None else None
     metrics = evaluate_model(
         _load("evaluate", model, data),
         data,
@@ -104,16 +106,19 @@ def predict(
         raise UserError(f"--output {output}: must end in .csv or .npy")
     if output is not None and not output.absolute().parent.is_dir():
         raise UserError(f"--output {output}: directory {output.parent} does not exist")
+    data = parse_path(data)
     trained = _load("predict", model, data)
     options = trained.input_options(label, header, sql)
     with (
-        open_inputs(data, trained.schema, options) as inputs,
+        local_path(data) as local,
+        open_inputs(local, trained.schema, options) as inputs,
         open_forward(device, trained) as (forward, _),
     ):
         echo(f"predicting {pluralize(inputs.rows, 'row')} of {data} with {trained!r}")
         outputs = (trained.postprocess(rows) for rows, _ in trained.run_batches(inputs, forward))
         batches = _with_progress(outputs, inputs.rows)
-        files = list_media(data) if trained.schema.table is None else []
+        files = list_media(local) if trained.schema.table is None else []
+        files = [name.replace(str(local), str(data), 1) for name in files]
         if output is None:
             at_terminal = sys.stdout is not None and sys.stdout.isatty()
             for text in _lines(trained, batches, files):

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, Strict, model_validator
 
 from nodes.data.pipeline.config import Direction, Size, StepConfig
-from nodes.data.remote.urls import parse_location
+from nodes.data.remote.urls import ObjectUrl, parse_location
 from nodes.data.table_paths import is_pattern, pattern_root, sample_parts
 from paramserver.config.fields import parse_text
 from paramserver.config.sections import FilePath, Fraction, Section, field_error
@@ -272,6 +272,8 @@ class DataConfig(Section):
     @model_validator(mode="after")
     def _check(self) -> DataConfig:
         self._check_path()
+        if self.needs_listing:
+            return self  # `load_recipe` sets the source, and validates again
         if self.path is not None and self.kind != _source_by_suffix(self.path):
             self._set_default("source", self.kind)  # peers cannot look into the folder
         if self.sql is not None and self.kind not in TABLE_SOURCES:
@@ -326,6 +328,11 @@ class DataConfig(Section):
                 f"{self.source} is a built-in dataset and takes no path: set data.source to your "
                 'file\'s format, such as "csv"',
             )
+
+    @property
+    def needs_listing(self) -> bool:
+        """True if `path` is a prefix in an object store, whose format only its objects can tell."""
+        return self.source is None and isinstance(self.path, ObjectUrl) and not self.path.suffix
 
     @property
     def kind(self) -> Source:

@@ -88,6 +88,9 @@ def _identify(config: DataConfig) -> object:
 
 def _identify_with_urls(config: DataConfig, urls: Mapping[str, ObjectUrl]) -> object:
     """Identify objects by their ETags, so that a cached dataset needs no download."""
+    if config.sql is not None:  # it may read further files, which only its table can list
+        with local_sources(config) as local:
+            return _identify(local)
     paths = (getattr(config, key) for key in SOURCE_KEYS if key not in urls)
     files = identify_files(path for path in paths if path is not None)
     return files and [files, *(Mirror(url).identity for url in urls.values())]

@@ -103,6 +103,12 @@ def load_recipe(
         )
 
     preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
+    if preliminary.config.data.needs_listing:
+        from nodes.data.remote.mirror import local_sources  # slow to import
+
+        with local_sources(preliminary.config.data) as local:
+            document["data"] = {**document.get("data", {}), "source": local.kind}
+        preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
     if preliminary.config.model.weights is not None and preliminary.config.data.kind == "images":
         from nodes.recipe.image_defaults import inherited_steps  # slow to import
 

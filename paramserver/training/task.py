@@ -278,7 +278,8 @@ class Task(Protocol):
         """Return the files that workers may download, by `paramserver.base.files.content_hash`.
 
         Each has at most 1 GiB, and must stay in place until the run ends. Lookups happen in a
-        thread, and may block to rebuild a file. Return an empty mapping if the workers have their own data.
+        thread, and may block to rebuild a file. Return an empty mapping if the workers have their
+        own data.
         """
 
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""Writes in-memory data to an .npz file, so that every peer on this machine can load it."""
+"""Writes in-memory data to an .npz file, from which its run can be resumed and evaluated."""
 
 from __future__ import annotations
 
