@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Self
 
-from paramserver.base.wording import draw_status, echo, record_echo
+from paramserver.base.wording import draw_status, echo, mute_notes, record_echo
 
 DELAY = 1.0
 """Seconds before a bar appears, so that small data shows none."""
@@ -55,5 +55,5 @@ class Progress:
             bar = f"[{'#' * round(share * BAR_WIDTH):<{BAR_WIDTH}}] "
         if not draw_status(f"{self._stage} {bar}{text}") and now > self._written_at + LINE_INTERVAL:
             self._written_at = now
-            with record_echo():  # hides the line from the notes that a cache hit repeats
+            with record_echo(), mute_notes(False):  # not a note, which a cache hit would repeat
                 echo(f"{self._stage}: {text}")

@@ -14,17 +14,17 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data import Dataset, load_dataset
+from nodes.data import Dataset, Schema, load_dataset
 from nodes.data.config import TABLE_SOURCES, DataConfig
 from nodes.data.readers.npz import read_y
 from nodes.data.remote.mirror import local_sources
 from nodes.data.sources import resolve_paths
 from nodes.errors import DataError, EmptySplit, ModelError
-from nodes.models.file import read_model
+from nodes.models.file import read_model, read_table_schema
 from nodes.recipe.config import Recipe
 from nodes.recipe.image_defaults import infer_directory_recipe
 from nodes.recipe.table_defaults import PATIENCE, DataSize, default_model, default_training
-from paramserver.base.wording import echo, pluralize, suppress_echo
+from paramserver.base.wording import echo, mute_notes, pluralize, suppress_echo
 
 MAX_INTEGER_CLASSES = 20
 """An integer label with more distinct values than this is treated as a regression target."""
@@ -55,11 +55,12 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
             return infer_directory_recipe(local, given)
     data = infer_task(config, given)
     validates = not solves and not {"data.validation", "data.validation_path"} & set(given)
+    base = read_table_schema(recipe.model.weights) if recipe.model.weights is not None else None
     # The data's notes are printed when training finds it in the cache.
-    with _explain_plain_text(config), suppress_echo():
-        dataset = _load_validated(config.model_copy(update=data)) if validates else None
+    with _explain_plain_text(config), mute_notes():
+        dataset = _load_validated(config.model_copy(update=data), base) if validates else None
         if dataset is None:
-            dataset = load_dataset(config.model_copy(update=data))
+            dataset = load_dataset(config.model_copy(update=data), base)
         else:
             data["validation"] = VALIDATION
     size, inherited = DataSize.of(dataset), _inherited_model(recipe.model.weights)
@@ -91,10 +92,10 @@ def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
     return {}
 
 
-def _load_validated(config: DataConfig) -> Dataset | None:
+def _load_validated(config: DataConfig, base: Schema | None) -> Dataset | None:
     """Load a dataset with a validation split; None if it has too few rows for one."""
     try:
-        dataset = load_dataset(config.model_copy(update={"validation": VALIDATION}))
+        dataset = load_dataset(config.model_copy(update={"validation": VALIDATION}), base)
     except EmptySplit:
         return None
     return dataset if len(dataset.validation) >= MIN_VALIDATION_ROWS else None

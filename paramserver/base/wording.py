@@ -69,6 +69,8 @@ def echo(text: str) -> None:
     sink, record, text = _sink.get(), _record.get(), escape_controls(text)
     if record is not None:
         record.append(text)
+    if _muted.get():
+        return
     draw_status("")
     with contextlib.suppress(OSError, ValueError):
         if sink is not None:
@@ -95,6 +97,7 @@ def draw_status(text: str) -> bool:
 
 _sink: ContextVar[Callable[[str], None] | None] = ContextVar("sink", default=None)
 _record: ContextVar[list[str] | None] = ContextVar("record", default=None)
+_muted: ContextVar[bool] = ContextVar("muted", default=False)
 _status: ContextVar[str] = ContextVar("status", default="")
 _replacements: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("replacements", default=())
 
@@ -135,3 +138,13 @@ def suppress_echo(quiet: bool = True) -> Iterator[None]:
     """Discard `echo` output within this context, if ``quiet`` is True."""
     with redirect_echo(lambda text: None) if quiet else contextlib.nullcontext():
         yield
+
+
+@contextlib.contextmanager
+def mute_notes(muted: bool = True) -> Iterator[None]:
+    """Discard `echo` output, but unlike `suppress_echo` let progress through, which unmutes itself."""
+    token = _muted.set(muted)
+    try:
+        yield
+    finally:
+        _muted.reset(token)

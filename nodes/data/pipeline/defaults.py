@@ -91,7 +91,7 @@ class Defaults:
 
     def _number(self, name: str, value: Doubles, max_levels: int) -> list[Step]:
         known = np.sort(value[~np.isnan(value)])
-        if not len(known) or (is_constant(known) and len(known) == len(value)):
+        if not len(known) or (self.scaling and is_constant(known) and len(known) == len(value)):
             return [Step("drop", name)]
         if self.scaling is not True:
             scale = Step("min_max" if self.scaling else "passthrough", name)

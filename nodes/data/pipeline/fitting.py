@@ -194,7 +194,12 @@ class _Fitter:
     def add_defaults(self, rows: int, scaling: Scaling) -> None:
         """Turn every remaining column into features without missing values."""
         for name, inferred in list(self._unread.items()):
-            if inferred.unusable:
+            # Unscaled numbers keep their positions, since they may be pixels, ids or a mask.
+            kept = not scaling and (inferred.unusable, inferred.input.kind) == (
+                "constant",
+                "number",
+            )
+            if inferred.unusable and not kept:
                 self.left_out.append(f"column {name!r} {inferred.remark}")
             else:
                 self._read_inferred(name)

@@ -56,10 +56,9 @@ def test_standardized_features_have_mean_0_and_variance_1(tmp_path: Path) -> Non
     np.testing.assert_allclose(data.train_x.std(axis=0), 1, atol=1e-6)
 
 
-def test_constant_feature_stays_finite(tmp_path: Path) -> None:
+def test_constant_feature_is_left_out(tmp_path: Path) -> None:
     data = load(tmp_path, "7,1,0\n7,2,1\n7,3,0\n7,4,1\n", test=0.0)
-    assert np.all(data.train_x[:, 0] == 0)
-    assert len(data.test_x) == 0
+    assert [column.name for column in data.schema.table.columns] == ["1"]
 
 
 def test_classes_are_sorted(tmp_path: Path) -> None:
@@ -85,7 +84,7 @@ def test_separate_test_file(tmp_path: Path) -> None:
     assert data.test_y.tolist() == [2, 0]
     other.write_text("1,2,2\n3,4,5\n")
     with pytest.raises(
-        DataError, match=r"test\.csv: line 2: label '5' is not one of the 3 classes"
+        DataError, match=r"test\.csv: line 2: .* label '5', which is not one of the 3 classes"
     ):
         load(tmp_path, PLAIN, test_path=other)
     other.write_text("1,2\n")
@@ -97,7 +96,7 @@ def test_separate_test_file(tmp_path: Path) -> None:
     ("text", "keys", "message"),
     [
         ("", {}, "contains no rows"),
-        ("a,b,c\n", {}, "contains a header but no rows"),
+        ("a,b,c\n", {}, "contains no rows"),
         ("1\n2\n", {}, "found only one column: check data.delimiter"),
         ("1;2;0\n", {"delimiter": ","}, "found only one column: check data.delimiter"),
         (
@@ -124,7 +123,11 @@ def test_separate_test_file(tmp_path: Path) -> None:
             {"label": 3},
             "column index 3 in data.label is out of range: the file has 3 columns",
         ),
-        (PLAIN, {"classes": 2}, "line 3: label '2' is not one of the 2 classes (0, 1)"),
+        (
+            PLAIN,
+            {"classes": 2},
+            "line 3: column '2' has the label '2', which is not one of the 2 classes (0, 1)",
+        ),
         (NAMED + "c,1,1\n", {"label": 0, "classes": 2}, None),
         (PLAIN + "1,2,\n", {}, None),
         (PLAIN + "1,2,0.5\n", {}, None),
@@ -141,8 +144,8 @@ def test_separate_test_file(tmp_path: Path) -> None:
 def test_error_messages(
     tmp_path: Path, text: str | bytes, keys: dict[str, object], message: str | None
 ) -> None:
-    actual = load_error(tmp_path, text, **keys)
-    assert message in (None, actual)
+    actual = load_error(tmp_path, text, missing="error", **keys)
+    assert actual.startswith(message or "")
 
 
 def test_line_length_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.errors import DataError
 from tests.harness.tables import read_inputs
 
-ROWS = "+1 1:0.5 3:2 # one\n\n# nothing\n-1 qid:7 2:1\n-1\n+1 3:-4e1 1:1\n"
+ROWS = "+1 1:0.5 3:2 # one\n\n# nothing\n-1 qid:7 2:1\n-1\n+1 3:-.4e1 1:1\n"
 
 
 def load(path: Path, text: str | bytes = ROWS, **keys: object) -> Dataset:
@@ -25,7 +25,7 @@ def load(path: Path, text: str | bytes = ROWS, **keys: object) -> Dataset:
 def test_omitted_features_are_zero(tmp_path: Path, name: str) -> None:
     pack = {".gz": gzip.compress, ".bz2": bz2.compress}.get(Path(name).suffix, bytes)
     data = load(tmp_path / name, pack(ROWS.encode()))
-    assert data.train_x.tolist() == [[0.5, 0, 2], [0, 1, 0], [0, 0, 0], [1, 0, -40]]
+    assert data.train_x.tolist() == [[0.5, 0, 0.5], [0, 1, 0], [0, 0, 0], [1, 0, -1]]
     assert data.class_names == ("-1", "1")
     assert data.train_y.tolist() == [1, 0, 0, 1]
 

@@ -117,10 +117,12 @@ def test_every_row_is_used_or_counted(
     assert "line 3: column 'a' is -1" in load_error(tmp_path, "a,y\n1,x\n-1,y\n2,x\n", **keys)
 
 
-def test_missing_pixels_are_imputed(tmp_path: Path) -> None:
-    text = "a,b,label\n" + "255,0,x\n,51,y\n51,102,x\n" * 9
+def test_pixels_keep_their_positions(tmp_path: Path) -> None:
+    text = "edge,a,b,label\n" + "0,255,0,x\n0,,51,y\n0,51,102,x\n" * 9
     data = load(tmp_path, text, rescale_pixels=True, test=0.0)
-    np.testing.assert_allclose(data.train_x[:3], [[1, 0], [0.6, 0.2], [0.2, 0.4]], rtol=1e-6)
+    np.testing.assert_allclose(
+        data.train_x[:3], [[0, 1, 0], [0, 0.6, 0.2], [0, 0.2, 0.4]], rtol=1e-6
+    )
 
 
 def test_pipeline_is_fitted_on_training_rows_only(tmp_path: Path) -> None:

@@ -4,12 +4,16 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
+import pyarrow as pa
 import pytest
 
 import nodes
+from nodes.data import load_dataset
 from nodes.driver import library
 from nodes.driver.library import _as_document
 from nodes.driver.session import TrainingSession
+from nodes.errors import DataError
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import load_recipe
 from paramserver.errors import ConfigurationError, UserError
@@ -111,7 +115,7 @@ def test_arrays_without_a_recipe_get_a_network(
     [
         ((), None, r"give a recipe, a file of data, or data=\(x, y\)"),
         (((X, LABELS),), (X, LABELS), "data was passed both"),
-        ((X,), None, r"data \(\(x, y\) or Dataset\), not ndarray"),
+        ((X,), None, r"a data frame, \(x, y\) or Dataset\), not ndarray"),
         (((X,),), None, "not tuple of 1"),
     ],
 )
@@ -122,3 +126,33 @@ def test_invalid_recipe_or_data_is_rejected(
     with pytest.raises(UserError, match=line):
         nodes.train(*given, data=data, progress=False)
     assert not list(tmp_path.glob("runs/*"))
+
+
+def test_data_frames_are_trained_on_as_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    prepared: list[Any] = []
+    monkeypatch.setattr(
+        TrainingSession,
+        "prepare",
+        lambda _, recipe, schema=None: prepared.append(load_dataset(recipe.data)),
+    )
+    monkeypatch.setattr(library, "run_in_thread", lambda *_: None)
+    frame = pd.DataFrame({"heat": X[:, 0], "site": list("nsw") * 20, "state": list("aab") * 20})
+    frame.index = frame.index[::-1]
+    frame.to_csv("pumps.csv", index=False)
+    x, y = frame.drop(columns="state"), frame.state
+    for data in ("pumps.csv", frame, (x, y), pa.Table.from_pandas(frame, preserve_index=False)):
+        nodes.train(data, progress=False)
+    assert len({data.fingerprint() for data in prepared}) == 1
+    nodes.train((x, X[:, :2], x[["site", "heat"]], X[:, :2]), progress=False)
+    assert (prepared[-1].outputs, len(prepared[-1].test)) == (2, 60)
+    nodes.train((x, LABELS.astype(str)), progress=False)
+    assert prepared[-1].schema.text_labels
+    for data, message in (
+        ((frame, y), "'state' is also a column of x"),
+        ((x, y[1:]), "y has 59 rows"),
+    ):
+        with pytest.raises(DataError, match=message):
+            nodes.train(data, progress=False)

@@ -171,8 +171,9 @@ def test_object_arrays_of_numbers_are_accepted(tmp_path: Path) -> None:
     np.testing.assert_array_equal(model.predict(rows), model.predict([[0.5, 1, 1], [2, 7, 0]]))
 
 
-def test_file_is_usable_with_plain_safetensors(tmp_path: Path, standardized: Dataset) -> None:
-    path = save_model(tmp_path, standardized.schema, "relu")
+def test_file_is_usable_with_plain_safetensors(tmp_path: Path, rng: np.random.Generator) -> None:
+    np.savez(tmp_path / "a.npz", x=rng.normal(size=(60, 3)) * [1, 50, 0.01], y=list("abc") * 20)
+    path = save_model(tmp_path, load_dataset(DataConfig(path=tmp_path / "a.npz")).schema, "relu")
     with safe_open(path, "numpy") as file:
         stored = json.loads(file.metadata()["model"])
         t = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118

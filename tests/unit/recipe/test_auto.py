@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.data import load_dataset
+from nodes.data import load_dataset, progress
 from nodes.errors import DataError
 from nodes.recipe.config import Recipe, TrainConfig
 from nodes.recipe.loading import load_recipe, recipe_name
@@ -195,3 +195,14 @@ def test_defaults_scale_with_the_data() -> None:
     assert huge["l1"] < wide["l1"] < tiny["l1"]
     assert huge["learning_rate"]["start"] < wide["learning_rate"]["start"]
     assert wide["layers"] == [{"units": 64}, {"type": "dropout", "rate": 0.2}, {}]
+
+
+def test_preparing_shows_progress_but_holds_back_notes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(progress, "DELAY", 0)
+    monkeypatch.setattr(progress, "LINE_INTERVAL", -1)
+    infer(tmp_path)
+    printed = capsys.readouterr().err
+    assert "preparing people: 100%" in printed
+    assert "left out" not in printed

@@ -158,7 +158,7 @@ def test_missing_model_is_inferred_from_data(
     recipe, bare = load(path), load("rows.csv")
     assert recipe.name == "min"
     assert recipe.model == bare.model
-    assert recipe.data == bare.data.model_copy(update={"test": 0.5, "drop": ("day", "id", "name")})
+    assert recipe.data == bare.data.model_copy(update={"test": 0.5, "drop": ("day",)})
     assert recipe.train == bare.train.model_copy(update={"epochs": 3})
     assert load(path, sets=["data.drop=size"]).data.drop == ("size", "id", "name", "day")
     assert load({"data": {"source": "iris"}}).model == bare.model

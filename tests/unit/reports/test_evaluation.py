@@ -61,7 +61,7 @@ def test_arrays_match_the_same_data_in_a_file(iris_model: Path, tmp_path: Path) 
             "data: array 'y' has shape .2., but the features have 3 rows",
         ),
         ((np.ones((3, 2)), np.ones(3)), "data: array 'x' has 2 features per row"),
-        (np.ones((2, 4)), r"data: expected a file or arrays \(x, y\), not ndarray"),
+        (np.ones((2, 4)), r"data: expected a file, a data frame or arrays \(x, y\), not ndarray"),
         ("there-is-none.csv", "there-is-none.csv: no such file"),
     ],
 )

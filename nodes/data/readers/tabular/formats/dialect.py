@@ -137,7 +137,8 @@ def _without_lone_quotes(lines: Sequence[str], candidates: Sequence[str]) -> Seq
     """Remove unpaired quotes if every line is a whole row, so that they do not join lines."""
     for delimiter in candidates:
         counts = {line.count(delimiter) for line in lines if line.strip()}
-        if len(counts) == 1 and 0 not in counts:
+        # The lines of a quoted text can have equally many spaces.
+        if len(counts) == 1 and 0 not in counts and delimiter != " ":
             return [line.replace('"', "") if line.count('"') % 2 else line for line in lines]
     return lines
 
