@@ -22,6 +22,7 @@ from nodes.data.pipeline.values import Ragged, Report, Strings, Tokens, Value
 from nodes.data.progress import Progress
 from nodes.data.readers.tabular.parts import ReadOptions
 from nodes.data.readers.tabular.source import TableSource
+from nodes.data.tables.image_paths import ImagePaths
 from nodes.data.tables.labels import count_labels
 from nodes.data.tables.selection import choose_features, find_column
 from nodes.data.tables.training import open_split
@@ -87,7 +88,8 @@ def _describe_training(
     """Add the columns with what the pipeline makes of them; return how to read each."""
     pipeline: FittedPipeline | None = None
     try:
-        selected = sample.select(features)
+        selected, paths = sample.select(features), ImagePaths(config.path)
+        selected = paths.resolve(selected, paths.find_columns(selected, config.pipeline))
         pipeline = fit_pipeline(
             config.pipeline, selected, rows=analysis.rows, scaling=config.standardize
         )

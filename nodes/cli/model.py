@@ -16,7 +16,6 @@ import numpy as np
 import typer
 
 from nodes.cli.runs import latest_run
-from nodes.data.images.folders import list_media
 from nodes.data.remote.mirror import local_path
 from nodes.inference.inputs import open_inputs
 from nodes.inference.trained import TrainedModel, load
@@ -117,8 +116,7 @@ def predict(
         echo(f"predicting {pluralize(inputs.rows, 'row')} of {data} with {trained!r}")
         outputs = (trained.postprocess(rows) for rows, _ in trained.run_batches(inputs, forward))
         batches = _with_progress(outputs, inputs.rows)
-        files = list_media(local) if trained.schema.table is None else []
-        files = [name.replace(str(local), str(data), 1) for name in files]
+        files = [name.replace(str(local), str(data), 1) for name in inputs.files]
         if output is None:
             at_terminal = sys.stdout is not None and sys.stdout.isatty()
             for text in _lines(trained, batches, files):

@@ -8,7 +8,7 @@ import json
 import os
 import stat
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 import xxhash
@@ -29,7 +29,10 @@ MAX_VERIFIED_BYTES = 256 << 20
 
 
 def load_prepared(
-    config: DataConfig, identify: Callable[[], object], prepare: Callable[[], Dataset]
+    config: DataConfig,
+    identify: Callable[[], object],
+    prepare: Callable[[], Dataset],
+    directories: Collection[str] = (),
 ) -> Dataset:
     """Return a source's dataset from the cache, preparing it if it is absent or damaged.
 
@@ -41,6 +44,8 @@ def load_prepared(
         identify: Returns a JSON value that changes whenever anything else that ``prepare`` reads
             does. It returns None if it cannot tell; the source is then always prepared.
         prepare: Reads the source, and writes it with a `BlockWriter`.
+        directories: Filled by ``prepare`` with the directories of further files that it read, such
+            as the images that a table names. A change in them invalidates the cached dataset too.
 
     Raises:
         DataError: The source is invalid, or changed while it was read.
@@ -59,7 +64,8 @@ def load_prepared(
                     f"{config.path or dataset.name}: changed while it was being read: run again "
                     "when it is complete"
                 )
-            record = json.dumps({"name": dataset.name, "notes": notes})
+            further = {path: _identify_entries(path) for path in directories}
+            record = json.dumps({"name": dataset.name, "notes": notes, "directories": further})
             cache.remember(key, dataset.fingerprint(), record.encode())
     dataset.store.fetch = _Rebuild(dataset.name, cache.path(dataset.fingerprint()), prepare)
     return dataset
@@ -82,6 +88,17 @@ def identify_files(paths: Iterable[Path]) -> str | None:
             for line in _describe(str(path), set()):
                 digest.update(os.fsencode(line))
     except OSError:
+        return None
+    return digest.hexdigest()
+
+
+def _identify_entries(directory: str) -> str | None:
+    """Return a hash that changes with any file directly in a directory; None if it is unreadable."""
+    digest = xxhash.xxh3_128()
+    try:
+        for path in sorted(entry.path for entry in os.scandir(directory) if not entry.is_dir()):
+            digest.update(os.fsencode("".join(_describe(path, set()))))
+    except (OSError, ValueError):
         return None
     return digest.hexdigest()
 
@@ -114,6 +131,8 @@ def _find(cache: Cache, key: str) -> Dataset | None:
         return None
     with contextlib.suppress(DataError, ValueError, LookupError, TypeError):
         record, store = json.loads(found[1]), BlockStore(cache, found[0])
+        if any(_identify_entries(path) != old for path, old in dict(record["directories"]).items()):
+            return None
         name, notes = str(record["name"]), [str(note) for note in record["notes"]]
         size = sum(block.size for block in store.manifest.blocks)
         if store.is_complete(verify=size <= MAX_VERIFIED_BYTES):

@@ -42,6 +42,7 @@ class TableSchema:
         decimal_comma: Numbers were written as in 1,5.
         from_query: The table was the result of `data.sql`.
         inherited: The pipeline extends that of a model that was fine-tuned.
+        images: The first feature and the shape of each column of images.
     """
 
     pipeline: str = field(repr=False)
@@ -52,6 +53,7 @@ class TableSchema:
     decimal_comma: bool = False
     from_query: bool = False
     inherited: bool = False
+    images: tuple[tuple[int, tuple[int, ...]], ...] = ()
 
     def __post_init__(self) -> None:
         features = set(self.names) - {self.label}
@@ -98,6 +100,8 @@ class Schema:
     @property
     def image_spans(self) -> tuple[tuple[int, tuple[int, ...]], ...]:
         """The first feature and the shape of each image in an example."""
+        if self.table is not None:
+            return self.table.images
         return ((0, self.shape),) if len(self.shape) in (2, 3) else ()
 
     @property

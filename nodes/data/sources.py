@@ -47,23 +47,25 @@ def load_dataset(config: DataConfig, base: Schema | None = None) -> Dataset:
             be written.
     """
     config = resolve_paths(config)
-    if base is None or base.table is None or config.kind not in TABLE_SOURCES:
-        return load_prepared(config, lambda: _identify(config), lambda: _prepare(config, None))
-    inherited = [asdict(base.table), base.labels]
+    inherited: object = None
+    if base is not None and base.table is not None and config.kind in TABLE_SOURCES:
+        inherited = [asdict(base.table), base.labels]
+    base, directories = base if inherited else None, set[str]()
     return load_prepared(
         config,
         lambda: (files := _identify(config)) and [files, inherited],
-        lambda: _prepare(config, base),
+        lambda: _prepare(config, base, directories),
+        directories,
     )
 
 
-def _prepare(config: DataConfig, base: Schema | None) -> Dataset:
+def _prepare(config: DataConfig, base: Schema | None, directories: set[str]) -> Dataset:
     with local_sources(config) as local:
         if local.kind not in TABLE_SOURCES:
             return _LOADERS[local.kind](local)
         from nodes.data.tables.training import prepare_table  # slow to import
 
-        return prepare_table(local, base)
+        return prepare_table(local, base, directories)
 
 
 def _identify(config: DataConfig) -> object:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from nodes.data.config import DataConfig
+from nodes.data.images.load import list_inputs, list_labeled, read_for_model
 from nodes.data.readers.arrays import ARRAYS_FILE, infer_objects, is_frame, write_arrays
 from nodes.data.readers.npz import match_channel_order
 from nodes.data.readers.rows import infer_format, read_features, read_labeled
@@ -50,17 +51,19 @@ class InputBatches:
     Attributes:
         rows: Their number, including any that the options leave out of an evaluation.
         batches: float32 features [rows, features], each with its labels if those were asked for.
+        files: The file of each row, if they are images or videos.
     """
 
     rows: int
     batches: Iterator[tuple[Floats, Labels | None]]
+    files: Sequence[str] = ()
 
 
 @contextlib.contextmanager
 def open_inputs(
     data: Any, schema: Schema, options: InputOptions, *, labeled: bool = False
 ) -> Iterator[InputBatches]:
-    """Open data for prediction or evaluation. A table of any size needs bounded memory.
+    """Open data for prediction or evaluation. Tables and images need bounded memory.
 
     Args:
         data: A path, a data frame or a dict of columns. Without labels also an array or a list of
@@ -97,6 +100,9 @@ def _open_local(
         return
     if options.sql is not None:
         raise DataError("--sql applies only to tables")
+    if isinstance(data, Path) and infer_format(data, schema) == "images":
+        yield _open_images(data, schema, options.config, labeled=labeled)
+        return
     if labeled:
         x, y = _read_labeled(data, schema, options.config)
     elif isinstance(data, Path):
@@ -142,6 +148,16 @@ def _open_table(
                 for start in range(0, len(x), step)
             ),
         )
+
+
+def _open_images(path: Path, schema: Schema, config: DataConfig, *, labeled: bool) -> InputBatches:
+    files, y = list_labeled(path, schema) if labeled else (list_inputs(path, schema), None)
+    skip = config.on_error == "skip" if labeled else None  # each file needs its prediction
+    batches = (
+        (schema.transform.apply(x), None if y is None else y[rows])
+        for rows, x in read_for_model(path, files, schema, skip=skip)
+    )
+    return InputBatches(len(files), batches, files)
 
 
 def _array_batches(

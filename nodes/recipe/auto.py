@@ -22,7 +22,7 @@ from nodes.data.sources import resolve_paths
 from nodes.errors import DataError, EmptySplit, ModelError
 from nodes.models.file import read_model, read_table_schema
 from nodes.recipe.config import Recipe
-from nodes.recipe.image_defaults import infer_directory_recipe
+from nodes.recipe.image_defaults import image_recipe, infer_directory_recipe
 from nodes.recipe.table_defaults import PATIENCE, DataSize, default_model, default_training
 from paramserver.base.wording import echo, mute_notes, pluralize, suppress_echo
 
@@ -52,7 +52,8 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
     config, solves = recipe.data, recipe.train.solver is not None
     if config.kind == "images":
         with local_sources(resolve_paths(config)) as local:
-            return infer_directory_recipe(local, given)
+            document = infer_directory_recipe(local, given)
+        return document | {"model": _inherited_model(recipe.model.weights) or document["model"]}
     data = infer_task(config, given)
     validates = not solves and not {"data.validation", "data.validation_path"} & set(given)
     base = read_table_schema(recipe.model.weights) if recipe.model.weights is not None else None
@@ -63,8 +64,18 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
             dataset = load_dataset(config.model_copy(update=data), base)
         else:
             data["validation"] = VALIDATION
+    if dataset.schema.table is not None and dataset.schema.image_spans:
+        if recipe.model.weights is not None:  # the network slices the inherited features
+            with suppress_echo():
+                base = read_table_schema(recipe.model.weights)
+                dataset = load_dataset(config.model_copy(update=data), base)
+        document = image_recipe(dataset, given)
+        return document | {"data": data | document["data"]}
     size, inherited = DataSize.of(dataset), _inherited_model(recipe.model.weights)
     own_model = own_model or inherited is not None
+    if dataset.schema.image_spans and dataset.scale != 1 and not own_model:  # arrays of pixels
+        document = image_recipe(dataset, given)
+        return document | {"data": data | document["data"]}
     document = {
         "data": data,
         "model": inherited or default_model(size, deterministic=solves),

@@ -7,6 +7,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from nodes.data import Dataset, Schema, load_dataset
 from nodes.data.config import DataConfig
 from nodes.data.images.folders import list_media
@@ -24,8 +26,12 @@ SHIFT_FRACTION = 1 / 16
 """The random shift relative to the shorter side: too small to move an object out of the image."""
 MIN_VALIDATED_FILES = 1000
 """With fewer files, a validation split is too noisy to choose an epoch by."""
-TARGET_STEPS = 1000
-EPOCH_RANGE = (10, 100)
+MIN_EPOCHS, USUAL_EPOCHS, MAX_EPOCHS = 3, 15, 100
+MIN_STEPS = 1000
+"""Small data gets more than `USUAL_EPOCHS`, to take this many steps."""
+TARGET_EXAMPLES = 300_000
+"""Large data gets fewer, to train on about this many examples."""
+SAMPLE_IMAGES = 64
 PATIENCE = 5
 
 Layer = dict[str, Any]
@@ -35,7 +41,7 @@ def infer_directory_recipe(config: DataConfig, given: Collection[str]) -> dict[s
     """Return a recipe document for a directory of images or videos, which is prepared for that."""
     assert config.path is not None
     data: dict[str, Any] = {"source": "images"}
-    has_choice = not {"data.validation", "data.validation_path"} & set(given)
+    has_choice = not {"data.validation", "data.validation_path", "train.solver"} & set(given)
     if has_choice and len(list_media(config.path)) >= MIN_VALIDATED_FILES:
         data["validation"] = 0.1
     with suppress_echo():  # the notes are printed when the data is loaded for training
@@ -67,9 +73,11 @@ def image_recipe(dataset: Dataset, given: Collection[str]) -> dict[str, Any]:
     """
     rows, data = dataset.examples, {}
     batch_size = 16 if rows < 1000 else 32 if rows < 10_000 else 64
-    epochs = min(max(math.ceil(TARGET_STEPS * batch_size / rows), EPOCH_RANGE[0]), EPOCH_RANGE[1])
+    epochs = min(math.ceil(TARGET_EXAMPLES / rows), USUAL_EPOCHS)
+    epochs = min(max(math.ceil(MIN_STEPS * batch_size / rows), epochs, MIN_EPOCHS), MAX_EPOCHS)
+    solves = "train.solver" in given  # a line search needs a deterministic loss
     side = min(min(shape[-2:]) for _, shape in dataset.schema.image_spans)
-    shift = int(side * SHIFT_FRACTION)
+    shift = 0 if solves else int(side * SHIFT_FRACTION)
     # A regression target may well be a position.
     if shift and dataset.task == "classification" and not any("augment" in key for key in given):
         data["augment"] = {"shift": shift}
@@ -77,9 +85,10 @@ def image_recipe(dataset: Dataset, given: Collection[str]) -> dict[str, Any]:
             f"{dataset.name}: training images are shifted at random by up to {shift} px; "
             "--set data.augment.shift=0 turns that off"
         )
+    layers = [*_normalization(dataset), *_layers(dataset.schema, dropout=not solves)]
     recipe = {
         "data": data,
-        "model": {"layers": _layers(dataset.schema), "init": "glorot"},
+        "model": {"layers": layers, "init": "glorot"},
         "train": {
             "optimizer": "adam",
             "learning_rate": 0.001,
@@ -87,19 +96,35 @@ def image_recipe(dataset: Dataset, given: Collection[str]) -> dict[str, Any]:
             "epochs": epochs,
         },
     }
-    if len(dataset.validation):
+    if len(dataset.validation) and not solves:
         recipe["early_stopping"] = {"patience": PATIENCE, "restore_best": True}
     return recipe
 
 
-def _layers(schema: Schema) -> list[Layer]:
+def _normalization(dataset: Dataset) -> list[Layer]:
+    """Return layers that standardize arrays of pixels, which are only divided by their maximum.
+
+    A bright background would otherwise dominate every gradient.
+    """
+    if dataset.schema.image is not None or dataset.schema.table is not None:
+        return []
+    rows = np.linspace(0, dataset.examples - 1, SAMPLE_IMAGES).astype(np.int64)
+    x, y = dataset.buffers(len(rows))
+    dataset.batch(rows, x, y)
+    return [
+        {"type": "shift", "offset": -round(float(x.mean()), 3)},
+        {"type": "scale", "factor": round(1 / max(float(x.std()), 0.002), 2)},
+    ]
+
+
+def _layers(schema: Schema, *, dropout: bool) -> list[Layer]:
     """Return one branch for each image and one for the other features, and a head on all of them.
 
     The layers depend only on the shapes, so that the weights fit other data of the same kind.
     """
     spans = schema.image_spans
     if spans == ((0, schema.shape),):
-        return [*_convolutions(schema.shape), {}]
+        return [*_convolutions(schema.shape, dropout=dropout), {}]
     layers: list[Layer] = []
     branches, others, end = [], [], 0
     for index, (start, shape) in enumerate((*spans, (schema.features, ()))):
@@ -110,7 +135,7 @@ def _layers(schema: Schema) -> list[Layer]:
         if shape:
             branches.append(f"image{index}")
             reshape = {"type": "reshape", "shape": list(shape)}
-            layers += [_slice(start, end), reshape, *_convolutions(shape)]
+            layers += [_slice(start, end), reshape, *_convolutions(shape, dropout=dropout)]
             layers[-1]["name"] = branches[-1]
     if others:
         branches.append("columns")
@@ -120,7 +145,7 @@ def _layers(schema: Schema) -> list[Layer]:
     return [*layers, *_concatenate(branches), {"units": UNITS}, {}]
 
 
-def _convolutions(shape: tuple[int, ...]) -> list[Layer]:
+def _convolutions(shape: tuple[int, ...], *, dropout: bool) -> list[Layer]:
     """Return layers that reduce an image to `UNITS` features.
 
     Batch normalization would make the model depend on the number of workers.
@@ -134,7 +159,9 @@ def _convolutions(shape: tuple[int, ...]) -> list[Layer]:
         if max(window) > 1:
             layers.append({"type": "max_pool2d", "kernel_size": window})
         size = [side // step for side, step in zip(size, window, strict=True)]
-    return [*layers, {"type": "dropout", "rate": DROPOUT}, {"units": UNITS}]
+    if dropout:
+        layers.append({"type": "dropout", "rate": DROPOUT})
+    return [*layers, {"units": UNITS}]
 
 
 def _slice(start: int, stop: int) -> Layer:

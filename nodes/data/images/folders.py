@@ -13,29 +13,18 @@ from pathlib import Path
 from typing import Literal, cast
 
 from nodes.data.error_messages import join_first
+from nodes.data.images.file_types import is_image, is_video
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
 
 Split = Literal["train", "validation", "test"]
 
-_IMAGE = re.compile(r".*\.(jpe|jpe?g|jfif|png|bmp|gif|tiff?|webp|avif|p[bfgnp]m)", re.I | re.S)
-_VIDEO = re.compile(r".*\.(mp4|m4v|mov|avi|mkv|webm|mpe?g|ogv|wmv|flv)", re.I | re.S)
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
 _SPLIT_WORD = re.compile(
     r"(?:(?P<train>train|training|trn)|(?P<test>test|testing|tst|holdout)"
     r"|(?P<validation>val|valid|validate|validation|validating|dev|eval|evaluation))"
     r"(?:s|set|data|dataset|images|imgs)?"
 )
-
-
-def is_image(name: str) -> bool:
-    """Return True if a file name has the suffix of an image."""
-    return _IMAGE.fullmatch(name) is not None
-
-
-def is_video(name: str) -> bool:
-    """Return True if a file name has the suffix of a video."""
-    return _VIDEO.fullmatch(name) is not None
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,9 +12,11 @@ import numpy.typing as npt
 from nodes.data.config import DataConfig
 from nodes.data.dataset import PIXEL_SCALE, Dataset
 from nodes.data.encoded import Encoded
+from nodes.data.images.file_types import is_video
 from nodes.data.images.fitting import fit_steps
-from nodes.data.images.folders import LabeledFiles, Split, find_classes, is_video, list_media
+from nodes.data.images.folders import LabeledFiles, Split, find_classes, list_media
 from nodes.data.images.format import ImageFormat, Resize
+from nodes.data.images.unusable import report_unusable
 from nodes.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
 from nodes.data.pipeline.config import DECODING_STEPS, Step
 from nodes.data.progress import Progress
@@ -24,8 +25,6 @@ from nodes.data.splitting import SPLIT_CODES, TRAIN, Splitter
 from nodes.data.writer import BlockWriter
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
-
-MAX_LISTED_FILES = 100
 
 Batch = tuple[npt.NDArray[np.intp], npt.NDArray[Any]]
 """The indices [rows] of some files, and their pixels [rows, features]."""
@@ -144,6 +143,19 @@ def model_format(path: Path, schema: Schema) -> ImageFormat:
     return ImageFormat(channels=3 if channels == 3 else 1, edits=(Resize(size=(height, width)),))
 
 
+def list_labeled(path: Path, schema: Schema) -> tuple[list[str], npt.NDArray[np.int32]]:
+    """Return the files of a directory's test split, or its only one, and a model's class indices.
+
+    Raises:
+        DataError: The files have no classes, or not the model's.
+    """
+    video = model_format(path, schema).frames is not None
+    if schema.task != "classification" or not path.is_dir():
+        raise DataError(f"{path}: has no labels: pass a directory of images by class")
+    split = find_split(path, "test", video=video)
+    return split.files, encode_labels(split, LabelEncoder(schema.labels, accept_indices=True))
+
+
 def list_inputs(path: Path, schema: Schema) -> list[str]:
     """Return the files under ``path`` that a model can read: images, or else videos.
 
@@ -160,13 +172,13 @@ def list_inputs(path: Path, schema: Schema) -> list[str]:
 
 
 def read_for_model(
-    path: Path, files: Sequence[str], schema: Schema, *, skip: bool
+    path: Path, files: Sequence[str], schema: Schema, *, skip: bool | None
 ) -> Iterator[Batch]:
     """Yield batches of the files under ``path`` as a model's raw features.
 
     Raises:
         DataError: The model was not trained on images; or, after the last file, some were unusable
-            and ``skip`` is False.
+            and ``skip`` is not True.
     """
     scale = schema.transform.scale
     for rows, x in _read(path, files, model_format(path, schema), skip=skip):
@@ -174,7 +186,9 @@ def read_for_model(
         yield rows, x if scale in (1, PIXEL_SCALE) else x * (PIXEL_SCALE / scale)
 
 
-def _read(path: Path, files: Sequence[str], image: ImageFormat, *, skip: bool) -> Iterator[Batch]:
+def _read(
+    path: Path, files: Sequence[str], image: ImageFormat, *, skip: bool | None
+) -> Iterator[Batch]:
     """Decode files in batches. Without ``skip``, files after a bad one are only checked."""
     problems: dict[str, str] = {}
     with Progress(f"decoding {path.name}", len(files), "files") as progress:
@@ -185,20 +199,6 @@ def _read(path: Path, files: Sequence[str], image: ImageFormat, *, skip: bool) -
             if len(good) and (skip or not problems):
                 yield start + good, x[good]
             progress.advance(len(x))
-    if not problems:
-        return
-    by_problem = defaultdict(list)
-    for file, problem in list(problems.items())[:MAX_LISTED_FILES]:
-        by_problem[problem].append(file.removeprefix(f"{path}/"))
-    listed = "; ".join(f"{', '.join(names)}: {problem}" for problem, names in by_problem.items())
-    if len(problems) > MAX_LISTED_FILES:
-        listed += f"; and {len(problems) - MAX_LISTED_FILES:,} more"
-    count = f"{len(problems):,} of {pluralize(len(files), 'file')}"
-    if len(problems) == len(files):
-        raise DataError(f"{path}: no file is usable ({listed})")
-    if not skip:
-        raise DataError(
-            f"{path}: {count} cannot be used ({listed}): repair or remove them, or set "
-            'data.on_error = "skip"'
-        )
-    echo(f"{path}: skipped {count} ({listed})")
+    if problems:
+        named = [(file.removeprefix(f"{path}/"), problem) for file, problem in problems.items()]
+        report_unusable(str(path), named, len(named), len(files), skip=skip)

@@ -58,8 +58,8 @@ ALLOWED_KEYS: dict[StepType, set[str]] = {
     "vector": set(),
     "summarize": set(),
     "sparse": _VOCABULARY,
-    "decode_image": {"channels", "background"},
-    "decode_video": {"channels", "frames"},
+    "decode_image": {"path", "channels", "background"},
+    "decode_video": {"path", "channels", "frames"},
     "resize": {"size", "mode"},
     "crop": {"size", "corner"},
     "flip": {"direction"},
@@ -149,6 +149,8 @@ class StepConfig(Section):
         ngrams: For `tokenize`, the n-gram lengths, such as `[1, 2]`.
         lowercase: For `tokenize`, ignore case.
         separator: For `tokenize`, split at this string, such as `"|"`, instead of into words.
+        path: For `decode_image` and `decode_video` in a table, the file that a cell names, with `{}`
+            for the cell: `"images/{}.jpg"`. It is relative to the table's directory.
         channels: For `decode_image` and `decode_video`, 1 for grayscale or 3 for RGB. By default 3
             if a training file is in color.
         background: For `decode_image`, the gray level from 0 to 255 behind transparent pixels. By
@@ -201,6 +203,7 @@ class StepConfig(Section):
     ngrams: NgramLengths = (1,)
     lowercase: bool = True
     separator: Text | None = None
+    path: Text = "{}"
     channels: Literal[1, 3] | None = None
     background: GrayLevel | None = None
     frames: Frames = 8
@@ -227,6 +230,8 @@ class StepConfig(Section):
                 raise field_error(key, f"cannot be combined with {other}")
         if self.type == "cast" and self.to is None:
             raise field_error("to", "missing: required for cast")
+        if "path" in given and ("{}" not in self.path or self.columns is None):
+            raise field_error("path", "must contain {}, and requires columns")
         if self.type in ("resize", "crop") and self.size is None:
             raise field_error("size", f"missing: required for {self.type}")
         if len(self.mean or ()) != len(self.std or ()) or len(self.mean or ()) == 2:

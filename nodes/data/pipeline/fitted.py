@@ -206,6 +206,17 @@ class FittedPipeline(Section):
         """The number of features, dense and sparse."""
         return self.dense_width + sum(self._sparse.values())
 
+    @property
+    def image_spans(self) -> tuple[tuple[int, tuple[int, ...]], ...]:
+        """The first feature and the shape of each image column."""
+        spans, start = [], 0
+        for name, width in self._dense.items():
+            steps = self.schemas[-1][name].steps
+            if steps and isinstance(steps[-1], Normalize):
+                spans.append((start, steps[-1].format.shape))
+            start += width
+        return tuple(spans)
+
     def feature_names(self) -> list[str]:
         """Return a unique name for each feature, such as "age", "age:missing" or "city=Oslo"."""
         names: list[str] = []
@@ -229,7 +240,10 @@ class FittedPipeline(Section):
                 if column is not before.get(name):
                     steps = " > ".join(vars(step)["type"] for step in column.steps)
                     count = f"{column.width:,} " if column.kind.endswith("features") else ""
-                    rows.append((label, name, f"{count}{column.kind}", steps))
+                    last = column.steps[-1] if column.steps else None
+                    image = last.format if isinstance(last, EditImages | Normalize) else None
+                    shape = f" {list(image.shape)}" if image and image.size else ""
+                    rows.append((label, name, f"{count}{column.kind}{shape}", steps))
                     label = ""
             for name in before:
                 if name not in schema:

@@ -55,8 +55,13 @@ FITTERS: dict[StepType, type[Operation]] = {
 
 
 def text_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> list[str]:
-    """Return the columns among ``names`` that a source must pass as text, since a step casts them."""
-    patterns = [pattern for step in steps if step.type == "cast" for pattern in step.columns or ()]
+    """Return the columns among ``names`` that must stay text, for a cast or to build paths."""
+    patterns = [
+        pattern
+        for step in steps
+        if step.type == "cast" or step.path != "{}"
+        for pattern in step.columns or ()
+    ]
     return [name for name in names if any(name == p or fnmatchcase(name, p) for p in patterns)]
 
 
@@ -166,7 +171,7 @@ class _Fitter:
             if step.type == "drop":
                 del self._unread[name]
                 return
-            self._read_for(name, fitter)
+            self._read_for(name, step)
         kind = self.schema[name].kind
         output = (step.output or "{}").replace("{}", name)
         if step.type == "tfidf" and kind in text.Tokenize.accepts:
@@ -239,14 +244,15 @@ class _Fitter:
             self.notes.append(f"column {name!r} {inferred.remark}")
         self._read(inferred.input)
 
-    def _read_for(self, name: str, fitter: type[Operation]) -> None:
+    def _read_for(self, name: str, step: StepConfig) -> None:
         """Read a column as its inferred type if the step accepts that, else as the step needs."""
+        fitter = FITTERS[step.type]
         wanted = "text" if fitter is text.TfIdf else fitter.accepts[0]
         kind = self._unread[name].input.kind
         if kind == "list" and "tokens" in fitter.accepts:  # the numbers are codes
             self._read(Input(name=name, kind="tokens"))
         elif wanted == "image":
-            self._read(Input(name=name, kind="image"))
+            self._read(Input(name=name, kind="image", path=step.path))
         elif kind in fitter.accepts or wanted not in ("number", "category", "text", "date"):
             self._read_inferred(name)
         else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import dataclass, replace
 from typing import Literal
@@ -10,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nodes.data.images.file_types import is_encoded_image, is_encoded_video, is_image, is_video
 from nodes.data.pipeline import inputs, parsing
 from nodes.data.pipeline.inputs import Input, quote
 from nodes.data.pipeline.operations.text import UNSPACED_SCRIPTS
@@ -59,8 +61,21 @@ def infer_column(name: str, array: pa.Array | pa.ChunkedArray) -> ColumnType:
     if array.null_count == len(array):
         read_as: InputKind = "category" if inputs.is_string(kind) else "number"
         return ColumnType(Input(name=name, kind=read_as), "empty", "is empty in every row")
+    if inputs.is_string(kind) and (files := media_files(array)):
+        if any(map(os.path.isfile, files)):
+            return ColumnType(Input(name=name, kind="image"))
+        inferred = _infer_strings(name, array)
+        remark = (
+            f"names files such as {quote(files[0])} that are not beside the table: the path of a "
+            "decode_image step can say where they are"
+        )
+        return replace(inferred, remark=remark) if inferred.unusable else inferred
     if inputs.is_string(kind):
         return _infer_strings(name, array)
+    if inputs.is_binary(kind):
+        first = array.drop_null()[:FEW_VALUES].to_pylist()
+        if any(is_encoded_image(content) or is_encoded_video(content) for content in first):
+            return ColumnType(Input(name=name, kind="image"))
     if inputs.is_moment(kind):
         return ColumnType(Input(name=name, kind="date"))
     if inputs.is_sparse(kind):
@@ -73,6 +88,13 @@ def infer_column(name: str, array: pa.Array | pa.ChunkedArray) -> ColumnType:
         return ColumnType(Input(name=name, kind="tokens"))
     remark = f"has the unsupported type {kind}"
     return ColumnType(Input(name=name, kind="category"), "unsupported", remark)
+
+
+def media_files(strings: pa.Array | pa.ChunkedArray) -> list[str]:
+    """Return the first names of images or videos in a column, if that is what it mostly has."""
+    first = strings[:MAX_EXAMINED].drop_null()[:FEW_VALUES].to_pylist()
+    files = [cell for cell in first if is_image(cell) or is_video(cell)]
+    return files if 2 * len(files) > len(first) else []
 
 
 def _is_number(kind: pa.DataType) -> bool:

@@ -41,6 +41,8 @@ class Input(Section):
         decimal: The decimal separator if numbers are formatted, as in "$1,200.50".
         unit: A suffix that follows numbers, such as "kg".
         format: The `strptime` format of dates that are text.
+        path: For images, the file that a cell names, with `{}` for the cell. The caller replaces
+            cells by such paths, since only it knows where the table is.
         invalid: Whether a cell of another type is an error or counts as missing.
     """
 
@@ -49,6 +51,7 @@ class Input(Section):
     decimal: parsing.Decimal | None = None
     unit: Annotated[str, Field(max_length=16)] = ""
     format: Annotated[str, Field(max_length=64)] = cells.ISO
+    path: Annotated[str, Field(max_length=4096)] = "{}"
     invalid: Literal["error", "missing"] = "error"
 
     def read(self, array: pa.Array | pa.ChunkedArray, report: Report) -> Value:

@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.data.encoded import offsets
+from nodes.data.error_messages import join_first
 from nodes.data.images.format import ImageFormat
 from nodes.errors import DataError
 from paramserver.base.arrays import Doubles, Floats
@@ -175,6 +176,19 @@ class CellError(DataError):
         super().__init__(f"column {column!r} {problem}")
         self.column = column
         self.rows = rows
+
+
+class UnusableImages(CellError):
+    """Images of one column cannot be decoded.
+
+    Attributes:
+        problems: For each of `rows`, the file, or "" for encoded bytes, and what is wrong with it.
+    """
+
+    def __init__(self, column: str, rows: Ints, problems: list[tuple[str, str]]) -> None:
+        listed = join_first([": ".join(filter(None, problem)) for problem in problems])
+        super().__init__(column, rows, f"has unusable images ({listed})")
+        self.problems = problems
 
 
 Event = Literal["imputed", "unseen", "outside", "invalid"]

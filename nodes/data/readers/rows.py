@@ -1,16 +1,14 @@
-"""Reads arrays, images and text for prediction and evaluation with a trained model."""
+"""Reads arrays and text for prediction and evaluation with a trained model."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import numpy.typing as npt
 
 from nodes.data.assemble import Examples
 from nodes.data.config import TABLE_SOURCES, DataConfig, infer_source
-from nodes.data.images import load as images
 from nodes.data.images.folders import list_media
 from nodes.data.label_encoding import LabelEncoder
 from nodes.data.readers import idx, npz
@@ -28,7 +26,7 @@ def read_features(path: Path, schema: Schema) -> RawFeatures:
     """Read raw features for prediction.
 
     Args:
-        path: An .npz or .npy file, an image or image directory, or IDX images.
+        path: An .npz or .npy file, or IDX images.
         schema: The model's schema.
 
     Returns:
@@ -47,8 +45,6 @@ def read_features(path: Path, schema: Schema) -> RawFeatures:
             return _check_features(*npz.read_x(path, PREFERRED_SPLITS), schema)
         case ".npy":
             return _check_features(str(path), read_npy(path), schema)
-        case "images":
-            return _read_images(path, images.list_inputs(path, schema), schema)
         case _:
             images_file = idx.find_images_file(path)
             return _check_features(str(images_file), idx.read_idx(images_file, 3), schema)
@@ -60,8 +56,7 @@ def read_labeled(path: Path, schema: Schema, config: DataConfig) -> Examples:
     A label is a class name. If the names are not numeric, it may also be a class index.
 
     Args:
-        path: An .npz file with x and y, a directory with one
-            subdirectory of images per class, IDX images with a label file, or text.
+        path: An .npz file with x and y, IDX images with a label file, or text.
         schema: The model's schema.
         config: The encoding of a text.
 
@@ -81,23 +76,12 @@ def read_labeled(path: Path, schema: Schema, config: DataConfig) -> Examples:
             return _check_examples(*npz.read_xy(path, PREFERRED_SPLITS), schema, encoder)
         case ".npy":
             raise DataError(f"{path}: has no labels: pass a table, an .npz file or images")
-        case "images":
-            if encoder is None or not path.is_dir():
-                raise DataError(f"{path}: has no labels: pass a directory of images by class")
-            video = images.model_format(path, schema).frames is not None
-            split = images.find_split(path, "test", video=video)
-            labels = images.encode_labels(split, encoder)
-            return Examples(_read_images(path, split.files, schema), labels)
         case _:
             images_file = idx.find_images_file(path)
             x = npz.NamedArray(str(images_file), idx.read_idx(images_file, 3))
             labels_file = idx.find_labels_file(images_file)
             y = npz.NamedArray(str(labels_file), idx.read_idx(labels_file, 1))
             return _check_examples(x, y, schema, encoder)
-
-
-def _read_images(path: Path, files: list[str], schema: Schema) -> npt.NDArray[Any]:
-    return np.concatenate([x for _, x in images.read_for_model(path, files, schema, skip=False)])
 
 
 def infer_format(path: Path, schema: Schema) -> str:

@@ -45,10 +45,11 @@ _BINARY_FORMATS = {
 
 
 @contextlib.contextmanager
-def open_text(path: Path, encoding: str) -> Iterator[Iterator[str]]:
+def open_text(path: Path, encoding: str, *, whole_lines: bool = True) -> Iterator[Iterator[str]]:
     """Open a text file and yield an iterator over chunks of whole lines, with universal newlines.
 
     gzip, bzip2 and xz are detected by magic number. A byte order mark overrides ``encoding``.
+    Without ``whole_lines``, chunks end anywhere, and lines may have any length.
 
     Raises:
         UnicodeDecodeError: The file is not in this encoding, or contains NUL characters.
@@ -58,7 +59,8 @@ def open_text(path: Path, encoding: str) -> Iterator[Iterator[str]]:
         with translate_file_errors(path), open_file(path) as raw, _decompressed(path, raw) as file:
             size = regular_file_size(path)
             with _decoded(file, encoding) as text:
-                yield _chunks(path, text, size if file is raw else max_decompressed_size(size))
+                limit = size if file is raw else max_decompressed_size(size)
+                yield _chunks(path, text, limit, whole_lines=whole_lines)
     except csv.Error as error:
         raise DataError(f"{path}: invalid CSV: {error}") from None
 
@@ -97,10 +99,10 @@ def _decoded(file: IO[bytes], encoding: str) -> TextIOWrapper:
     return TextIOWrapper(file, encoding=detected)
 
 
-def _chunks(path: Path, file: TextIOWrapper, max_size: int) -> Iterator[str]:
+def _chunks(path: Path, file: TextIOWrapper, max_size: int, *, whole_lines: bool) -> Iterator[str]:
     total = 0
     while chunk := file.read(CHUNK_CHARS):
-        if not chunk.endswith("\n"):
+        if whole_lines and not chunk.endswith("\n"):
             rest = file.readline(MAX_LINE_CHARS)
             if len(rest) == MAX_LINE_CHARS:
                 raise DataError(

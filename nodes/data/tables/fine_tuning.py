@@ -75,6 +75,8 @@ def _by_column(pipeline: FittedPipeline) -> dict[str, tuple[Input, list[Operatio
 
 def _fits(source: Input, operations: list[Operation], column: pa.ChunkedArray) -> bool:
     """Return False if operations would clip or reject much of a column, as after a change of unit."""
+    if source.kind == "image":  # any image can be decoded and resized as before
+        return True
     report = Report(strict=False)
     try:
         values = {source.name: source.read(column, report)}

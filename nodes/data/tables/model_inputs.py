@@ -18,6 +18,7 @@ from nodes.data.pipeline.inputs import Input
 from nodes.data.pipeline.values import CellError, Report
 from nodes.data.readers.tabular.source import TableSource
 from nodes.data.schema import Schema, TableColumn, TableSchema
+from nodes.data.tables.image_paths import ImagePaths
 from nodes.data.tables.labels import count_targets
 from nodes.data.tables.rows import Encode, RowReader, Target
 from nodes.data.tables.selection import match_columns
@@ -64,12 +65,13 @@ def select_as_trained(
     return table.select(names, text=text, numbers=numbers, dates=dates)
 
 
-def pipeline_encoder(schema: Schema, pipeline: FittedPipeline) -> Encode:
+def pipeline_encoder(schema: Schema, pipeline: FittedPipeline, paths: ImagePaths) -> Encode:
     """Return a function that applies a pipeline, and then `data.rescale_pixels`."""
     scale = np.float32(schema.transform.scale)
+    images = {source.name: source.path for source in pipeline.inputs if source.kind == "image"}
 
     def encode(batch: pa.RecordBatch, report: Report) -> Encoded:
-        encoded = pipeline.transform(batch, report)
+        encoded = pipeline.transform(paths.resolve(batch, images), report)
         return encoded if scale == 1 else Encoded(encoded.dense * scale, encoded.sparse)
 
     return encode
@@ -87,6 +89,7 @@ class ModelInputs:
         config: `missing` and `on_error`, which apply only if ``labeled``.
         labeled: Read the labels too. Otherwise they are None, and no row is ever left out.
         label: The label column, if it is not where it was in training.
+        paths: Finds the images that the table names; by default in the current directory.
 
     Attributes:
         rows: The number of rows, including any that iteration leaves out.
@@ -103,6 +106,7 @@ class ModelInputs:
         *,
         labeled: bool,
         label: str | int | None = None,
+        paths: ImagePaths | None = None,
     ) -> None:
         known = schema.table or _unnamed_numbers(schema.features)
         self._names, found = match_columns(table, known, label)
@@ -128,7 +132,8 @@ class ModelInputs:
             self._width, self._encode = schema.features, _array_encoder(schema)
         else:
             pipeline = load_pipeline(schema.table)
-            self._width, self._encode = pipeline.dense_width, pipeline_encoder(schema, pipeline)
+            self._width = pipeline.dense_width
+            self._encode = pipeline_encoder(schema, pipeline, paths or ImagePaths())
 
     def __enter__(self) -> Self:
         return self

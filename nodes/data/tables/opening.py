@@ -16,6 +16,7 @@ from nodes.data.readers.rows import PREFERRED_SPLITS
 from nodes.data.readers.tabular.opening import open_frame, open_table
 from nodes.data.readers.tabular.parts import ReadOptions
 from nodes.data.schema import Schema
+from nodes.data.tables.image_paths import ImagePaths
 from nodes.data.tables.in_memory import rows_to_columns, with_labels
 from nodes.data.tables.model_inputs import ModelInputs
 from nodes.errors import DataError
@@ -55,7 +56,8 @@ def open_for_model(
         name = str(data)
         if data.suffix.lower() not in (".npy", ".npz"):
             table = open_table(data, options, sql=sql)
-            return ModelInputs(table, schema, config, labeled=labeled, label=label)
+            paths = ImagePaths(data)
+            return ModelInputs(table, schema, config, labeled=labeled, label=label, paths=paths)
         data = _read_arrays(data, labeled=labeled)
     if known is not None:
         x, y = data if labeled and not is_frame(data) else (data, None)

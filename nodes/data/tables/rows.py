@@ -13,8 +13,9 @@ import pyarrow as pa
 
 from nodes.data.config import DataConfig
 from nodes.data.encoded import Encoded
+from nodes.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.data.label_encoding import LabelEncoder
-from nodes.data.pipeline.values import CellError, Report
+from nodes.data.pipeline.values import CellError, Report, UnusableImages
 from nodes.data.readers.tabular.parsing import SKIP_ADVICE
 from nodes.data.readers.tabular.source import TableSource
 from nodes.data.tables import labels
@@ -92,13 +93,15 @@ class RowReader:
         self._missing = config.missing if target is not None else "impute"
         self._skip = config.on_error == "skip" and target is not None
         self._report = Report()
+        self._bad_files: list[tuple[str, str]] = []
+        self._bad_count = 0
         self._reasons: Counter[str] = Counter()
         self._examples: dict[str, tuple[int, str]] = {}
 
     @property
     def left_out(self) -> int:
         """The number of rows left out so far."""
-        return self._reasons.total()
+        return self._reasons.total() + self._bad_count
 
     def chunks(self, dense_width: int = 1) -> Iterator[Chunk]:
         """Yield the rows that have a label and satisfy `data.missing`, in non-empty chunks.
@@ -142,9 +145,13 @@ class RowReader:
         """Print what was left out, imputed, clipped or not recognized.
 
         Raises:
-            DataError: No row was left.
+            DataError: No row was left, or images are unusable and may not be skipped.
         """
         table = self._table
+        if self._bad_count:
+            report_unusable(
+                table.name, self._bad_files, self._bad_count, table.rows, skip=self._skip
+            )
         lines = [
             f"{table.name}: left out {count:,} of {pluralize(table.rows, 'row')} {reason}, such as "
             f"{table.locate(self._examples[reason][0])}: {self._examples[reason][1]}"
@@ -180,6 +187,14 @@ class RowReader:
             except CellError as error:
                 mask = np.zeros(len(chunk), np.bool_)
                 mask[error.rows] = True
+                if isinstance(error, UnusableImages) and self._target is not None:
+                    self._bad_files += [  # `finish` lists them all
+                        (file or self._table.locate(int(chunk.positions[row])), problem)
+                        for row, (file, problem) in zip(error.rows, error.problems, strict=True)
+                    ][: MAX_LISTED_FILES - len(self._bad_files)]
+                    self._bad_count += len(error.rows)
+                    chunk = chunk.without(mask)
+                    continue
                 if not self._skip:
                     advice = f": fix it, or {SKIP_ADVICE}" if self._target is not None else ""
                     raise self._error(chunk, mask, f"{error}{advice}") from None

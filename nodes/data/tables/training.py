@@ -34,6 +34,7 @@ from nodes.data.schema import ColumnType, Schema, TableColumn, TableSchema
 from nodes.data.splitting import TRAIN, Splitter
 from nodes.data.tables import labels
 from nodes.data.tables.fine_tuning import inherit_pipeline
+from nodes.data.tables.image_paths import ImagePaths
 from nodes.data.tables.model_inputs import (
     ModelInputs,
     load_pipeline,
@@ -69,12 +70,13 @@ def identify_tables(config: DataConfig) -> object:
     ]
 
 
-def prepare_table(config: DataConfig, base: Schema | None = None) -> Dataset:
+def prepare_table(config: DataConfig, base: Schema | None, directories: set[str]) -> Dataset:
     """Split and encode the table `data.path`, and any test and validation tables.
 
     Args:
         config: A recipe's `data` section.
         base: The schema of a model to fine-tune, whose preprocessing and classes are kept.
+        directories: Collects the directories of the images that the tables name.
 
     Raises:
         DataError: A table is missing or invalid. The message names the file, line and column.
@@ -91,10 +93,11 @@ def prepare_table(config: DataConfig, base: Schema | None = None) -> Dataset:
             features = choose_features(source, label, config)
             table = stack.enter_context(_select(source, features, label, config, base))
             rows = _TrainingTable.count(name, table, features, label, config, base)
-        pipeline = rows.fit(base)
+        paths = ImagePaths(config.path, directories)
+        pipeline = rows.fit(base, paths)
         schema = rows.describe(source, pipeline, base)
         writer = stack.enter_context(BlockWriter(name, config, schema))
-        rows.write(writer, schema, pipeline)
+        rows.write(writer, schema, pipeline, paths)
         table.close()
         held_out: dict[SplitName, Path | None] = {
             "validation": config.validation_path,
@@ -104,7 +107,8 @@ def prepare_table(config: DataConfig, base: Schema | None = None) -> Dataset:
         for split, path in held_out.items():
             if path is not None:
                 other = open_split(config, path, options)
-                with ModelInputs(other, schema, config, labeled=True) as inputs:
+                paths = ImagePaths(path, directories)
+                with ModelInputs(other, schema, config, labeled=True, paths=paths) as inputs:
                     for x, y in inputs:
                         assert y is not None
                         writer.add(split, x, y)
@@ -157,10 +161,11 @@ class _TrainingTable:
             reader.finish()  # raises
         return cls(name, table, features, target, counts, config)
 
-    def fit(self, base: Schema | None) -> FittedPipeline:
+    def fit(self, base: Schema | None, paths: ImagePaths) -> FittedPipeline:
         """Fit the pipeline to training rows, and print what the user should know about it."""
         config, rows = self.config, self._splitter().sizes["train"]
         sample = self._sample(rows)
+        sample = paths.resolve(sample, paths.find_columns(sample, config.pipeline))
         try:
             scaling = False if config.rescale_pixels else config.standardize
             pipeline = fit_pipeline(
@@ -197,6 +202,7 @@ class _TrainingTable:
             decimal_comma=source.decimal_comma,
             from_query=config.sql is not None,
             inherited=base is not None,
+            images=pipeline.image_spans,
         )
         return Schema(
             config.task,
@@ -208,9 +214,11 @@ class _TrainingTable:
             text_labels=self._stores_text(source),
         )
 
-    def write(self, writer: BlockWriter, schema: Schema, pipeline: FittedPipeline) -> None:
+    def write(
+        self, writer: BlockWriter, schema: Schema, pipeline: FittedPipeline, paths: ImagePaths
+    ) -> None:
         """Encode every row into its split."""
-        reader, encode = self._reader(), pipeline_encoder(schema, pipeline)
+        reader, encode = self._reader(), pipeline_encoder(schema, pipeline, paths)
         with Progress(f"preparing {self.name}", int(self.counts.sum())) as progress:
             for chunk, y, splits in self._assigned(reader, pipeline.dense_width):
                 valid, x = reader.encode(chunk, encode)

@@ -149,7 +149,7 @@ def _code_points(path: Path, encoding: str) -> Iterator[tuple[Path, int, npt.NDA
         for file in _files(path):
             line = 1
             try:
-                with open_text(file, encoding) as text:
+                with open_text(file, encoding, whole_lines=False) as text:
                     for chunk in text:
                         yield file, line, np.frombuffer(chunk.encode("utf-32-le"), np.uint32)
                         line += chunk.count("\n")

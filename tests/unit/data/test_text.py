@@ -1,5 +1,6 @@
 """Text datasets: character windows for language modeling."""
 
+import tracemalloc
 from pathlib import Path
 
 import numpy as np
@@ -9,6 +10,7 @@ from pydantic import ValidationError
 from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.data.readers.rows import read_features, read_labeled
 from nodes.data.sampling import permutation
+from nodes.data.text.reader import read_text
 from nodes.errors import DataError
 from nodes.recipe.loading import load_recipe
 from paramserver.config.error_messages import format_first_error
@@ -157,3 +159,18 @@ def test_invalid_config_is_rejected(keys: dict[str, object], message: str) -> No
     with pytest.raises(ValidationError) as caught:
         DataConfig.model_validate({"source": "text", "path": "a.txt", **keys})
     assert format_first_error(caught.value, DataConfig) == message
+
+
+def test_a_long_line_is_read_in_bounded_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nodes.data.readers.text_files.CHUNK_CHARS", 1 << 14)
+    path = write_text(tmp_path, "abc" * 3_000_000)
+    tracemalloc.start()
+    try:
+        vocabulary, codes = read_text(path, "utf-8")
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert (vocabulary, len(codes), codes[-3:].tolist()) == ("abc", 9_000_000, [0, 1, 2])
+    assert peak < len(codes)  # the tables over all of Unicode take 5.6 MB

@@ -12,7 +12,7 @@ from nodes.recipe.loading import load_recipe
 from nodes.worker.compute import ModelCompute
 from paramserver.base.arrays import Floats
 from paramserver_kernels.factory import open_engine
-from tests.harness.images import write_shapes
+from tests.harness.images import SHAPES, write_shapes
 
 
 def default_task(path: Path, *sets: str) -> RecipeTask:
@@ -59,3 +59,19 @@ def test_fine_tuning_keeps_the_size_and_the_normalization(tmp_path: Path) -> Non
     later = default_task(tmp_path / "later", f"model.weights={file}")
     assert later.dataset.schema == first.dataset.schema
     assert later.model.layout == first.model.layout
+
+
+def test_the_default_network_uses_both_an_image_and_other_columns(tmp_path: Path) -> None:
+    write_shapes(tmp_path, 24, side=12)
+    rows = (
+        f"{n % 2},{shape}/{n}.png,x{n % 3},{shape} {n % 2}\n" for shape in SHAPES for n in range(24)
+    )
+    (tmp_path / "rows.csv").write_text("flag,photo,kind,label\n" + "".join(rows))
+    assert accuracy_after_training(default_task(tmp_path / "rows.csv"), 40) >= 0.8  # 0.5 with one
+
+
+def test_arrays_of_pixels_are_standardized_by_the_network(tmp_path: Path) -> None:
+    x = np.tile(np.array([205, 255], np.uint8), (20, 8, 4))
+    np.savez(tmp_path / "paper.npz", x=x, y=np.arange(20) % 2)
+    shift, scale, first, *_ = default_task(tmp_path / "paper.npz").recipe.model.layers
+    assert (shift.offset, scale.factor, first.type) == (-0.902, 10.2, "conv2d")

@@ -13,13 +13,12 @@ from typing import Literal, Self
 import numpy as np
 from pydantic import model_validator
 
-from nodes.data.error_messages import join_first
 from nodes.data.images import fitting
-from nodes.data.images.folders import is_video
+from nodes.data.images.file_types import is_encoded_video, is_video
 from nodes.data.images.format import ImageFormat
 from nodes.data.pipeline.config import DECODING_STEPS, IMAGE_STEPS, Step, StepConfig
 from nodes.data.pipeline.operations.interface import Operation
-from nodes.data.pipeline.values import Images, Report, Value
+from nodes.data.pipeline.values import Images, Report, UnusableImages, Value
 from nodes.errors import DataError
 
 
@@ -28,9 +27,8 @@ def prerequisite(step: StepConfig, value: Value) -> Step | None:
     assert isinstance(value, Images)
     if value.format is None and step.type not in DECODING_STEPS and step.type in IMAGE_STEPS:
         first = next(iter(value.present), b"")
-        return Step(
-            "decode_video" if isinstance(first, str) and is_video(first) else "decode_image"
-        )
+        video = is_video(first) if isinstance(first, str) else is_encoded_video(first)
+        return Step("decode_video" if video else "decode_image")
     if step.type == "normalize" and value.format is not None and value.format.size is None:
         return fitting.default_resize(value.format, value.present)
     return None
@@ -96,13 +94,10 @@ class Normalize(Operation):
         x = np.zeros((len(value.sources), self.width), np.float32)
         rows = np.flatnonzero([source is not None for source in value.sources])
         pixels, problems = self.format.read(sources := value.present)
-        x[rows] = self.format.transform.apply(pixels)
         if problems:
-            x[bad := rows[list(problems)]] = 0
-            listed = [
-                f"{sources[index]!s}: {problem}" if isinstance(sources[index], str) else problem
-                for index, problem in problems.items()
-            ]
-            report.reject(self.column, bad, f"has unusable images: {join_first(listed)}")
+            files = [source if isinstance(source, str) else "" for source in sources]
+            named = [(files[index], problem) for index, problem in problems.items()]
+            raise UnusableImages(self.column, rows[list(problems)], named)
+        x[rows] = self.format.transform.apply(pixels)
         report.count("imputed", self.column, len(x) - len(rows))
         return [x]

@@ -31,7 +31,7 @@ class UnsupportedType(Exception):
 
 
 class ColumnConverter:
-    """Converts a column to int64, float64, bool, timestamp[us], string, list or map values.
+    """Converts a column to int64, float64, bool, timestamp[us], string, binary, list or map values.
 
     The kind of a column of strings is guessed from its first batch. Later values can refute the
     guess; the strings that were already converted are then lost, and the column is `stale`.
@@ -259,6 +259,8 @@ def simplify(values: pa.Array) -> pa.Array:
         values = values.dictionary.cast(_simple_type(values.type.value_type), safe=False).take(
             values.indices
         )
+    if pa.types.is_struct(values.type) and {f.name for f in values.type} == {"bytes", "path"}:
+        values = pc.struct_field(values, "bytes")  # how Hugging Face datasets store images
     kind = values.type
     if pa.types.is_uint64(kind) and (pc.max(values).as_py() or 0) >= 1 << 63:
         return values.cast(pa.string())
@@ -281,6 +283,8 @@ def _simple_type(kind: pa.DataType) -> pa.DataType:
         return pa.float64()
     if types.is_large_string(kind) or types.is_string_view(kind):
         return pa.string()
+    if types.is_binary(kind) or types.is_binary_view(kind):
+        return pa.large_binary()
     if types.is_timestamp(kind) or types.is_date(kind):
         return cells.TIMESTAMP
     if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
@@ -296,7 +300,7 @@ def _is_supported(kind: pa.DataType) -> bool:
         return kind.value_type in (pa.float64(), pa.string())
     if pa.types.is_map(kind):
         return bool(pa.types.is_integer(kind.key_type) and pa.types.is_floating(kind.item_type))
-    return kind in (pa.int64(), pa.float64(), pa.bool_(), cells.TIMESTAMP)
+    return kind in (pa.int64(), pa.float64(), pa.bool_(), cells.TIMESTAMP, pa.large_binary())
 
 
 def _format(values: pa.Array) -> pa.Array:
@@ -304,7 +308,7 @@ def _format(values: pa.Array) -> pa.Array:
     kind = values.type
     if pa.types.is_boolean(kind):
         return pc.if_else(values, "True", "False")
-    if pa.types.is_nested(kind) or not _is_supported(kind):
+    if pa.types.is_nested(kind) or kind == pa.large_binary() or not _is_supported(kind):
         raise UnsupportedType(str(kind))
     if pa.types.is_timestamp(kind):
         return pc.replace_substring_regex(values.cast(pa.string()), r"( 00:00:00)?\.0+$", "")

@@ -52,9 +52,9 @@ class TableSource:
     `batches` or `locate` parses and checks the whole table in bounded memory, and keeps the result
     in a temporary file until `close`. So call `select` first, and read only the table it returns.
 
-    Columns are int64, float64, bool, timestamp[us] (UTC), string, lists of float64 or strings, or
-    sparse vectors (maps from index to value). Missing values are null; a number is never NaN or
-    beyond the range of float32. Strings are stripped, and "3.0" is written as "3".
+    Columns are int64, float64, bool, timestamp[us] (UTC), string, binary, lists of float64 or
+    strings, or sparse vectors (maps from index to value). Missing values are null; a number is
+    never NaN or beyond the range of float32. Strings are stripped, and "3.0" is written as "3".
 
     Args:
         origin: The rows.

@@ -12,12 +12,10 @@ import pytest
 from nodes.data import DataConfig, Dataset, Schema, Transform, load_dataset
 from nodes.data.images.decoding import decode_image
 from nodes.data.pipeline.config import Step
-from nodes.data.readers.rows import read_features, read_labeled
 from nodes.errors import DataError
+from nodes.inference.inputs import InputOptions, open_inputs
 from paramserver.errors import NotReady
 from tests.harness.images import touch
-
-ANY = DataConfig(source="digits")
 
 
 @pytest.fixture
@@ -280,19 +278,37 @@ def test_corrupt_image_error_names_the_file(
     assert f"(dog/5.png: {message}" in load_error(photos)
 
 
+def read_inputs(path: Path, schema: Schema, *, labeled: bool = False, **keys: Any) -> list[Any]:
+    options = InputOptions(DataConfig(source="digits", **keys))
+    with open_inputs(path, schema, options, labeled=labeled) as inputs:
+        return list(inputs.batches)
+
+
 def test_prediction_images_match_the_training_format(pillow: Any, photos: Path) -> None:
     write_images(pillow, photos, "cat", "dog", color=True)
-    data = load(photos)
-    np.testing.assert_array_equal(
-        read_features(photos / "cat" / "3.png", data.schema)[0].reshape(3, 4, 6)[:, 0, 0], 3
-    )
-    rows = read_labeled(photos, data.schema, ANY)
-    assert (rows.x.shape, rows.y.tolist()) == ((10, 72), [0] * 5 + [1] * 5)
+    data = load(photos, test=0.0, pipeline=[Step("flip"), Step("crop", size=[4, 5], corner=[0, 1])])
+    ((one, _),) = read_inputs(photos / "cat" / "3.png", data.schema)
+    np.testing.assert_array_equal(one, minibatch(data)[3:4])
+    ((x, y),) = read_inputs(photos, data.schema, labeled=True)
+    assert (x.shape, y.tolist()) == ((10, 60), [0] * 5 + [1] * 5)
     small = Schema("classification", (2, 3), 2, ("cat", "dog"), Transform(scale=1 / 16))
-    x = read_features(photos, small)
+    ((x, _),) = read_inputs(photos, small)
     assert x.shape == (10, 6)
-    assert x[-1, -1] == pytest.approx(100 * 16 / 255)
+    assert x[-1, -1] == pytest.approx(100 / 255)
     with pytest.raises(DataError, match="has no labels: pass a directory of images by class"):
-        read_labeled(photos / "cat" / "3.png", data.schema, ANY)
+        read_inputs(photos / "cat" / "3.png", data.schema, labeled=True)
     with pytest.raises(DataError, match="the model was not trained on images"):
-        read_features(photos, Schema("classification", (4,), 2))
+        read_inputs(photos, Schema("classification", (4,), 2))
+
+
+def test_evaluation_streams_and_may_skip(
+    pillow: Any, photos: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_images(pillow, photos, "cat", "dog")
+    schema = load(photos).schema
+    monkeypatch.setattr("nodes.data.images.format.MAX_BATCH_ROWS", 4)
+    touch(photos, "cat/0a.png", "cat/clip.mp4")
+    batches = read_inputs(photos, schema, labeled=True, on_error="skip")
+    assert [y.tolist() for _, y in batches] == [[0, 0, 0], [0, 0, 1, 1], [1, 1, 1]]
+    with pytest.raises(DataError, match="1 of 11 files cannot be used .* remove them$"):
+        read_inputs(photos, schema, on_error="skip")
