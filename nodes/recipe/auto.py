@@ -158,11 +158,11 @@ def _infer_table_keys(config: DataConfig, given: Collection[str]) -> dict[str, o
     if infer and label.numbers is not None and _is_continuous(np.array(label.numbers, float)):
         task = "regression"
     last = "" if "data.label" in given else " (the last column; --label selects another)"
-    values = pluralize(label.distinct, "distinct string")
+    values = "text"
     if label.numbers is not None:
         other = "classification predicts classes"
         other = other if task == "regression" else "regression predicts numbers"
-        values = f"{pluralize(label.distinct, 'distinct number')} (--set data.task={other})"
+        values = f"{pluralize(len(label.numbers), 'distinct number')} (--set data.task={other})"
     echo(f"{config.path}: {task} of {label.description}{last}, which has {values}")
     return {"label": label.key, "task": task}
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import hashlib
 import os
 import stat
 from collections.abc import Iterator
 from io import BufferedReader, BufferedWriter, BytesIO
 from pathlib import Path
+
+from blake3 import blake3
 
 from paramserver.errors import NotReady
 
@@ -22,8 +23,8 @@ _SPECIAL_FILES = {
 
 
 def content_hash(content: bytes | bytearray | memoryview) -> str:
-    """Return the name of immutable content: its BLAKE2b-256 hash, as from ``b2sum -l 256``."""
-    return hashlib.blake2b(content, digest_size=32).hexdigest()
+    """Return the name of immutable content: its BLAKE3 hash, as from ``b3sum``."""
+    return blake3(content).hexdigest()
 
 
 def regular_file_size(path: Path) -> int:

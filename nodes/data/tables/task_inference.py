@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -23,17 +24,17 @@ class LabelSummary:
         key: Its value for `data.label`: its name, or its index if the file has no header.
         description: "column 'name'" or "column N".
         numbers: Its distinct values if they are numbers, else None.
-        distinct: The number of its distinct values.
     """
 
     key: str | int
     description: str
     numbers: list[float] | None
-    distinct: int
 
 
 def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
     """Read the label column of the first batch of `data.path`, which is all of a small table.
+
+    If those labels are sorted integers, which may be few only at the start, all are read.
 
     Args:
         config: The `data` section so far.
@@ -61,6 +62,24 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
                 raise DataError(
                     f"{error}; to predict classes, --set data.task=classification"
                 ) from None
-    distinct = pc.unique(column).drop_null()
-    numeric = pa.types.is_integer(column.type) or pa.types.is_floating(column.type)
-    return LabelSummary(key, description, distinct.to_pylist() if numeric else None, len(distinct))
+    if _is_numeric(column) and _is_sorted_classes(column):
+        with source.select([label], lossless=True) as table:
+            column = pa.chunked_array([_some_distinct(batch[label]) for batch in table.batches()])
+    numbers = pc.unique(column).drop_null().to_pylist() if _is_numeric(column) else None
+    return LabelSummary(key, description, numbers)
+
+
+def _is_numeric(column: pa.ChunkedArray) -> bool:
+    return bool(pa.types.is_integer(column.type) or pa.types.is_floating(column.type))
+
+
+def _is_sorted_classes(column: pa.ChunkedArray) -> bool:
+    """Return True if a column has few values, each in one run of consecutive rows."""
+    values = column.drop_null().to_numpy()
+    runs = np.count_nonzero(values[1:] != values[:-1]) + 1
+    return bool(runs <= FEW_VALUES and runs == len(np.unique(values)))
+
+
+def _some_distinct(column: pa.Array) -> pa.Array:
+    """Return distinct values of a batch: all if they are few, and else enough to show that."""
+    return pc.unique(pc.list_flatten(column) if pa.types.is_list(column.type) else column)[:1024]

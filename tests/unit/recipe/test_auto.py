@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from nodes.data import load_dataset, progress
+from nodes.data.readers.tabular import engine
 from nodes.errors import DataError
 from nodes.recipe.config import Recipe, TrainConfig
 from nodes.recipe.loading import load_recipe, recipe_name
@@ -59,6 +60,16 @@ def test_data_keys_are_inferred_from_a_table(
 )
 def test_task_is_inferred_from_the_label(tmp_path: Path, label: str | int, task: str) -> None:
     assert infer(tmp_path, data__label=label, data__missing="drop").data.task == task
+
+
+@pytest.mark.parametrize(("distinct", "task"), [(3, "classification"), (40, "regression")])
+def test_task_of_a_table_that_is_sorted_by_its_label(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, distinct: int, task: str
+) -> None:
+    monkeypatch.setattr(engine, "BATCH_BYTES", 1)
+    monkeypatch.setattr(engine, "FETCH_ROWS", 100)
+    rows = "".join(f"{i / 7:.2f},{i * distinct // 1000}\n" for i in range(1000))
+    assert infer(tmp_path, f"size,count\n{rows}").data.task == task
 
 
 @pytest.mark.parametrize(("label", "odd"), [("{}", "90+"), ('"${},500"', "$0,500")])
