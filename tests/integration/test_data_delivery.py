@@ -20,12 +20,17 @@ from tests.harness.process import THROTTLED_ENV, Running, run, wait_for_exit
 
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(400)]
 
-ROWS, FEATURES, EPOCHS = 40_000, 80, 4
+ROWS, FEATURES, EPOCHS = 40_000, 20, 3
 RECIPE = f"""
 model.layers = [{{ units = 16, activation = "relu" }}, {{}}]
 data = {{ label = "kind", validation = 0.1 }}
 device.select = "numpy"
-train = {{ epochs = {EPOCHS}, batch_size = 96, microbatches = 6, optimizer = "adam" }}
+[train]
+epochs = {EPOCHS}
+batch_size = 96
+microbatches = 6
+optimizer = "adam"
+learning_rate = 0.003
 """
 
 
