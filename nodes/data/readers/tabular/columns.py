@@ -13,6 +13,8 @@ from nodes.data.readers.tabular import cells
 Kind = Literal["number", "boolean", "date", "text"]
 
 FLOAT32_MAX = float(np.finfo(np.float32).max)
+DAY_OF_TIMES = int(np.datetime64("1900-01-01", "us").astype(np.int64))
+"""The date that `strptime` gives a time of day, in microseconds since 1970."""
 SAMPLE_VALUES = 200
 """The number of distinct strings from which a column's kind is guessed."""
 FEW_VALUES = 20
@@ -75,6 +77,11 @@ class ColumnConverter:
         return self.kind == "date" and self._ambiguous and self._swapped() is not None
 
     @property
+    def needs_strings(self) -> bool:
+        """False if a reader may parse the column's numbers itself."""
+        return self._lossless or self.kind not in (None, "number")
+
+    @property
     def final_type(self) -> pa.DataType:
         """The column's type; float64 if it has no values and no required kind."""
         if self.kind == "text":
@@ -102,6 +109,10 @@ class ColumnConverter:
             values = _format(values)
         elif _is_supported(values.type):
             self._lossy = True
+            if pa.types.is_floating(values.type) and self.kind in (None, "number"):
+                self.kind = "number"  # strings may follow
+                if self._rows < DECISIVE_ROWS:
+                    self._count_distinct(values[:MAX_REMEMBERED])
         elif not self._lossless:
             raise UnsupportedType(str(values.type))
         self._rows += len(values)
@@ -270,7 +281,8 @@ def simplify(values: pa.Array) -> pa.Array:
         ticks = values.cast(pa.duration("us"), safe=False).cast(pa.int64())
         return pc.divide(ticks.cast(pa.float64(), safe=False), 1e6)
     if pa.types.is_time(kind):
-        return values.cast(pa.time64("us"), safe=False).cast(pa.int64()).cast(cells.TIMESTAMP)
+        ticks = values.cast(pa.time64("us"), safe=False).cast(pa.int64())
+        return pc.add(ticks, DAY_OF_TIMES).cast(cells.TIMESTAMP)
     simple = _simple_type(kind)
     return values if simple == kind else values.cast(simple, safe=False)
 

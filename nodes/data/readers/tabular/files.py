@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -147,9 +147,11 @@ class _Partition:
         self._keys = keys
         self.name, self.named, self.names = part.name, part.named, (*keys, *part.names)
 
-    def scan(self, columns: Sequence[str], reject: Reject) -> Iterator[pa.RecordBatch]:
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
         own = [name for name in columns if name not in self._keys] or self._part.names[:1]
-        for batch in self._part.scan(own, reject):
+        for batch in self._part.scan(own, reject, exact):
             for key, value in self._keys.items():
                 cell = pa.scalar(value if value != _NULL_PARTITION else None, pa.string())
                 batch = batch.append_column(key, pa.repeat(cell, batch.num_rows))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -75,7 +75,9 @@ class Frame:
     def check_unchanged(self) -> None:
         """Do nothing: the caller owns the frame, and is waiting for it to be read."""
 
-    def scan(self, columns: Sequence[str], reject: Reject) -> Iterator[pa.RecordBatch]:
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
         """Yield the rows; see `Part.scan`."""
         return self._batches(self.table.select(columns))
 

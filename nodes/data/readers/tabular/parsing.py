@@ -141,9 +141,9 @@ class ParsedTable:
         self._parts.append(part)
         self._starts.append(self._scanned)
         present = set(part.names)
-        for batch in part.scan(
-            [name for name in self._converters if name in present], self._reject
-        ):
+        names = [name for name in self._converters if name in present]
+        exact = {name for name in names if self._converters[name].needs_strings}
+        for batch in part.scan(names, self._reject, exact):
             columns = self._convert(part, batch, present)
             if not any(converter.stale for converter in self._converters.values()):
                 self._spool.append(pa.record_batch(columns))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -53,8 +53,15 @@ class Part(Protocol):
     def named(self) -> bool:
         """False for a file without a header."""
 
-    def scan(self, columns: Sequence[str], reject: Reject) -> Iterator[pa.RecordBatch]:
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
         """Yield batches with at least ``columns``, as strings if the format has no types.
+
+        Args:
+            columns: The columns that are needed.
+            reject: Called for each malformed row.
+            exact: The columns whose strings must be kept. Others may be parsed as float64.
 
         Raises:
             DataError: The rest cannot be read.

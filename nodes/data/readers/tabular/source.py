@@ -111,7 +111,7 @@ class TableSource:
     def first_values(self, name: str) -> pa.Array | None:
         """Return the first batch of a column as it is stored, or None if it has none."""
         part = next(part for part in self._readable if name in part.names)
-        return next((batch[name] for batch in part.scan([name], lambda _: None)), None)
+        return next((batch[name] for batch in part.scan([name], lambda _: None, [name])), None)
 
     def head(self) -> TableSource:
         """Return a table with only the first batch of each of the first few files."""
@@ -249,8 +249,10 @@ class _FirstBatch:
         self._part = part
         self.name, self.names, self.named = part.name, part.names, part.named
 
-    def scan(self, columns: Sequence[str], reject: Reject) -> Iterator[pa.RecordBatch]:
-        return islice(self._part.scan(columns, reject), 1)
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
+        return islice(self._part.scan(columns, reject, exact), 1)
 
     def locate(self, row: int) -> str:
         return self._part.locate(row)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -82,7 +82,9 @@ class Query:
     def check_unchanged(self) -> None:
         """Do nothing: each table was checked when it was parsed."""
 
-    def scan(self, columns: Sequence[str], reject: Reject) -> Iterator[pa.RecordBatch]:
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
         """Yield the rows; see `Part.scan`."""
         return iter(self._result[1])
 

@@ -44,6 +44,11 @@ def test_dialects(tmp_path: Path, name: str, content: str | bytes, keys: dict[st
     assert read(write(tmp_path / name, content), **keys) == TABLE
 
 
+def test_long_fields(tmp_path: Path) -> None:
+    text = "a, b " * 40_000 + "c"
+    assert read(write(tmp_path / "t.csv", f'n,text\n1,"{text}"\n2,x\n'))["text"] == [text, "x"]
+
+
 def test_empty_rows_are_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     table = source(write(tmp_path / "t.csv", "a,b\n1,2\n,\n\n3,4\n"))
     assert (table.rows, table.locate(1)) == (2, f"{table.name}: line 5")

@@ -37,6 +37,8 @@ def test_json_lines_have_the_keys_of_all_objects(tmp_path: Path) -> None:
         ("[" * 100_000, "line 1: not a JSON object"),
         ('{"a": "\\u00e9"}\n{"a": "\\ud800"}', "line 2: not a JSON object"),
         ('{"a": {"c": 1}, "b": 1}', "column 'a' contains struct<c: uint64>, expected"),
+        ('{"a":' + "[" * 200 + "]" * 200 + "}", "lines 1 to 1: "),
+        ('{"a":' + "[" * 5000 + "]" * 5000 + "}", "a value is nested too deeply"),
         ('{"a": 1}\n{"a": 1e39}', "line 2: column 'a' is 1e+39, not a finite float32"),
         ('{"a": 1}\n{"a": 1e999}', "line 2: column 'a' is inf, not a finite float32"),
     ],

@@ -49,6 +49,13 @@ def test_all_origins_agree(tmp_path: Path) -> None:
         }
 
 
+def test_times_and_durations_agree(tmp_path: Path) -> None:
+    table = pa.table({"at": [datetime.time(12, 5)], "took": [datetime.timedelta(minutes=1)]})
+    pq.write_table(table, tmp_path / "t.parquet")
+    expected = read(write(tmp_path / "t.csv", "at,took\n12:05:00,60\n"))
+    assert read(tmp_path / "t.parquet") == columns(open_frame(table, ReadOptions())) == expected
+
+
 @pytest.mark.integration
 def test_polars_frames() -> None:
     import polars as pl
@@ -74,6 +81,8 @@ def test_frames_with_mixed_objects_and_unequal_columns() -> None:
 def test_codes_are_exact_as_text(tmp_path: Path) -> None:
     codes = ["007", "7", "01", "1E2", "100", "NaN", "9007199254740993", "1_1"]
     assert columns(source(column(tmp_path, codes)).select(text=["a"]))["a"] == codes
+    versions = ["1.10", "1.1"]
+    assert columns(source(column(tmp_path, versions)).select(text=["a"]))["a"] == versions
 
 
 @pytest.mark.parametrize(
@@ -81,6 +90,8 @@ def test_codes_are_exact_as_text(tmp_path: Path) -> None:
     [
         ([*range(12_000), 1.5], 0.0, 1.5),
         ([*range(12_000), " NA"], 0, None),
+        ([*(n + 0.5 for n in range(12_000)), "?"], 0.5, None),
+        ([*["1.50", "2.5"] * 6000, "large"], "1.50", "large"),
         ([*["1", "02"] * 6000, "3+"], "1", "3+"),
         ([*["none"] * 12_000, "some"], "none", "some"),
         ([*[""] * 12_000, "some"], None, "some"),
@@ -108,6 +119,9 @@ def test_late_values_decide_the_type(
 def test_a_rare_word_among_numbers_or_dates_is_an_error(tmp_path: Path) -> None:
     assert error(column(tmp_path, [*range(12_000), "1_1"])).startswith(
         "line 12002: column 'a' is '1_1', not a number"
+    )
+    assert error(column(tmp_path, [*(n / 4 for n in range(12_000)), "1.5.1"])).startswith(
+        "line 12002: column 'a' is '1.5.1', not a number"
     )
     days = [f"2023-02-{day:02}" for day in range(1, 30)]
     assert error(column(tmp_path, days)).startswith(

@@ -7,7 +7,7 @@ import csv
 import glob
 import re
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -19,12 +19,13 @@ import pyarrow.compute as pc
 from nodes.data.readers.tabular import cells, engine
 from nodes.data.readers.tabular.formats.dialect import (
     DECIMAL_COMMA,
+    MAX_ROW_BYTES,
     THOUSANDS,
     CsvOptions,
+    read_rows,
     sniff_dialect,
 )
 from nodes.data.readers.tabular.formats.records import (
-    MAX_ROW_BYTES,
     Record,
     read_records,
     split_lines,
@@ -39,6 +40,8 @@ SAMPLE_LINES = 100
 """The number of lines used to detect the dialect."""
 MAX_SAMPLE_LINES = 1000
 """The limit when the sample is extended to finish a multiline quoted field."""
+
+_DECIMALS = re.compile(r"[-+.eE0-9\n]*")
 
 
 class CsvFile:
@@ -73,6 +76,7 @@ class CsvFile:
         self._reported = False
         self.named = dialect.header is not None
         self.names = unique_names(dialect.header or [str(n) for n in range(dialect.columns)])
+        self._floats = self._find_floats(lines)
         if dialect.ambiguous_row is not None:
             role, override = ("a header", "false") if self.named else ("data", "true")
             echo(
@@ -80,10 +84,12 @@ class CsvFile:
                 f"{role}; if that is wrong, set data.header = {override}"
             )
 
-    def scan(self, columns: Sequence[str], reject: Reject) -> Iterator[pa.RecordBatch]:
-        """Yield the rows as strings; see `Part.scan`. Rows whose fields are all empty are ignored."""
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
+        """Yield the rows; see `Part.scan`. Rows whose fields are all empty are ignored."""
         empty = 0
-        for batch in self._all_rows(reject):
+        for batch in self._all_rows(reject, self._floats.difference(exact)):
             filled = _without_empty_rows(batch)
             empty += batch.num_rows - filled.num_rows
             if filled.num_rows:
@@ -99,24 +105,30 @@ class CsvFile:
             record = next(islice(rows, row, None), None)
         return f"line {record.line}" if record is not None else f"row {row}"
 
-    def _all_rows(self, reject: Reject) -> Iterator[pa.RecordBatch]:
-        """Parse the file as it is; from the first irregularity on, parse a rewritten copy."""
+    def _all_rows(self, reject: Reject, floats: Collection[str]) -> Iterator[pa.RecordBatch]:
+        """Parse the file in the fastest way, and continue in a slower one where that fails.
+
+        The ways are: with ``floats`` as numbers, with only strings, and as a rewritten copy.
+        """
         done = 0
         if self._regular:
-            with contextlib.suppress(duckdb.Error), self._as_utf8() as path:
-                for batch in self._parse(path, self._dialect.skip_lines):
-                    if any(map(self._is_suspect, batch.columns)):
-                        break
-                    done += batch.num_rows
-                    yield batch
-                else:
-                    return
+            with self._as_utf8() as path:
+                for numbers in (floats, ()) if floats else ((),):
+                    with contextlib.suppress(duckdb.Error):
+                        for batch in self._parse(path, self._dialect.skip_lines, done, numbers):
+                            if any(map(self._is_suspect, batch.columns)):
+                                break
+                            done += batch.num_rows
+                            yield batch
+                        else:
+                            return
+                    self._floats = set()
             self._regular = False
         with self._open() as chunks:
             rows = self._rewrite(read_records(chunks, self._dialect), reject)
             with self._copy(islice(rows, done, None)) as path:
                 try:
-                    yield from self._parse(path, 0)
+                    yield from self._parse(path, 0, 0, ())
                 except duckdb.Error as error:
                     raise DataError(
                         f"{self.name}: invalid CSV: {engine.summarize(error)}"
@@ -130,8 +142,11 @@ class CsvFile:
             else:
                 yield text or empty
 
-    def _parse(self, path: Path, skip_lines: int) -> Iterator[pa.RecordBatch]:
-        types = ", ".join(f"c{index}: 'VARCHAR'" for index in range(len(self.names)))
+    def _parse(
+        self, path: Path, skip_lines: int, skip_rows: int, floats: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
+        kinds = ("DOUBLE" if name in floats else "VARCHAR" for name in self.names)
+        types = ", ".join(f"c{index}: '{kind}'" for index, kind in enumerate(kinds))
         query = (
             f"FROM read_csv({engine.literal(glob.escape(str(path.absolute())))}, "
             f"delim = {engine.literal(self._dialect.delimiter)}, skip = {skip_lines}, "
@@ -142,11 +157,23 @@ class CsvFile:
         )
         with engine.connect() as connection:
             for batch in engine.stream(connection, query):
-                yield batch.rename_columns(self.names)
+                if skip_rows < batch.num_rows:
+                    yield batch.slice(skip_rows).rename_columns(self.names)
+                skip_rows = max(skip_rows - batch.num_rows, 0)
+
+    def _find_floats(self, lines: Sequence[str]) -> set[str]:
+        """Return the columns that have only numbers in the first lines, some with a decimal point."""
+        rows = read_rows(lines[self._dialect.skip_lines :], self._dialect.delimiter, strict=False)
+        columns = zip(*(row for row in rows if len(row) >= len(self.names)), strict=False)
+        return {
+            name
+            for name, column in zip(self.names, columns, strict=False)
+            if "." in (text := "\n".join(column)) and _DECIMALS.fullmatch(text)
+        }
 
     def _is_suspect(self, strings: pa.Array) -> bool:
         """Return True if a cell has a NUL, or may consist of rows between two stray quotes."""
-        data = strings.buffers()[2]
+        data = strings.buffers()[2] if pa.types.is_string(strings.type) else None
         if data is None or not data.size or np.frombuffer(data, np.uint8).min() > ord("\r"):
             return False
         delimiter = re.escape(self._dialect.delimiter)
@@ -155,6 +182,8 @@ class CsvFile:
 
     def _clean(self, strings: pa.Array) -> pa.Array:
         """Normalize newlines and decimal commas."""
+        if not pa.types.is_string(strings.type):
+            return strings
         if cells.contains(strings, "\r"):
             strings = pc.replace_substring_regex(strings, r"\r\n?", "\n")
         if (self.decimal_comma or self._may_use_decimal_comma) and cells.contains(strings, ","):
@@ -221,7 +250,8 @@ def _read_sample(lines: Iterator[str]) -> list[str]:
 def _without_empty_rows(batch: pa.RecordBatch) -> pa.RecordBatch:
     empty = pa.scalar(True)
     for column in batch.columns:
-        empty = pc.and_(empty, pc.utf8_is_space(column).fill_null(True))
+        blank = pc.utf8_is_space(column) if pa.types.is_string(column.type) else column.is_null()
+        empty = pc.and_(empty, blank.fill_null(True))
         if not pc.any(empty).as_py():
             return batch
     return batch.filter(pc.invert(empty))

@@ -21,6 +21,7 @@ DELIMITERS = ("\t", ";", "|", ",", " ")
 decimal separator, and the space last because it often follows a comma.
 """
 MIN_ASCENDING_RUN = 4
+MAX_ROW_BYTES = 2 << 20
 
 DECIMAL_COMMA = re.compile(r"[+-]?\d*,\d+")
 THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}")
@@ -82,6 +83,7 @@ class CsvDialect(NamedTuple):
 
 def read_rows(lines: Iterable[str], delimiter: str, *, strict: bool = True) -> Reader:
     """Return a `csv.reader`; if ``strict``, it raises `csv.Error` on an unclosed quote."""
+    csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW_BYTES))
     if delimiter == " ":
         lines = (line.rstrip() for line in lines)
     return csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=strict)

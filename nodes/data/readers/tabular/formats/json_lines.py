@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -36,14 +36,19 @@ class JsonLinesFile:
         self._structure: dict[str, Any] = {}
         query = "SELECT json_group_structure(line::JSON) FROM objects"
         for _, result in self._query(query, lambda _: None):
-            self._structure = _merge(self._structure, json.loads(result[0][0].as_py()))
+            try:
+                self._structure = _merge(self._structure, json.loads(result[0][0].as_py()))
+            except RecursionError:
+                raise DataError(f"{path}: a value is nested too deeply") from None
         self.names = tuple(self._structure)
         if not self.names:
             first = next((numbers[0] for numbers, _ in read_lines(path, "utf-8")), None)
             problem = f"line {first}: {_MALFORMED}" if first is not None else "contains no rows"
             raise DataError(f"{path}: {problem}")
 
-    def scan(self, columns: Sequence[str], reject: Reject) -> Iterator[pa.RecordBatch]:
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
         """Yield the rows, with numbers as strings; see `Part.scan`."""
         names = list(columns or self.names[:1])
         pointers = (engine.literal("/" + n.replace("~", "~0").replace("/", "~1")) for n in names)
@@ -72,7 +77,7 @@ class JsonLinesFile:
                     if valid.any():
                         connection.register("objects", pa.table({"line": lines.filter(valid)}))
                         yield numbers[valid], connection.sql(query).to_arrow_table()
-                except duckdb.Error as error:
+                except (duckdb.Error, pa.ArrowInvalid) as error:
                     raise DataError(
                         f"{self.name}: lines {numbers[0]} to {numbers[-1]}: {engine.summarize(error)}"
                     ) from None

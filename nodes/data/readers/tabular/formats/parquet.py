@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import glob
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 import duckdb
@@ -45,10 +45,17 @@ class ParquetFile:
             if not (isinstance(index, list) and name in index)
         }
         self.names = tuple(self._positions)
+        self._durations = {  # DuckDB reads them as integers without a unit
+            name: kind
+            for name, kind in zip(unique_names(schema.names), schema.types, strict=True)
+            if pa.types.is_duration(kind)
+        }
         if not self.names:
             raise DataError(f"{path}: has no columns")
 
-    def scan(self, columns: Sequence[str], reject: Reject) -> Iterator[pa.RecordBatch]:
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
         """Yield the rows; see `Part.scan`."""
         names = list(columns or self.names[:1])
         path = engine.literal(glob.escape(str(self._path.absolute())))
@@ -64,7 +71,9 @@ class ParquetFile:
                             f"{self.name}: exceeds the decompression limit of {limit:,} bytes: if "
                             "you trust the file, pass it to paramserver.train as an Arrow table"
                         )
-                    yield batch.rename_columns(names)
+                    types = map(self._durations.get, names, batch.schema.types)
+                    schema = pa.schema(zip(names, types, strict=True))
+                    yield batch.rename_columns(names).cast(schema)
             except duckdb.Error as error:
                 raise self._unreadable(error) from None
 

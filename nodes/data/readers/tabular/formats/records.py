@@ -13,10 +13,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import NamedTuple
 
-from nodes.data.readers.tabular.formats.dialect import CsvDialect, has_content, read_rows
+from nodes.data.readers.tabular.formats.dialect import (
+    MAX_ROW_BYTES,
+    CsvDialect,
+    has_content,
+    read_rows,
+)
 from paramserver.base.wording import pluralize
-
-MAX_ROW_BYTES = 2 << 20
 
 
 class Record(NamedTuple):
@@ -40,7 +43,6 @@ def split_lines(chunks: Iterable[str]) -> Iterator[str]:
 
 def read_records(chunks: Iterable[str], dialect: CsvDialect) -> Iterator[Record]:
     """Yield the rows after the header, except blank lines."""
-    csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW_BYTES))
     delimiter, columns = dialect.delimiter, dialect.columns
     lines = islice(split_lines(chunks), dialect.skip_lines, None)
     ahead: deque[str] = deque()
