@@ -131,7 +131,7 @@ class TrainedModel:
             x: Raw features [rows, features], or [rows, *shape] with the example shape used in
                 training, or the path of a file. A model trained on a table also accepts a pandas or
                 Polars data frame, an Arrow table, a dict of columns, a dict of scalars for one row,
-                or a list of rows with the training table's columns in order.
+                a list of such dicts, or a list of rows with the training table's columns in order.
             sql: A query that derives the model's columns from the table, which it calls `data`. The
                 query used in training is never run implicitly.
 

@@ -16,6 +16,7 @@ import numpy.typing as npt
 
 from nodes.data import Dataset, Schema, load_dataset
 from nodes.data.config import TABLE_SOURCES, DataConfig
+from nodes.data.label_encoding import label_key
 from nodes.data.readers.npz import read_y
 from nodes.data.remote.mirror import local_sources
 from nodes.data.sources import resolve_paths
@@ -65,12 +66,10 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
         else:
             data["validation"] = VALIDATION
     if dataset.schema.table is not None and dataset.schema.image_spans:
-        if recipe.model.weights is not None:  # the network slices the inherited features
-            with suppress_echo():
-                base = read_table_schema(recipe.model.weights)
-                dataset = load_dataset(config.model_copy(update=data), base)
         document = image_recipe(dataset, given)
         return document | {"data": data | document["data"]}
+    if config.kind in TABLE_SOURCES and not (base or {"data.task", "data.classes"} & set(given)):
+        _check_inferred_classes(config, dataset)
     size, inherited = DataSize.of(dataset), _inherited_model(recipe.model.weights)
     own_model = own_model or inherited is not None
     if dataset.schema.image_spans and dataset.scale != 1 and not own_model:  # arrays of pixels
@@ -101,6 +100,16 @@ def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
         with local_sources(resolve_paths(config)) as local:
             return _infer_npz_task(local)
     return {}
+
+
+def _check_inferred_classes(config: DataConfig, dataset: Dataset) -> None:
+    """Raise DataError if only the first rows of a table, sorted by its target, looked like classes."""
+    names = dataset.class_names
+    if len(names) > MAX_INTEGER_CLASSES and all(isinstance(label_key(name), int) for name in names):
+        raise DataError(
+            f"{config.path}: the label has {len(names):,} distinct numbers, though few in its first "
+            'rows: set data.task to "regression" or "classification"'
+        )
 
 
 def _load_validated(config: DataConfig, base: Schema | None) -> Dataset | None:

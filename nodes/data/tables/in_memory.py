@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,10 +25,23 @@ def rows_to_columns(rows: Any, known: TableSchema) -> dict[str, object]:
     """Transpose an array or a list of rows to a dict of named columns.
 
     A row has the training table's columns in order, without the label: all, or only those in use.
+    A dict, or a single `pandas.Series`, has them by name.
 
     Raises:
         DataError: ``rows`` is not a list of rows, or a row has the wrong length.
     """
+    if known.named and hasattr(rows, "iloc") and known.columns[0].name in rows.index:
+        rows = [dict(rows)]
+    if (
+        known.named
+        and isinstance(rows, list)
+        and rows
+        and all(isinstance(r, Mapping) for r in rows)
+    ):
+        keys = dict.fromkeys(key for row in rows for key in row)
+        return {key: [row.get(key) for row in rows] for key in keys}
+    if not isinstance(rows, list | tuple):
+        rows = np.asarray(rows)
     used = [column.name for column in known.columns]
     names = [name for name in known.names if name != known.label]
     expected = pluralize(len(names), "value") + (f": {list_names(names)}" if known.named else "")

@@ -75,7 +75,9 @@ def test_validation_rows_from_a_separate_file(tmp_path: Path, write: object) -> 
     np.testing.assert_array_equal(data.validation_x, data.train_x[:3])
     np.testing.assert_array_equal(data.validation_y, [0, 1, 2])
     write(paths[1], x[:3], y[:3] + 2)
-    with pytest.raises(DataError, match=r"validation\.\w+: .*(line 2|row 1): label '?3'? is"):
+    with pytest.raises(
+        DataError, match=r"validation\.\w+: .*(line 2|row 1): .*label '?3'?(, which)? is"
+    ):
         load_dataset(config)
 
 

@@ -172,6 +172,8 @@ def test_predict_accepts_a_dict(tmp_path: Path, model: TrainedModel) -> None:
     np.testing.assert_array_equal(model.predict({**TABLE, "more": range(ROWS)}), expected)
     single = {name: column[7] for name, column in TABLE.items()}
     np.testing.assert_array_equal(model.predict(single), expected[7:8])
+    np.testing.assert_array_equal(model.predict([single, single]), expected[[7, 7]])
+    np.testing.assert_array_equal(model.predict(pd.Series(single)[::-1]), expected[7:8])
     assert model.predict_classes(single).tolist() == [model.class_names[expected[7].argmax()]]
     with pytest.raises(DataError, match="missing columns .*: 'b'"):
         model.predict({"a": 1, "size": "M", "new": True})
@@ -344,3 +346,7 @@ def test_python_booleans_match_lowercase_categories(tmp_path: Path) -> None:
         model.predict({**single, "new": True}), model.predict({**single, "new": "true"})
     )
     assert (model.predict([[1, 2, "M", True]]) != model.predict([[1, 2, "M", False]])).any()
+
+
+def test_boolean_labels_are_predicted_as_booleans(tmp_path: Path) -> None:
+    assert build_model(tmp_path, text(TABLE), label="new").predict_classes(TABLE).dtype == np.bool_

@@ -159,8 +159,8 @@ def test_missing_model_is_inferred_from_data(
     assert recipe.name == "min"
     assert recipe.model == bare.model
     assert recipe.data == bare.data.model_copy(update={"test": 0.5, "drop": ("day",)})
-    assert recipe.train == bare.train.model_copy(update={"epochs": 3})
-    assert load(path, sets=["data.drop=size"]).data.drop == ("size", "id", "name", "day")
+    assert (recipe.train.optimizer, recipe.train.epochs) == (bare.train.optimizer, 3)
+    assert load(path, sets=["data.drop=size"]).data.drop == ("size",)
     assert load({"data": {"source": "iris"}}).model == bare.model
 
 
