@@ -9,6 +9,8 @@ from nodes.data import Dataset
 from nodes.data.blocks.split import Split
 
 SAMPLE_VALUES = 1 << 22
+MAX_DUPLICATES = 0.02
+"""With a larger share of repeated inputs, the test split likely holds training examples."""
 
 
 def analyze_dataset(dataset: Dataset) -> Analysis:
@@ -32,6 +34,6 @@ def analyze_dataset(dataset: Dataset) -> Analysis:
         scale, target = dataset.schema.target, ColumnSummary("target", "number", "label")
         target.describe_numbers(np.ravel(y if scale is None else scale.inverse(y)).astype(float))
         analysis.columns.append(target)
-    if duplicates := size - len({row.tobytes() for row in x}):
+    if (duplicates := size - len({row.tobytes() for row in x})) > MAX_DUPLICATES * size:
         analysis.warnings.append(f"{duplicates:,} of {size:,} training rows repeat another's input")
     return analysis

@@ -20,10 +20,11 @@ from nodes.data.pipeline.inference import infer_column
 from nodes.data.pipeline.inputs import Input
 from nodes.data.pipeline.values import Ragged, Report, Strings, Tokens, Value
 from nodes.data.progress import Progress
+from nodes.data.readers.tabular.cells import is_missing_token
 from nodes.data.readers.tabular.parts import ReadOptions
 from nodes.data.readers.tabular.source import TableSource
 from nodes.data.tables.image_paths import ImagePaths
-from nodes.data.tables.labels import count_labels
+from nodes.data.tables.labels import count_labels, only_numbers
 from nodes.data.tables.selection import choose_features, find_column
 from nodes.data.tables.training import open_split
 from nodes.errors import DataError
@@ -63,7 +64,9 @@ def analyze_table(config: DataConfig) -> Analysis:
             _count(analysis, table, inputs)
             if classes:
                 labels = (batch[label] for batch in table.batches())
-                analysis.set_classes(count_labels(table, label, labels))
+                _set_classes(analysis, count_labels(table, label, labels))
+    for column in analysis.columns:
+        analysis.warnings += _column_warnings(column, analysis.rows)
     analysis.leaks = _find_leaks(analysis, values, label)
     analysis.warnings[:0] = [_describe_leak(leak, source.named) for leak in analysis.leaks]
     return analysis
@@ -170,7 +173,14 @@ def _count(analysis: Analysis, table: TableSource, inputs: Mapping[str, Input]) 
         column.missing = absent[name] - column.invalid
         if name in names and column.mean is not None:
             column.mean = totals[name] / (table.rows - absent[name])
-        analysis.warnings += _column_warnings(column, table.rows)
+
+
+def _set_classes(analysis: Analysis, counts: Counter[str]) -> None:
+    """Set the class counts. As in training, "NA" among numbers is a missing label."""
+    tokens = [text for text in counts if is_missing_token(text)] if only_numbers(counts) else []
+    (column,) = (column for column in analysis.columns if column.use == "label")
+    column.missing += sum(counts.pop(text) for text in tokens)
+    analysis.set_classes(counts)
 
 
 def _column_warnings(column: ColumnSummary, rows: int) -> list[str]:

@@ -13,9 +13,11 @@ from nodes.inference.metric_state import cross_entropy
 from nodes.models import Model
 from nodes.models.forward import HostForward
 from nodes.pretraining.config import PretrainConfig
+from nodes.recipe.config import TrainConfig
 from paramserver.base.arrays import Floats
 from paramserver.base.wording import pluralize
 from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
+from paramserver.spec.rates import CosineDecay
 from paramserver.wire.messages.run_document import RunDocument, epoch_ends
 
 SAMPLE_ROWS = 64
@@ -132,6 +134,18 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
             "steps"
         )
     return lines
+
+
+def check_schedule(train: TrainConfig, examples: int) -> list[str]:
+    """Return a warning if much of a run comes after the end of its cosine schedule."""
+    rate = train.learning_rate
+    steps = train.epochs * -(-examples // (train.batch_size * train.local_steps))
+    if not isinstance(rate, CosineDecay) or train.solver or steps < 1.5 * rate.steps:
+        return []
+    return [
+        f"the learning rate stays at {rate.end:g} after {rate.steps:,} of {steps:,} steps: "
+        f"--set train.learning_rate.steps={steps} stretches its schedule"
+    ]
 
 
 def _constant_label(dataset: Dataset) -> str | None:

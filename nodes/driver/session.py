@@ -15,7 +15,7 @@ from nodes.data.remote.shared_cache import SharedCache
 from nodes.data.schema import Schema
 from nodes.driver.local_peers import LocalPeers, peer_config, start_peers, with_peer_per_gpu
 from nodes.driver.resume import changes, resume_plan
-from nodes.driver.sanity_checks import check_data, suggest_learning_rate
+from nodes.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.driver.solving.checks import check_solver
 from nodes.driver.task import RecipeTask
 from nodes.models.file import MODEL_FILE, read_table_schema
@@ -201,6 +201,7 @@ class TrainingSession:
                 )
         solves = recipe.train.solver is not None  # a solver's batch size is only an upper bound
         notes = check_data(dataset, recipe.train.batch_size if not solves else dataset.examples)
+        notes += check_schedule(recipe.train, dataset.examples)
         solver_notes = check_solver(recipe, model, dataset) if solves else []
         notes += solver_notes if checkpoint is None else []  # the stored recipe has every key
         plan = task.plan(result.run, self._join)

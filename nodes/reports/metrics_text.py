@@ -11,6 +11,7 @@ MAX_LISTED = 20
 """Maximum number of classes or targets listed, and of classes in a printed confusion matrix."""
 
 SUMMARY_METRICS: dict[str, Callable[[Mapping[str, Any]], float | None]] = {
+    "balanced accuracy": lambda metrics: metrics["balanced_accuracy"] if _trades(metrics) else None,
     "macro F1": lambda metrics: metrics["macro"]["f1"],
     "ROC AUC": lambda metrics: metrics["roc_auc"],
     "MCC": lambda metrics: metrics["mcc"],
@@ -38,8 +39,14 @@ def describe_baseline(metrics: Mapping[str, Any]) -> tuple[str, str]:
         return "baseline (always the mean)", f"R2 0  mean squared error {baseline['mse']:.6g}"
     return (
         f"baseline (always {_display_name(baseline['class'])})",
-        f"accuracy {baseline['accuracy']:.4f}  loss {baseline['loss']:.4f}",
+        f"accuracy {baseline['accuracy']:.4f}  loss {baseline['loss']:.4f}"
+        + (f"  balanced accuracy {baseline['balanced_accuracy']:.4f}" if _trades(metrics) else ""),
     )
+
+
+def _trades(metrics: Mapping[str, Any]) -> bool:
+    """Return True if a classifier is less accurate than the baseline, as class weights intend."""
+    return bool(metrics["accuracy"] < metrics["baseline"]["accuracy"])
 
 
 def format_warnings(metrics: Mapping[str, Any]) -> list[str]:
@@ -142,7 +149,9 @@ def format_test_summary(result: Result) -> str:
     if "macro" in result.metrics:
         summary = summary_metrics(result.metrics)
         more = [
-            f"{name} {summary[name]:.4f}" for name in ("macro F1", "ROC AUC") if name in summary
+            f"{name} {summary[name]:.4f}"
+            for name in ("balanced accuracy", "macro F1", "ROC AUC")
+            if name in summary
         ]
         return "  ".join(["  test ".join(fields), *more])
     return "  ".join(fields)

@@ -37,7 +37,9 @@ def test_csv_trains_without_a_recipe_and_predicts_on_new_files(tmp_path: Path) -
         "nodes", "train", "flowers.csv", *arguments, "--output", "run", "--json", cwd=tmp_path
     )
     assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["accuracy"] > 0.9
+    result = json.loads(done.stdout)
+    assert result["accuracy"] > 0.9 > result["metrics"]["baseline"]["accuracy"]
+    assert result["restored_epoch"] == result["validation"]["best"]["epoch"]
     assert "classification of column 'kind'" in done.stderr
     assert done.stderr.count("left out: column 'Unnamed: 0'") == 1
 

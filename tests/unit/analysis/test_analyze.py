@@ -84,3 +84,12 @@ def test_arrays_are_described(
     np.savez(tmp_path / "a.npz", x=rng.normal(size=(90, 2, 3)), y=np.arange(90) % 3 // 2)
     found = as_json(capsys, str(tmp_path / "a.npz"))
     assert (found["rows"], found["shape"], found["classes"]) == (90, [2, 3], {"0": 60, "1": 30})
+
+
+def test_na_among_numeric_labels_is_missing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "a.csv").write_text("x,y\n1,0\n2,1\n3,NA\n4,\n5,1\n")
+    found = as_json(capsys, str(tmp_path / "a.csv"))
+    assert found["classes"] == {"1": 2, "0": 1}
+    assert found["warnings"] == ["the label is missing in 2 rows"]

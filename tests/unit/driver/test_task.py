@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from nodes.driver.sanity_checks import check_schedule
 from paramserver.errors import ConfigurationError
 from tests.harness.cluster import plan_of, recipe_of
 
@@ -41,3 +42,10 @@ def test_accumulation_must_leave_batch_norm_two_examples() -> None:
     task.spec("run", 1, None)
     with pytest.raises(ConfigurationError, match="16 in 16 chunks is fewer: set 4 or less"):
         task.spec("run", 2, None)
+
+
+def test_a_run_that_outlasts_its_schedule_is_told() -> None:
+    rate = {"kind": "cosine", "start": 0.1, "steps": 20}
+    train = recipe_of(train__learning_rate=rate).train
+    assert not check_schedule(train, 640)
+    assert "--set train.learning_rate.steps=200 " in check_schedule(train, 6400)[0]

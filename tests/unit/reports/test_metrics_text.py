@@ -71,6 +71,15 @@ def test_baseline_and_warnings_are_shown() -> None:
     assert ">never b</td>" in html
 
 
+def test_balanced_accuracy_is_shown_if_accuracy_is_below_the_baseline() -> None:
+    labels, predicted = np.array([0, 0, 0, 0, 1], np.int32), [0, 0, 1, 1, 1]
+    metrics = measure(Schema("classification", (1,), 2), np.eye(2)[predicted], labels)
+    _, summary, baseline, *_ = format_report({"rows": 5, **metrics}).splitlines()
+    assert summary.startswith("balanced accuracy 0.7500")
+    assert baseline.endswith("balanced accuracy 0.5000")
+    assert "balanced accuracy 0.7500" in format_test_summary(Result("x", "x", metrics=metrics))
+
+
 def test_custom_metrics_are_shown() -> None:
     result = Result("x", "x", test_loss=0.5, metrics={"loss": 0.5, "perplexity": 1.6487})
     assert format_test_summary(result) == "loss 0.5000  perplexity 1.6487"
