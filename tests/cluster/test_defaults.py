@@ -12,13 +12,13 @@ from tests.harness.cluster import plan_of, train
 
 async def train_on(directory: Path, columns: dict[str, Any], **keys: object) -> dict[str, Any]:
     """Train on a table with the defaults, and return the test metrics."""
-    directory.mkdir()
     lines = [list(columns), *zip(*columns.values(), strict=True)]
-    (directory / "a.csv").write_text("".join(",".join(map(str, line)) + "\n" for line in lines))
+    path = directory.with_suffix(".csv")
+    path.write_text("".join(",".join(map(str, line)) + "\n" for line in lines))
     flags = {key.replace("__", "."): value for key, value in keys.items()}
-    recipe = load_recipe(directory / "a.csv", flags=flags, environ={}).config
-    result, _ = await train(recipe, directory / "run", both=1)
-    await restore_best_weights(plan_of(recipe).task, result, directory / "run")
+    recipe = load_recipe(path, flags=flags, environ={}).config
+    result, _ = await train(recipe, directory, both=1)
+    await restore_best_weights(plan_of(recipe).task, result, directory)
     return result.metrics
 
 
