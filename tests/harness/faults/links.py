@@ -24,6 +24,7 @@ from nodes.driver.task import RecipeTask
 from nodes.inference.trained import load
 from nodes.recipe.config import Recipe
 from paramserver.base.identity import Consistency, new_identity
+from paramserver.base.timing import HEARTBEATS_PER_TIMEOUT, IDLE_TIMEOUT_FRACTION
 from paramserver.client.connect import Client, connect
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.peer.peer import Peer
@@ -44,6 +45,8 @@ SLACK = 2.0
 """Seconds by which a stall may exceed the timeout."""
 REFUSAL_DURATION = 0.5
 """Seconds for which reconnections are refused."""
+LOSS_DURATION = TIMEOUT * (IDLE_TIMEOUT_FRACTION + 1 / HEARTBEATS_PER_TIMEOUT) + REFUSAL_DURATION
+"""Seconds after which probes and heartbeats have replaced connections that lose their frames."""
 EXAMPLES, BATCH = 1024, 32
 """Powers of 2, so that the mean of a minibatch's ones is exactly 1."""
 WORKERS = 2
@@ -183,7 +186,11 @@ class Trial:
     async def _inject(
         self, name: str, proxy: FrameProxy, counter: Counter, tasks: set[asyncio.Task[Any]]
     ) -> None:
-        """Inject one fault, and wait until work resumes."""
+        """Inject one fault, and wait until work resumes and the fault is over.
+
+        Work can resume while some connections still lose frames. A second fault could then cut a
+        peer off in both directions, for which it is rightly evicted.
+        """
         started = time.monotonic()
         happened = FAULTS[name](proxy)
         if happened is not None:
@@ -194,6 +201,8 @@ class Trial:
         self.outcome.longest_stall = max(self.outcome.longest_stall, stall)
         if stall > TIMEOUT + SLACK:
             self._fail(f"stalled for {stall:.1f} s after: {name}")
+        if name.endswith("lost"):
+            await asyncio.sleep(LOSS_DURATION - stall)
 
     async def _wait_for_progress(
         self, counter: Counter, tasks: set[asyncio.Task[Any]], when: str, seconds: float
