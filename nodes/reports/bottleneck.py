@@ -88,9 +88,10 @@ def _are_unequal(idlest: TimeDocument, busiest: TimeDocument) -> bool:
     """Compare two workers' shares.
 
     Waiting alone does not tell: a worker on the shard's own peer waits while the others transfer.
+    Nor does an idle worker, if the busiest is mostly communicating: the steps are then too small.
     """
     gaps = idlest["waiting"] - busiest["waiting"], busiest["compute"] - idlest["compute"]
-    return min(gaps) >= UNEQUAL
+    return min(gaps) >= UNEQUAL and busiest["compute"] >= COMPUTE_BOUND
 
 
 def _percent(fraction: float) -> str:

@@ -78,6 +78,10 @@ def test_worker_that_barely_took_part_is_not_compared() -> None:
     assert "unequal" not in explain([(40, 10, 50), (1, 0, 0)])
 
 
+def test_steps_too_small_for_a_second_worker_are_not_an_unequal_load() -> None:
+    assert "waiting: try a larger --batch-size" in explain([(55, 10, 35), (2, 1, 97)])
+
+
 @pytest.mark.parametrize(
     "sets",
     [
