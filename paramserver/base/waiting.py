@@ -3,12 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, TypeVar
 
+from paramserver.base.clock import Clock
 from paramserver.errors import NotReady, ParamserverError, Rejected, UserError
 
 T = TypeVar("T")
+
+
+def precise_clock() -> Clock:
+    """Return a clock for measuring short durations on the running event loop.
+
+    uvloop's own clock has a resolution of 1 ms. Any other loop's is used, because it may be virtual.
+    """
+    loop = asyncio.get_running_loop()
+    return time.monotonic if type(loop).__module__.startswith("uvloop") else loop.time
 
 
 class Notifier:

@@ -97,6 +97,12 @@ def record_progress(
             run.needs_scheduling = True
 
 
+def postpone_calibration(worker: Worker, now: float) -> None:
+    """Start the interval until a worker's next calibration."""
+    interval = MIN_CALIBRATION_INTERVAL * 2 ** min(worker.calibrations - 1, 30)
+    worker.calibrate_at = now + min(interval, MAX_CALIBRATION_INTERVAL)
+
+
 def reassign(run: Run, now: float) -> dict[PeerId, str]:
     """Reassign overdue tasks if any worker is waiting; return the new stragglers with reasons."""
     if run.in_bsp and run.idle:
@@ -173,9 +179,8 @@ def _next_bsp_task(run: Run, worker: Worker, now: float) -> Work | None:
         return run.step.plan_for(worker, run.workers) if worker.plan_done != worker.plan else None
     if now < worker.calibrate_at or not run.step.assignments:
         return None
-    interval = MIN_CALIBRATION_INTERVAL * 2 ** min(worker.calibrations, 30)
     worker.calibrations += 1
-    worker.calibrate_at = now + min(interval, MAX_CALIBRATION_INTERVAL)
+    postpone_calibration(worker, now)  # in case this one fails
     # Not the window's own first step, which may be the short one at the end of an epoch.
     window = run.step.assignments[-1].window
     return Calibrate(window._replace(start=0, stop=min(window.stride, run.spec.examples)))

@@ -236,6 +236,8 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     if report.initialized or calibrated or report.ranges or report.evaluated:
         range_pushes = sum(-(-examples // run.stride) for _, _, examples, _ in report.ranges)
         assignment.record_completion(run, worker, range_pushes, now)
+    if calibrated:
+        assignment.postpone_calibration(worker, now)
     worker.transient_error = report.transient_error
     run.statistics.count_report(report.pushes, report.versions, report.repeated)
     run.statistics.time_usage.add(worker.id.name, report.seconds, run.workers.by_name)

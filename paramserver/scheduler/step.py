@@ -337,10 +337,11 @@ class BspSteps:
 
 
 def _shares(workers: Iterable[Worker], microbatches: int, examples: float) -> Shares:
-    """Balance microbatches over workers; one that is not measured yet counts as the median."""
+    """Balance microbatches over workers; one without a warm estimate counts as the median."""
     speeds = [worker.speed for worker in workers]
-    typical = median_low([speed for speed in speeds if speed is not None] or [Speed()])
-    return balance([speed or typical for speed in speeds], microbatches, examples)
+    known = [speed for speed in speeds if speed is not None]
+    typical = median_low([speed for speed in known if speed.warm] or known or [Speed()])
+    return balance([s if s and s.warm else typical for s in speeds], microbatches, examples)
 
 
 def _used(shares: Shares) -> int:

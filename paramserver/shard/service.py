@@ -11,6 +11,7 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
+from paramserver.base.waiting import precise_clock
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.positions import positions_of
 from paramserver.errors import BadMessage, NonFinite, NotReady, ParamserverError, WrongAttempt
@@ -304,7 +305,7 @@ class Shard:
 
     @handles(PushSums)
     def _push_sums(self, request: Request[PushSums]) -> HandlerResult:
-        message, arrived = request.message, asyncio.get_running_loop().time()
+        message, arrived = request.message, precise_clock()()
         _, slices = self._find(request, message.table, message.slices)
         values = self._body(request, slices, len(message.subtrees))
         if values.size > MAX_INLINE_NORM_SIZE:
@@ -366,7 +367,7 @@ class Shard:
                 closed,
                 committed=step + 1 if closed and has_solver else _committed_step(slices),
                 duplicates=len(slices) - len(new),
-                held=asyncio.get_running_loop().time() - arrived,
+                held=precise_clock()() - arrived,
                 versions=versions,
                 squares=[s.square_of(step) for s in slices] if is_ready and is_measured() else [],
             )

@@ -17,6 +17,7 @@ import numpy as np
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.spans import Span
 from paramserver.base.timing import MIN_RETRY_DELAY
+from paramserver.base.waiting import precise_clock
 from paramserver.client.table import PartialSum, TableClient
 from paramserver.errors import NonFinite, StepNotOpen
 from paramserver.spec.reduction import children, subtrees
@@ -26,7 +27,7 @@ from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
-from paramserver.training.worker.speed import MIN_SAMPLES, SpeedMeter
+from paramserver.training.worker.speed import MAX_SAMPLES, SpeedMeter
 from paramserver.wire.messages.scheduler import (
     AssignedWindow,
     Calibrate,
@@ -80,7 +81,7 @@ class BspTrainer:
         self._table = table
         self._prefetcher = prefetcher
         self._thread = thread
-        self._now = asyncio.get_running_loop().time
+        self._now = precise_clock()
         self._meter = SpeedMeter()
         self._plan = StepPlan(0, 0, [], 0.0)
         self._step = self._committed = 0
@@ -135,16 +136,18 @@ class BspTrainer:
         """Measure this worker's speed on a microbatch whose result is discarded."""
         self._meter, self._to_compute = SpeedMeter(), 0
         out, started = self._acquire(), self._now()
-        for done in range(1, MIN_SAMPLES + 1):  # the first round may include compiling
+        for done in range(1, MAX_SAMPLES + 1):
             pulling = self._now()
             await self._prefetcher.pull_latest()
             self._meter.record_transfer(self._now() - pulling, self._now())
             await self._compute_microbatch(work.window, work.window.step, 0, out, discarded=True)
-            if (self._now() - started) * (done + 1) / done > MAX_CALIBRATION_SECONDS:
+            next_end = (self._now() - started) * (done + 1) / done
+            if self._meter.is_warm or next_end > MAX_CALIBRATION_SECONDS:
                 break
         self._free_buffers.append(out)
         self.error = None
-        self._reporter.pending.speed = self._meter.pop_speed()
+        speed = self._meter.pop_speed()
+        self._reporter.pending.speed = speed and speed._replace(warm=True)
 
     # The plan
 
@@ -183,7 +186,7 @@ class BspTrainer:
 
     def _interrupt(self) -> None:
         if self._waiting is not None and not self._waiting.expired():
-            self._waiting.reschedule(self._now())
+            self._waiting.reschedule(asyncio.get_running_loop().time())
 
     async def _unless_interrupted(self, request: Coroutine[Any, Any, T]) -> T:
         """Await a request to the shards, which may wait for other workers."""

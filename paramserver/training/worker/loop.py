@@ -7,7 +7,7 @@ import logging
 from concurrent.futures import Executor
 
 from paramserver.base.timing import LEAVE_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
-from paramserver.base.waiting import root_cause
+from paramserver.base.waiting import precise_clock, root_cause
 from paramserver.client.table import TableClient
 from paramserver.errors import Evicted, NonFinite, ParamserverError, TryAgain
 from paramserver.spec.run import RunSpec
@@ -57,7 +57,7 @@ class RunWorker:
         self._reporter = reporter
         wait_for_permit = self._wait_for_permit if spec.table.consistency == "ssp" else None
         self._stopwatch = Stopwatch(
-            asyncio.get_running_loop().time, lambda **spent: reporter.pending.record_time(**spent)
+            precise_clock(), lambda **spent: reporter.pending.record_time(**spent)
         )
         self._prefetcher = WeightPrefetcher(
             table, spec.table, spec.timeout, wait_for_permit, self._stopwatch

@@ -9,6 +9,11 @@ from paramserver.wire.messages.scheduler import Speed
 
 MIN_SAMPLES, MAX_SAMPLES, SAMPLE_SECONDS = 3, 31, 2.0
 """An estimate uses the samples of the last seconds, within these numbers of samples."""
+MIN_WARMUP_SECONDS, MAX_WARMUP_SECONDS = 0.25, 1.0
+"""An estimate is warm after the first with `MIN_SAMPLES` samples, and after the second with one.
+
+The first microbatches of a process take several times as long, for page faults and cold caches.
+"""
 
 
 class _Samples:
@@ -36,11 +41,15 @@ class SpeedMeter:
     """Measures the fields of `Speed`, and how long the current step's compute will still take.
 
     Times are in seconds of a monotonic clock.
+
+    Attributes:
+        is_warm: True once enough was measured to compare this worker with others.
     """
 
     def __init__(self) -> None:
         self._example, self._transfer, self._step = _Samples(), _Samples(), _Samples()
-        self._changed = self._measured = False
+        self._changed = self.is_warm = False
+        self._samples, self._first_start = 0, 0.0
         self._computing: tuple[float, int, int] | None = None
 
     def start_microbatch(self, examples: int, following: int, now: float) -> None:
@@ -54,9 +63,12 @@ class SpeedMeter:
         """
         assert self._computing is not None
         (started, examples, _), self._computing = self._computing, None
-        if examples and (typical or not self._measured):
+        if examples and (typical or not self._samples):
             self._example.add((now - started) / examples, now)
-            self._changed = self._measured = True
+            self._first_start = self._first_start if self._samples else started
+            self._changed, self._samples = True, self._samples + 1
+            warmup = MIN_WARMUP_SECONDS if self._samples >= MIN_SAMPLES else MAX_WARMUP_SECONDS
+            self.is_warm = now - self._first_start >= warmup or self._samples >= MAX_SAMPLES
         return now - started
 
     def record_transfer(self, seconds: float, now: float) -> None:
@@ -90,4 +102,5 @@ class SpeedMeter:
     def pop_speed(self) -> Speed | None:
         """Return the estimate if a microbatch has ended since the last call, else None."""
         changed, self._changed = self._changed, False
-        return Speed(self._example.median, self.transfer, self._step.median) if changed else None
+        speed = Speed(self._example.median, self.transfer, self._step.median, self.is_warm)
+        return speed if changed else None

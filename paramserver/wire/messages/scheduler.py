@@ -150,11 +150,13 @@ class Speed(NamedTuple):
         example: Compute time per example.
         transfer: Network time per table-sized array.
         step: Duration of a whole step, including the wait for other workers; 0 if unknown.
+        warm: False while the estimate is too young to compare workers by it.
     """
 
     example: Duration = 0.0
     transfer: Duration = 0.0
     step: Duration = 0.0
+    warm: bool = True
 
 
 class RangeDone(NamedTuple):

@@ -166,6 +166,15 @@ def test_calibrations_of_a_worker_that_is_left_out_back_off() -> None:
     assert [b - a for a, b in pairwise(times)] == [1, 2, 4, 8, 16, 32, 60, 60, 60]
 
 
+def test_calibration_interval_starts_when_the_last_one_ended() -> None:
+    run = Run(spec(microbatches=1, timeout=1e6), 0.0)
+    start_run(run, A, B)
+    assert isinstance(request_work(run, B, 0.0), Calibrate)
+    events = [(report(B, wants_work=True, speed=Speed(1.0)), 5.0), (Tick(), 5.9), (Tick(), 6.0)]
+    assigned = [any(isinstance(one, Assign) for one in apply_event(run, *e)) for e in events]
+    assert assigned == [False, False, True]
+
+
 def test_calibration_uses_a_full_microbatch() -> None:
     run = Run(spec(examples=33, epochs=1), 0.0)
     start_run(run, A)

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 10, "25c728c18c54554838cd86f26c4fcf636a168f1e93f804c5d3f562266962b069"
+STATES = 10, "2a300337fe7e22b6e1a152ccd4a9d8f11e1e042297e4f2db3f0bd3047a35cde8"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

@@ -75,6 +75,13 @@ def notices(run: Run) -> list[str]:
     return [line for line in lines if "microbatches" in line]
 
 
+@pytest.mark.parametrize("warm", [False, True])
+def test_slow_worker_is_left_out_only_by_a_warm_estimate(warm: bool) -> None:
+    run = started(A, B, epochs=9)
+    train(run, rounds=3, b=Speed(example=1.0, step=1e-6, warm=warm))
+    assert run.step.has_work(B) != warm
+
+
 # How far windows reach
 
 

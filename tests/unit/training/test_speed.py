@@ -42,6 +42,18 @@ def test_lasting_change_is_adopted(slow: float, samples: int) -> None:
     assert meter.pop_speed() == Speed(slow / 4)
 
 
+@pytest.mark.parametrize(
+    ("seconds", "samples"), [(0.001, MAX_SAMPLES), (0.02, 13), (0.3, 3), (2, 1)]
+)
+def test_estimate_is_warm_after_enough_time_or_samples(seconds: float, samples: int) -> None:
+    meter = SpeedMeter()
+    now = compute(meter, *[seconds] * (samples - 1), now=100.0)
+    assert (speed := meter.pop_speed()) is None or not speed.warm
+    compute(meter, seconds, now=now)
+    assert (speed := meter.pop_speed()) is not None
+    assert speed.warm
+
+
 def test_short_step_counts_only_without_another_sample() -> None:
     meter = SpeedMeter()
     now = compute(meter, 2.0, typical=False)
