@@ -136,7 +136,8 @@ class EmulatedDevice:
     ) -> StepResult:
         """Write a constant gradient, and return after a time in proportion to the examples."""
         now, examples = time.monotonic(), stop - start
-        self.step_starts.setdefault(info.step, now)
+        if not info.discarded:  # a calibration names a step that has not started
+            self.step_starts.setdefault(info.step, now)
         out[:] = examples
         time.sleep(max(now + examples * self._seconds_per_example - time.monotonic(), 0.0))
         return StepResult(examples, {"loss": float(examples)})
