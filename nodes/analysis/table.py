@@ -17,10 +17,10 @@ from nodes.data.config import DataConfig, drop_columns_option
 from nodes.data.pipeline.fitted import FittedPipeline
 from nodes.data.pipeline.fitting import fit_pipeline, text_columns
 from nodes.data.pipeline.inference import infer_column
-from nodes.data.pipeline.inputs import Input
+from nodes.data.pipeline.inputs import Input, plain_array
 from nodes.data.pipeline.values import Ragged, Report, Strings, Tokens, Value
 from nodes.data.progress import Progress
-from nodes.data.readers.tabular.cells import is_missing_token
+from nodes.data.readers.tabular.cells import cast_numbers, is_missing_token, without_missing
 from nodes.data.readers.tabular.parts import ReadOptions
 from nodes.data.readers.tabular.source import TableSource
 from nodes.data.tables.image_paths import ImagePaths
@@ -85,13 +85,24 @@ def _sample(table: TableSource) -> pa.Table:
     return pa.Table.from_batches(batches).combine_chunks()
 
 
+def _as_in_training(sample: pa.Table, config: DataConfig) -> pa.Table:
+    """Convert codes such as 02134 to numbers, as training does unless a step or a query says not to."""
+    exact = text_columns(config.pipeline, sample.column_names)
+    for index, name in enumerate(sample.column_names):
+        if pa.types.is_string(sample[name].type) and name not in exact and config.sql is None:
+            present = without_missing(plain_array(sample[name]))
+            if (numbers := cast_numbers(present, integers=True)) is not None:
+                sample = sample.set_column(index, name, numbers)
+    return sample
+
+
 def _describe_training(
     analysis: Analysis, config: DataConfig, sample: pa.Table, features: Sequence[str]
 ) -> dict[str, Input]:
     """Add the columns with what the pipeline makes of them; return how to read each."""
     pipeline: FittedPipeline | None = None
     try:
-        selected, paths = sample.select(features), ImagePaths(config.path)
+        selected, paths = _as_in_training(sample.select(features), config), ImagePaths(config.path)
         selected = paths.resolve(selected, paths.find_columns(selected, config.pipeline))
         pipeline = fit_pipeline(
             config.pipeline, selected, rows=analysis.rows, scaling=config.standardize
@@ -113,7 +124,7 @@ def _describe_training(
             use = (inferred.unusable if name in features else None) or "dropped"
             use = "label" if name == analysis.label else use
             if inferred.unusable == "unsupported":
-                columns[name] = ColumnSummary(name, str(sample[name].type), use)
+                columns[name] = ColumnSummary(name, str(sample[name].type).partition("<")[0], use)
                 continue
             inputs[name] = inferred.input
         columns[name] = ColumnSummary(name, inputs[name].kind, use)
@@ -123,6 +134,9 @@ def _describe_training(
         steps = (vars(step)["type"] for step in made.steps)
         column.steps = list(dict.fromkeys((*column.steps, *steps)))
     analysis.columns = list(columns.values())
+    nested = [n for n in features if n not in inputs and pa.types.is_nested(sample[n].type)]
+    if nested:
+        analysis.warnings.append(f"training would fail without {drop_columns_option(nested)}")
     return inputs
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +21,7 @@ from nodes.data.remote.urls import ObjectUrl, parse_location
 from nodes.data.table_paths import exists, is_pattern, pattern_root
 from nodes.models.config import ModelConfig
 from nodes.recipe.config import Recipe
+from paramserver.base.files import open_file
 from paramserver.base.wording import did_you_mean
 from paramserver.config.documents import parse_document, read_document
 from paramserver.config.layers import DEFAULT
@@ -263,7 +265,19 @@ def _is_data(path: Path) -> bool:
     if is_pattern(path):
         return infer_source(path) in TABLE_SOURCES
     suffix = path.suffix.lower()
+    if suffix == ".json":
+        return path.is_file() and _has_json_rows(path)
     return bool(suffix) and suffix not in SUFFIXES and infer_source(path) is not None
+
+
+def _has_json_rows(path: Path) -> bool:
+    """Return True if a file starts like JSON Lines or an array of objects, as no recipe does."""
+    try:
+        with open_file(path) as file:
+            start = file.read(1 << 16)
+    except (OSError, ValueError):
+        return False
+    return re.match(rb"(\xef\xbb\xbf)?\s*(\[\s*\{|\{.*\}\s*\n\{)", start) is not None
 
 
 def _sanitize_name(name: str) -> str:

@@ -198,16 +198,21 @@ class _Fitter:
 
     def add_defaults(self, rows: int, scaling: Scaling) -> None:
         """Turn every remaining column into features without missing values."""
+        identifiers = [repr(n) for n, t in self._unread.items() if t.is_plain_identifier]
+        if len(identifiers) > 1:
+            self.left_out.append(
+                f"columns {join_first(identifiers)} look like IDs or names (their values rarely repeat)"
+            )
         for name, inferred in list(self._unread.items()):
             # Unscaled numbers keep their positions, since they may be pixels, ids or a mask.
             kept = not scaling and (inferred.unusable, inferred.input.kind) == (
                 "constant",
                 "number",
             )
-            if inferred.unusable and not kept:
-                self.left_out.append(f"column {name!r} {inferred.remark}")
-            else:
+            if not inferred.unusable or kept:
                 self._read_inferred(name)
+            elif len(identifiers) == 1 or not inferred.is_plain_identifier:
+                self.left_out.append(f"column {name!r} {inferred.remark}")
         if self.left_out:
             basis = f", judging by {len(self._sample):,} rows" if rows > len(self._sample) else ""
             self.notes.insert(0, f"left out{basis}: {join_first(self.left_out)}")

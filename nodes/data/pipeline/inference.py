@@ -30,6 +30,7 @@ MAX_DATES_EXAMINED = 200
 REPEATED = 5
 """Occurrences from which a value counts as a category that can be learned from."""
 
+_IDENTIFIER = "looks like an ID or a name"
 _ID_NAME = re.compile(
     r"(?i:(^|[\W_])(id|uuid|guid|key|serial|zip|(zip|post|postal)[_ ]?code)_*$"
     r"|^id[\W_]|^(index|idx|row[_ ]?(id|num|number)?)$)"
@@ -52,6 +53,11 @@ class ColumnType:
     input: Input
     unusable: Unusable | None = None
     remark: str = ""
+
+    @property
+    def is_plain_identifier(self) -> bool:
+        """True if it is left out as an identifier, and there is no more to say about it."""
+        return self.remark.startswith(_IDENTIFIER)
 
 
 def infer_column(name: str, array: pa.Array | pa.ChunkedArray) -> ColumnType:
@@ -128,7 +134,7 @@ def _infer_numbers(source: Input, array: pa.Array) -> ColumnType:
 
 
 def _identifier_remark(distinct: int, rows: int) -> str:
-    return f"looks like an ID or a name ({distinct:,} distinct values in {pluralize(rows, 'row')})"
+    return f"{_IDENTIFIER} ({distinct:,} distinct values in {pluralize(rows, 'row')})"
 
 
 def _infer_strings(name: str, array: pa.Array) -> ColumnType:
@@ -177,10 +183,13 @@ def _number_format(name: str, cells: pa.Array, *, unique: bool) -> Input | None:
     malformed = int(np.isnan(parsing.parse_numbers(cells)).sum())
     if not malformed:
         return Input(name=name, kind="number")
-    if len(cells) <= FEW_VALUES:
+    few = len(cells) <= FEW_VALUES
+    if few and not parsing.matches(cells, r"[\p{Sc}%]").all():  # "1,2" and "3a" may be codes
         return None
     source = infer_number_format(name, cells)
     bad = np.isnan(parsing.parse_numbers(cells, source.decimal, source.unit))
+    if few and (bad | parsing.matches(cells, r"\.\d{3}")).any():  # 1.200 € is ambiguous
+        return None
     codes = parsing.matches(cells.filter(bad), r"\d").sum()
     if unique and codes > 2 and (digits | bad).all():  # serial numbers, some with a prefix
         return None

@@ -233,7 +233,8 @@ class Report:
     def lines(self) -> list[str]:
         """Return one line for each kind of event that occurred, most affected columns first."""
         lines = []
-        for event, counts in self.counts.items():
+        for event, by_column in self.counts.items():
+            counts = _merge_date_parts(by_column) if event == "imputed" else by_column
             parts = []
             for column in sorted(counts, key=lambda name: -counts[name])[:MAX_LISTED_COLUMNS]:
                 example = self.examples.get((event, column))
@@ -243,3 +244,12 @@ class Report:
                 parts.append(f"and {len(counts) - MAX_LISTED_COLUMNS} more")
             lines.append(f"{_EVENTS[event]} in {', '.join(parts)}")
         return lines
+
+
+def _merge_date_parts(counts: dict[str, int]) -> dict[str, int]:
+    """Count the rows without a date once, under its name, instead of once for each of its parts."""
+    merged = {}
+    for name, rows in counts.items():
+        date = name.rpartition(":")[0]
+        merged[date if counts.get(f"{date}:elapsed") == rows else name] = rows
+    return merged

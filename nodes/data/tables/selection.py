@@ -43,6 +43,18 @@ def find_column(table: TableSource, column: str | int, key: str) -> str:
     raise DataError(f"{table.name}: no column named {column!r}{hint}")
 
 
+def _find_columns(table: TableSource, columns: Sequence[str | int], key: str) -> list[str]:
+    """Resolve columns like `find_column`. The name of an object stands for all of its fields."""
+    found, present = [], set(table.names)
+    for column in columns:
+        is_object = isinstance(column, str) and column not in present
+        fields = (
+            [name for name in table.names if name.startswith(f"{column}.")] if is_object else []
+        )
+        found += fields or [find_column(table, column, key)]
+    return found
+
+
 def choose_features(table: TableSource, label: str, config: DataConfig) -> list[str]:
     """Return the feature columns: `data.columns` (by default all), minus `data.drop` and the label.
 
@@ -51,9 +63,9 @@ def choose_features(table: TableSource, label: str, config: DataConfig) -> list[
     """
     names = list(table.names)
     if config.columns is not None:
-        names = [find_column(table, column, "data.columns") for column in config.columns]
-    dropped = {find_column(table, column, "data.drop") for column in config.drop}
-    if label in dropped:
+        names = _find_columns(table, config.columns, "data.columns")
+    dropped = set(_find_columns(table, config.drop, "data.drop"))
+    if label in dropped and not any(label.startswith(f"{column}.") for column in config.drop):
         raise DataError(f"{table.name}: data.drop includes the label column {label!r}")
     chosen = [name for name in dict.fromkeys(names) if name != label and name not in dropped]
     if not chosen:
@@ -95,15 +107,27 @@ def match_columns(
             "; the model was trained on the result of a query, which is never run implicitly: "
             "derive the columns with --sql"
         )
+        advice = _suggest_renaming(missing, table.names) or (advice if known.from_query else "")
         raise DataError(
             f"{table.name}: missing columns that the model was trained on: {list_names(missing)} "
-            f"(found {list_names(table.names)}){advice if known.from_query else ''}"
+            f"(found {list_names(table.names)}){advice}"
         )
     found = known.label if label is None else find_column(table, label, "--label")
     familiar = {*known.names, found}
     if others := [name for name in table.names if name not in familiar]:
         echo(f"{table.name}: ignoring columns not used in training: {list_names(others)}")
     return expected, found if found in present and found not in expected else None
+
+
+def _suggest_renaming(missing: Sequence[str], names: Sequence[str]) -> str:
+    """Return advice if missing columns are there in another case or with other separators."""
+
+    def letters(name: str) -> str:
+        return "".join(filter(str.isalnum, name.casefold()))
+
+    similar = {letters(name): name for name in names}
+    pairs = [f"{similar[letters(n)]!r} to {n!r}" for n in missing if letters(n) in similar]
+    return f": rename {join_first(pairs, 3)}" if len(pairs) == len(missing) else ""
 
 
 def _match_positions(

@@ -93,3 +93,17 @@ def test_na_among_numeric_labels_is_missing(
     found = as_json(capsys, str(tmp_path / "a.csv"))
     assert found["classes"] == {"1": 2, "0": 1}
     assert found["warnings"] == ["the label is missing in 2 rows"]
+
+
+def test_json_rows_get_the_types_of_training(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rows = ({"code": f"0{n % 3}1", "items": [{"n": n}], "y": {"z": n % 2}} for n in range(30))
+    (tmp_path / "rows.json").write_text("\n".join(map(json.dumps, rows)))
+    found = as_json(capsys, str(tmp_path / "rows.json"), label="y.z")
+    assert [column["type"] for column in found["columns"].values()] == [
+        "number",
+        "list",
+        "category",
+    ]
+    assert "training would fail without --set data.drop=items" in found["warnings"]

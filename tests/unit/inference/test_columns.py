@@ -350,3 +350,9 @@ def test_python_booleans_match_lowercase_categories(tmp_path: Path) -> None:
 
 def test_boolean_labels_are_predicted_as_booleans(tmp_path: Path) -> None:
     assert build_model(tmp_path, text(TABLE), label="new").predict_classes(TABLE).dtype == np.bool_
+
+
+def test_columns_in_another_spelling_are_pointed_out(tmp_path: Path, model: TrainedModel) -> None:
+    table = {"Size_" if name == "size" else name: values for name, values in TABLE.items()}
+    with pytest.raises(DataError, match=r"\): rename 'Size_' to 'size'$"):
+        predict(model, tmp_path, text(table))

@@ -46,7 +46,7 @@ def test_data_keys_are_inferred_from_a_table(
         "age",
         "fare",
     ]
-    assert "left out: column 'id' looks like an ID" in capsys.readouterr().err
+    assert "left out: columns 'id', 'name' look like IDs" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

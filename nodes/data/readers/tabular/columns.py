@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.data.readers.tabular import cells
+from nodes.data.readers.tabular.nested import IMAGE_FIELDS
 
 Kind = Literal["number", "boolean", "date", "text"]
 
@@ -270,8 +271,8 @@ def simplify(values: pa.Array) -> pa.Array:
         values = values.dictionary.cast(_simple_type(values.type.value_type), safe=False).take(
             values.indices
         )
-    if pa.types.is_struct(values.type) and {f.name for f in values.type} == {"bytes", "path"}:
-        values = pc.struct_field(values, "bytes")  # how Hugging Face datasets store images
+    if pa.types.is_struct(values.type) and {f.name for f in values.type} == IMAGE_FIELDS:
+        values = pc.struct_field(values, "bytes")
     kind = values.type
     if pa.types.is_uint64(kind) and (pc.max(values).as_py() or 0) >= 1 << 63:
         return values.cast(pa.string())

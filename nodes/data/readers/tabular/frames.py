@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 
 from nodes.data.readers.tabular.engine import BATCH_BYTES
+from nodes.data.readers.tabular.nested import find_leaves
 from nodes.data.readers.tabular.parts import Reject, unique_names
 from nodes.errors import DataError
 
@@ -22,6 +23,7 @@ class Frame:
         data: A data frame, an object that exports an Arrow stream, or a mapping from names to
             columns. In a mapping, a scalar is a column with one row.
         name: What messages call it.
+        flatten: Make a column of each field of an object.
 
     Attributes:
         table: The columns in Arrow's format.
@@ -34,7 +36,7 @@ class Frame:
     has_types = False
     skipped = 0
 
-    def __init__(self, data: Any, name: str) -> None:
+    def __init__(self, data: Any, name: str, *, flatten: bool = False) -> None:
         self.name = name
         if isinstance(data, Mapping) or hasattr(data, "iloc"):
             items = [(str(key), values) for key, values in data.items()]
@@ -52,7 +54,10 @@ class Frame:
                 f"{name}: expected a data frame, an Arrow table or a dict of columns, not "
                 f"{type(data).__name__}"
             )
-        self.names = tuple(self.table.column_names)
+        fields = zip(self.table.column_names, self.table.schema.types, strict=True)
+        leaves = find_leaves(name, fields, flatten=flatten)
+        self.table = pa.table({n: f.read(self.table[f.indices[0]]) for n, f in leaves.items()})
+        self.names = tuple(leaves)
         if not self.names:
             raise DataError(f"{name}: has no columns")
 
@@ -95,18 +100,25 @@ class Frame:
 def _to_arrow(values: Any, location: str) -> pa.Array | pa.ChunkedArray:
     if isinstance(values, pa.Array | pa.ChunkedArray):
         return values
-    if isinstance(values, str | bytes) or not hasattr(values, "__len__"):
+    if isinstance(values, Mapping) and not all(isinstance(key, str) for key in values):
+        raise DataError(f'{location} is a dict by row: pass lists, as from to_dict("list")')
+    if isinstance(values, str | bytes | Mapping) or not hasattr(values, "__len__"):
         values = [values]
     elif isinstance(values, np.ndarray) and values.ndim != 1:
         values = list(values) if values.ndim else [values.item()]
     try:
-        return pa.array(values, from_pandas=True)
+        array = pa.array(values, from_pandas=True)
     except (pa.ArrowException, OverflowError, TypeError):  # mixed types, as in [1, "2", "x"]
         if any(isinstance(value, list | tuple | dict | np.ndarray) for value in values):
             raise DataError(f"{location} mixes lists or objects with other values") from None
         return _to_arrow([None if _is_missing(value) else str(value) for value in values], location)
     except UnicodeError:
         raise DataError(f"{location} has a string that is not valid Unicode") from None
+    if pa.types.is_dictionary(array.type) and isinstance(array.type.value_type, pa.ExtensionType):
+        # Categories that are objects, such as the intervals of `pandas.cut`, count by their text.
+        categories = getattr(values, "cat", values).categories
+        return pa.array(list(map(str, categories)), pa.string()).take(array.indices)
+    return array
 
 
 def _is_missing(value: object) -> bool:

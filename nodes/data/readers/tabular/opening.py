@@ -32,7 +32,7 @@ def open_table(
     """
     if sql is None:
         return TableSource(Files(path, options, kind), options)
-    table = open_table(path, replace(options, expected=()), kind=kind)
+    table = open_table(path, replace(options, expected=(), flatten=False), kind=kind)
     root = pattern_root(path)
     return _query(table, sql, root.parent if root == path else root, options)
 
@@ -45,7 +45,7 @@ def open_frame(
     Raises:
         DataError: ``data`` is not a table, or the query is invalid.
     """
-    table = TableSource(Frame(data, name), options)
+    table = TableSource(Frame(data, name, flatten=sql is None), options)
     return table if sql is None else _query(table, sql, Path(), options)
 
 
@@ -53,7 +53,7 @@ def _query(table: TableSource, sql: str, directory: Path, options: ReadOptions) 
     # The format keys describe the main table; they are only a fallback for the others.
     keys = options.config.model_dump(include={"delimiter", "encoding", "on_error"})
     config = DataConfig(source="digits").model_copy(update=keys)
-    others = ReadOptions(config, inference=True, scratch=options.scratch)
+    others = ReadOptions(config, inference=True, scratch=options.scratch, flatten=False)
 
     def open_file(name: str) -> TableSource:
         beside = directory / name

@@ -174,7 +174,7 @@ class ParsedTable:
                 + ", ".join(
                     f"column {name!r} contains {kind}" for name, kind in unsupported.items()
                 )
-                + ", expected numbers, strings, dates or lists: drop "
+                + ", expected numbers, strings, dates, or lists of numbers or strings: drop "
                 + f"{'it' if len(unsupported) == 1 else 'them'} with {drop_columns_option(unsupported)}"
             )
         if invalid:

@@ -29,6 +29,7 @@ class ReadOptions:
         scratch: The directory for temporary files, which can be as large as the table. By default
             the system's.
         progress: Called with the number of rows parsed so far.
+        flatten: Make a column of each field of an object. A query reads objects whole instead.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -36,6 +37,7 @@ class ReadOptions:
     inference: bool = False
     scratch: Path | None = None
     progress: Callable[[int], None] | None = None
+    flatten: bool = True
 
 
 class Part(Protocol):

@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from nodes.data.readers.tabular import engine
 from nodes.data.readers.tabular.columns import simplify
+from nodes.data.readers.tabular.nested import find_leaves
 from nodes.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.data.readers.tabular.source import TableSource
 from nodes.data.readers.tabular.spool import Spool
@@ -104,9 +105,13 @@ class Query:
                 connection.execute(
                     "SET enable_external_access = false; SET lock_configuration = true"
                 )
-                names = unique_names(connection.sql(self._sql).columns)
+                names = columns = unique_names(connection.sql(self._sql).columns)
                 for batch in engine.stream(connection, self._sql):
-                    spool.append(pa.record_batch([simplify(c) for c in batch.columns], names))
+                    fields = zip(columns, batch.schema.types, strict=True)
+                    leaves = find_leaves(self.name, fields, flatten=True)
+                    names = tuple(leaves)
+                    values = [leaf.read(batch[leaf.indices[0]]) for leaf in leaves.values()]
+                    spool.append(pa.record_batch(list(map(simplify, values)), names))
             except duckdb.PermissionException:
                 raise DataError(f"data.sql: cannot open files itself: {_FILE_ADVICE}") from None
             except duckdb.Error as error:

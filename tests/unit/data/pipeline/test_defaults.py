@@ -30,6 +30,12 @@ def word(number):
         ("x", ["True", "false"], "number"),
         ("x", ["None", "Some"], "category"),
         ("x", ["0", "1", "2", "3+"], "category"),
+        ("x", ["0%", "5%", "10%"], "number"),
+        ("x", ["$9.99", "$1,200"], "number"),
+        ("x", ["$", "$$", "$$$"], "category"),
+        ("x", ["$10", "$20", "$30+"], "category"),
+        ("x", ["900 €", "1.200 €"], "category"),
+        ("x", ["1,2", "1,3"], "category"),
         ("x", ["007", "010", "100"], "category"),
         ("x", ["1-2", "3-5", "10-20"], "category"),
         ("x", ["2024-01-31", "2024-02-01 10:00"], "date"),
@@ -93,6 +99,20 @@ def test_unusable_columns_are_left_out_with_a_line_and_not_needed_later():
     assert "looks like a row number" in fit({"instant": list(N)}).notes[0]
     with pytest.raises(DataError, match="no usable feature column remains: column 'id' looks"):
         fit({"id": list(N)})
+
+
+def test_several_identifiers_share_one_remark():
+    columns = {"id": list(N), "fee": [0] * 100, "key": list(N), "x": [n % 7 for n in N]}
+    assert fit(columns).notes == (
+        "left out: columns 'id', 'key' look like IDs or names (their values rarely repeat), "
+        "column 'fee' is 0 in every row",
+    )
+
+
+def test_a_missing_date_is_reported_once_by_its_column():
+    pipeline, report = fit({"t": np.datetime64("2020-01-01") + 9 * np.arange(100)}), Report()
+    features(pipeline, {"t": ["2021-01-01", None]}, report)
+    assert report.lines() == ["imputed missing values in 't' (1 row)"]
 
 
 def test_an_outlier_is_bounded_and_reported_but_a_trend_is_extrapolated():

@@ -168,7 +168,7 @@ def test_the_training_format_resolves_ambiguous_dates(capsys: pytest.CaptureFixt
 def test_lists_and_unsupported_types(tmp_path: Path) -> None:
     path = tmp_path / "t.parquet"
     vectors = pa.array([[1, 2], [3, 4]], pa.list_(pa.float32(), 2))
-    pq.write_table(pa.table({"v": vectors, "s": [{"x": 1}] * 2, "b": [b"\xff"] * 2}), path)
+    pq.write_table(pa.table({"v": vectors, "s": [[{"x": 1}]] * 2, "b": [[[1]]] * 2}), path)
     assert columns(source(path).select(["v"])) == {"v": [[1, 2], [3, 4]]}
     assert error(path).endswith("drop them with --set data.drop=s,b")
     pq.write_table(pa.table({"v": [[1.0], None, [2.0, float("inf")]]}), path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import pyarrow as pa
 
 from nodes.data.readers.tabular import engine
 from nodes.data.readers.tabular.formats.lines import LineNumbers, find_line, read_lines
+from nodes.data.readers.tabular.nested import find_leaves
 from nodes.data.readers.tabular.parts import ReadOptions, Reject
 from nodes.errors import DataError
 
@@ -33,14 +35,22 @@ class JsonLinesFile:
     def __init__(self, path: Path, options: ReadOptions) -> None:
         self.name = str(path)
         self._path = path
-        self._structure: dict[str, Any] = {}
+        structure: dict[str, Any] = {}
+        if _is_array(path):
+            raise DataError(
+                f"{path}: a JSON array: write one object per line, as `jq -c '.[]'` or pandas' "
+                'to_json(orient="records", lines=True) does'
+            )
         query = "SELECT json_group_structure(line::JSON) FROM objects"
         for _, result in self._query(query, lambda _: None):
             try:
-                self._structure = _merge(self._structure, json.loads(result[0][0].as_py()))
+                structure = _merge(structure, json.loads(result[0][0].as_py()))
             except RecursionError:
                 raise DataError(f"{path}: a value is nested too deeply") from None
-        self.names = tuple(self._structure)
+        self._leaves = find_leaves(
+            self.name, structure.items(), flatten=options.flatten, fields=_fields
+        )
+        self.names = tuple(self._leaves)
         if not self.names:
             first = next((numbers[0] for numbers, _ in read_lines(path, "utf-8")), None)
             problem = f"line {first}: {_MALFORMED}" if first is not None else "contains no rows"
@@ -51,8 +61,9 @@ class JsonLinesFile:
     ) -> Iterator[pa.RecordBatch]:
         """Yield the rows, with numbers as strings; see `Part.scan`."""
         names = list(columns or self.names[:1])
-        pointers = (engine.literal("/" + n.replace("~", "~0").replace("/", "~1")) for n in names)
-        values = (_typed(f"v[{i}]", self._structure[name]) for i, name in enumerate(names, 1))
+        leaves = [self._leaves[name] for name in names]
+        pointers = (engine.literal(_pointer(leaf.keys)) for leaf in leaves)
+        values = (_typed(f"v[{i}]", leaf.type) for i, leaf in enumerate(leaves, 1))
         query = (
             f"SELECT {', '.join(values)} FROM "
             f"(SELECT json_extract_string(line, [{', '.join(pointers)}]) AS v FROM objects)"
@@ -81,6 +92,21 @@ class JsonLinesFile:
                     raise DataError(
                         f"{self.name}: lines {numbers[0]} to {numbers[-1]}: {engine.summarize(error)}"
                     ) from None
+
+
+def _is_array(path: Path) -> bool:
+    """Return True if a file starts with an array of objects."""
+    first: list[str] = next((lines[:2].to_pylist() for _, lines in read_lines(path, "utf-8")), [])
+    return re.match(r"\[\s*\{", "".join(first)) is not None
+
+
+def _fields(structure: Any) -> list[tuple[str, Any]]:
+    return list(structure.items()) if isinstance(structure, dict) else []
+
+
+def _pointer(keys: Sequence[str]) -> str:
+    """Return the JSON pointer to a value."""
+    return "".join("/" + key.replace("~", "~0").replace("/", "~1") for key in keys)
 
 
 def _merge(one: Any, other: Any) -> Any:

@@ -13,6 +13,7 @@ import pyarrow.parquet as pq
 from nodes.data.error_messages import translate_file_errors
 from nodes.data.readers.decompression import max_decompressed_size
 from nodes.data.readers.tabular import engine
+from nodes.data.readers.tabular.nested import Leaf, find_leaves
 from nodes.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.errors import DataError
 from paramserver.base.files import open_file, regular_file_size
@@ -39,17 +40,13 @@ class ParquetFile:
             except (pa.ArrowException, ValueError, RecursionError) as error:
                 raise self._unreadable(error) from None
         index = metadata.get("index_columns") if isinstance(metadata, dict) else None
-        self._positions = {
-            name: position
-            for position, name in enumerate(unique_names(schema.names), 1)
-            if not (isinstance(index, list) and name in index)
+        columns = zip(unique_names(schema.names), schema.types, strict=True)
+        self._leaves = {
+            name: leaf
+            for name, leaf in find_leaves(self.name, columns, flatten=options.flatten).items()
+            if not (isinstance(index, list) and leaf.keys[0] in index)
         }
-        self.names = tuple(self._positions)
-        self._durations = {  # DuckDB reads them as integers without a unit
-            name: kind
-            for name, kind in zip(unique_names(schema.names), schema.types, strict=True)
-            if pa.types.is_duration(kind)
-        }
+        self.names = tuple(self._leaves)
         if not self.names:
             raise DataError(f"{path}: has no columns")
 
@@ -59,7 +56,9 @@ class ParquetFile:
         """Yield the rows; see `Part.scan`."""
         names = list(columns or self.names[:1])
         path = engine.literal(glob.escape(str(self._path.absolute())))
-        selected = ", ".join(f"#{self._positions[name]}" for name in names)
+        leaves = [self._leaves[name] for name in names]
+        roots = {root: at for at, root in enumerate({leaf.indices[0] for leaf in leaves})}
+        selected = ", ".join(f"#{root + 1}" for root in roots)
         query = f"SELECT {selected} FROM read_parquet({path}, hive_partitioning = false)"
         decoded = 0
         with engine.connect() as connection:
@@ -71,9 +70,8 @@ class ParquetFile:
                             f"{self.name}: exceeds the decompression limit of {limit:,} bytes: if "
                             "you trust the file, pass it to paramserver.train as an Arrow table"
                         )
-                    types = map(self._durations.get, names, batch.schema.types)
-                    schema = pa.schema(zip(names, types, strict=True))
-                    yield batch.rename_columns(names).cast(schema)
+                    values = [_read(leaf, batch[roots[leaf.indices[0]]]) for leaf in leaves]
+                    yield pa.record_batch(values, names)
             except duckdb.Error as error:
                 raise self._unreadable(error) from None
 
@@ -83,3 +81,9 @@ class ParquetFile:
 
     def _unreadable(self, error: Exception) -> DataError:
         return DataError(f"{self.name}: cannot be read: {engine.summarize(error)}")
+
+
+def _read(leaf: Leaf, column: pa.Array) -> pa.Array:
+    values = leaf.read(column)
+    # DuckDB reads durations as integers without a unit.
+    return values.cast(leaf.type) if pa.types.is_duration(leaf.type) else values

@@ -1,0 +1,79 @@
+"""Turns the fields of nested objects into columns with names such as "user.address.city"."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nodes.errors import DataError
+
+MAX_DEPTH = 8
+MAX_FIELDS = 1000
+"""An object with more keys is a mapping, such as from IDs, and is not split into columns."""
+IMAGE_FIELDS = frozenset({"bytes", "path"})
+"""The fields in which Hugging Face datasets store an image."""
+
+Fields = Iterable[tuple[str, Any]]
+"""Names with their types."""
+
+
+@dataclass(frozen=True)
+class Leaf:
+    """A column, or a field inside one.
+
+    Attributes:
+        keys: Its name at each level, from the table's down.
+        indices: Its position at each level.
+        type: Its type, in the terms of the file format.
+    """
+
+    keys: tuple[str, ...]
+    indices: tuple[int, ...]
+    type: Any
+
+    def read(self, column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
+        """Return the values, given the top-level column. Those of a null object are null."""
+        return pc.struct_field(column, list(self.indices[1:])) if self.indices[1:] else column
+
+
+def struct_fields(kind: pa.DataType) -> Sequence[tuple[str, pa.DataType]]:
+    """Return the fields of an Arrow struct; none for an image or another type."""
+    if not pa.types.is_struct(kind) or {field.name for field in kind} == IMAGE_FIELDS:
+        return ()
+    return [(field.name, field.type) for field in kind]
+
+
+def find_leaves(
+    table: str,
+    columns: Fields,
+    *,
+    flatten: bool,
+    fields: Callable[[Any], Sequence[tuple[str, Any]]] = struct_fields,
+) -> dict[str, Leaf]:
+    """Return a table's columns by name.
+
+    Args:
+        table: What messages call the table.
+        columns: Its top-level columns.
+        flatten: Replace each object by its fields.
+        fields: Returns the fields of a type, or none if it is not an object.
+
+    Raises:
+        DataError: A column and a field have the same name.
+    """
+
+    def walk(level: Fields, parent: Leaf) -> Iterator[Leaf]:
+        for index, (key, kind) in enumerate(level):
+            leaf = Leaf((*parent.keys, key), (*parent.indices, index), kind)
+            inner = fields(kind) if flatten and len(leaf.keys) < MAX_DEPTH else ()
+            yield from walk(inner, leaf) if 0 < len(inner) <= MAX_FIELDS else [leaf]
+
+    leaves: dict[str, Leaf] = {}
+    for leaf in walk(columns, Leaf((), (), None)):
+        if leaves.setdefault(name := ".".join(leaf.keys), leaf) is not leaf:
+            raise DataError(f"{table}: {name!r} names both a column and a field of an object")
+    return leaves
