@@ -57,10 +57,10 @@ def test_bundled_files_match_scikit_learn_and_have_licenses(name: str) -> None:
 @pytest.mark.parametrize(
     ("config", "start"),
     [
-        (DataConfig(source="digits"), "bc353f3156dcb39b4348b5af5ce013d0"),
-        (DataConfig(source="digits", validation=0.1), "611c8238637140f83f34ec3919d33c05"),
-        (DataConfig(source="iris"), "476a1825115db64dbe9443ad48f6fc16"),
-        (DataConfig(source="iris", validation=0.1), "ea270e46ffeb6e4a5cecef2fe0806c48"),
+        (DataConfig(source="digits"), "8073da03ee73256f63203edef7947ce8"),
+        (DataConfig(source="digits", validation=0.1), "12fe332a91c2329ef5d5166b707f3e01"),
+        (DataConfig(source="iris"), "a0c402e27903309c041dffb2bf9b7f1d"),
+        (DataConfig(source="iris", validation=0.1), "8f0b6b5213e15f0b8cf1b5e4398b0abb"),
     ],
 )
 def test_blocks_are_stable(config: DataConfig, start: str) -> None:

@@ -407,7 +407,8 @@ def test_standardized_masks_and_ids_are_rejected(rng: np.random.Generator) -> No
     inputs = {"words": [3], "mask": [3], "others": [3]}
     config = ModelConfig.model_validate({"layers": layers, "inputs": inputs})
     for kept, message in ((0, "0 expects integer ids"), (3, "1 expects a mask"), (6, None)):
-        transform = Transform.fit(x, one_hot=np.arange(9) < kept)
+        scaled = np.arange(9) >= kept
+        transform = Transform(mean=np.where(scaled, x.mean(axis=0), 0.0), factor=np.ones(9))
         ready = transform.apply(x)
         schema = Schema("classification", (9,), 2, transform=transform)
         data = from_arrays("rows", schema, train=(ready, y))
