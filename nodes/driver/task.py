@@ -16,7 +16,7 @@ from nodes.errors import DataError, ModelError
 from nodes.inference.baseline import find_warnings
 from nodes.inference.metric_state import deserialize_state, merge_states
 from nodes.inference.metrics import compute_metrics
-from nodes.models.file import read_model, write_model
+from nodes.models.file import DATA_KEY, read_model, write_model
 from nodes.models.layers.normalization import BatchNorm
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
@@ -178,6 +178,7 @@ class RecipeTask:
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
         """Write a model file with the recipe and the data schema; see `Task.save`."""
         recipe = json.dumps(self.recipe.dump_for_model())
+        metadata = {DATA_KEY: self.dataset.fingerprint(), **metadata}
         write_model(path, weights, self.model, self.dataset.schema, recipe, metadata)
 
     def load(self, path: Path) -> Floats:

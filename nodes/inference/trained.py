@@ -82,6 +82,7 @@ class TrainedModel:
         model: The network architecture.
         schema: The input shape, columns, preprocessing and class names.
         weights: All parameters as a flat float32 vector, in the order of `model.layout`.
+        data_fingerprint: Identifies the data that it was trained on; None if that is unknown.
     """
 
     def __init__(self, path: Path, saved: SavedModel) -> None:
@@ -89,6 +90,7 @@ class TrainedModel:
         self.model: Model = saved.model
         self.schema: Schema = saved.schema
         self.weights = saved.weights
+        self.data_fingerprint = saved.data_fingerprint
         self._recipe = saved.recipe
 
     def __repr__(self) -> str:

@@ -40,6 +40,7 @@ Metadata (all values are strings):
         image        how the files of a directory are decoded, resized and normalized, or null
     recipe      JSON: the recipe keys that determine the weights; result.json has the full recipe
     validation  JSON, only in a run's best model: epoch, steps and metrics of its validation
+    data        the fingerprint of the prepared dataset, with its splits. Optional.
     checksum    xxh3-128 (hex) of the strings model and recipe, then of the tensors' bytes in name
                 order. Optional: remove it if you edit the file.
 """
@@ -75,6 +76,7 @@ from paramserver.config.sections import PositiveInt, Section, field_error
 FORMAT = "paramserver-model/8"
 MEAN, FACTOR = "input.mean", "input.factor"
 
+DATA_KEY = "data"
 MODEL_FILE = "model.safetensors"
 
 
@@ -87,12 +89,14 @@ class SavedModel:
         schema: The input format and preprocessing of the training data.
         weights: float32 [model.size], in the order of `model.layout`.
         recipe: The recipe as JSON; empty if the file has none.
+        data_fingerprint: The `Dataset.fingerprint` of its data, or None if the file has none.
     """
 
     model: Model
     schema: Schema
     weights: Floats
     recipe: str
+    data_fingerprint: str | None = None
 
 
 class _TargetScale(Section):
@@ -284,7 +288,7 @@ def _parse(path: Path, file: Any) -> SavedModel:
     transform = Transform(info.scale, *(tensors.get(name) for name in (MEAN, FACTOR)))
     target = TargetScale(**info.target.model_dump()) if info.target is not None else None
     schema = replace(schema, transform=transform, target=target)
-    return SavedModel(model, schema, weights, metadata.get("recipe", ""))
+    return SavedModel(model, schema, weights, metadata.get("recipe", ""), metadata.get(DATA_KEY))
 
 
 def _check_pipeline(path: Path, table: TableSchema, shape: tuple[int, ...]) -> None:

@@ -172,6 +172,11 @@ def _load_recipe_dataset(
         )
     if not len(dataset.test):
         raise DataError(f"{trained.path}: its recipe has no test split: pass DATA")
+    if config.test_path is None and trained.data_fingerprint not in (None, dataset.fingerprint()):
+        raise DataError(
+            f"{trained.path}: {dataset.name} changed since training, so its test split may now "
+            "have training rows: pass DATA"
+        )
     return dataset
 
 

@@ -15,7 +15,7 @@ from nodes.data.tables.model_inputs import load_pipeline
 from nodes.inference.inputs import InputOptions, open_inputs
 from nodes.inference.trained import TrainedModel
 from nodes.models import Model, ModelConfig
-from nodes.models.file import write_model
+from nodes.models.file import DATA_KEY, write_model
 from nodes.recipe.loading import load_recipe
 
 
@@ -57,6 +57,7 @@ def build_model(directory: Path, content: str, **data: Any) -> TrainedModel:
     dataset = load_dataset(recipe.data)
     model = Model.for_dataset(ModelConfig.model_validate(network), dataset)
     file, stored = directory / "model.safetensors", json.dumps(recipe.dump_for_model())
-    write_model(file, model.initial_weights(3), model, dataset.schema, stored)
+    metadata = {DATA_KEY: dataset.fingerprint()}
+    write_model(file, model.initial_weights(3), model, dataset.schema, stored, metadata)
     (directory / "result.json").write_text(json.dumps({"settings": recipe.dump()}))
     return nodes.load(file)

@@ -18,6 +18,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import re
 import secrets
 import shutil
 import time
@@ -44,6 +45,7 @@ MAX_RESERVED_BYTES = 256 << 20
 LOCK_TIMEOUT = 30.0
 """Seconds to wait for a directory that another process is evicting."""
 TEMPORARY_PREFIX = "tmp-"
+ENTRY_NAME = re.compile(rf"{TEMPORARY_PREFIX}[0-9a-f]{{16}}|[0-9a-f]{{64}}")
 NESTED_SIZE_FILE = "nested-size"
 """Holds the bytes in an entry's subdirectories, which may have too many files to scan."""
 
@@ -192,7 +194,7 @@ class Cache:
         """Yield each directory's time of last use (0 if it is temporary), path and size."""
         for path in (self.directory / "datasets").iterdir():
             temporary = path.name.startswith(TEMPORARY_PREFIX)
-            if not temporary and len(path.name) != 64:
+            if not ENTRY_NAME.fullmatch(path.name):
                 continue  # not ours: the user may have chosen a directory with other files
             size = 0
             with contextlib.suppress(OSError, ValueError):

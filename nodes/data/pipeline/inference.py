@@ -31,6 +31,7 @@ REPEATED = 5
 """Occurrences from which a value counts as a category that can be learned from."""
 
 _IDENTIFIER = "looks like an ID or a name"
+_MULTIPLIERS = frozenset({"k", "K", "M", "B", "mn", "bn", "Mio"})
 _ID_NAME = re.compile(
     r"(?i:(^|[\W_])(id|uuid|guid|key|serial|zip|(zip|post|postal)[_ ]?code)_*$"
     r"|^id[\W_]|^(index|idx|row[_ ]?(id|num|number)?)$)"
@@ -203,6 +204,8 @@ def infer_number_format(name: str, cells: pa.Array) -> Input:
     suffixes = pc.extract_regex(cells, r"\d\s?(?P<unit>[\pL°][\pL/²³°]{0,11})$").drop_null()
     units = pc.unique(suffixes.field("unit")).to_pylist() if 2 * len(suffixes) > len(cells) else []
     unit = units[0] if len(units) == 1 else ""  # different units cannot be compared
+    if unit in _MULTIPLIERS and parsing.matches(cells, r"[1-9][\d.,]*$").any():  # nor 950 and 1.2K
+        unit = ""
     decimals: tuple[parsing.Decimal | None, ...] = (None, ".", ",")
     decimal = min(decimals, key=lambda d: np.isnan(parsing.parse_numbers(cells, d, unit)).sum())
     return Input(name=name, kind="number", decimal=decimal, unit=unit)

@@ -16,6 +16,8 @@ from paramserver.base.arrays import Doubles
 Decimal = Literal[".", ","]
 
 _SYMBOLS = r"[\p{Sc}%\s\p{Zs}'’]"
+_SEPARATE_NUMBERS = r"\d[\s\p{Zs}'’]+(\d\d?|\d{4,})(\D|$)"
+"""Matches 5'11 and "3 14", but not the groups of 1'200 and "1 200"."""
 _GROUPED = {
     ".": r"^[+-]?[1-9]\d{0,2}(,\d{2,3})*,\d{3}(\.\d*)?$",
     ",": r"^[+-]?[1-9]\d{0,2}(\.\d{3})+(,\d*)?$",
@@ -58,6 +60,7 @@ def parse_numbers(strings: pa.Array, decimal: Decimal | None = None, unit: str =
             pc.replace_substring_regex(strings, f"{re.escape(unit)}$", "")
         )
     if decimal is not None:
+        strings = cells.null_where(pc.match_substring_regex(strings, _SEPARATE_NUMBERS), strings)
         strings = pc.replace_substring_regex(strings, _SYMBOLS, "")
         strings = pc.replace_substring_regex(strings, r"^\((.*)\)$|^−(.*)$", r"-\1\2")
         ungrouped = pc.replace_substring(strings, "," if decimal == "." else ".", "")

@@ -25,7 +25,7 @@ class ImagePaths:
 
     Attributes:
         table: The table's file, folder of parts or pattern; None for a data frame.
-        directories: Collects the directories of all files, on which prepared data depends.
+        directories: Collects the directories that were searched, on which prepared data depends.
     """
 
     table: Path | None = None
@@ -42,7 +42,6 @@ class ImagePaths:
         for name, template in templates.items():
             if is_string(rows[name].type):
                 paths = self._find(rows[name], template)
-                self.directories.update(os.path.dirname(path) for path in paths if path)
                 index = rows.schema.get_field_index(name)
                 rows = rows.set_column(index, name, pa.array(paths, pa.string()))
         return rows
@@ -51,7 +50,7 @@ class ImagePaths:
         """Return the template of each column that a step decodes, or that names existing images."""
         templates = {}
         for name in sample.column_names:
-            step = _first_step(name, steps)
+            step = first_step(name, steps)
             if step is not None and step.type in IMAGE_STEPS:
                 templates[name] = step.path
             elif step is None and is_string(sample[name].type):
@@ -68,12 +67,17 @@ class ImagePaths:
         for cell in cells.to_pylist():
             name = template.replace("{}", cell or "")
             beside = os.path.join(directory, name)
-            is_here = not os.path.exists(beside) and os.path.exists(name)
+            is_beside = os.path.exists(beside)
+            is_here = not is_beside and os.path.exists(name)
+            if cell:
+                self.directories.add(os.path.dirname(beside))
+                if not is_beside:  # kept relative: a later run may have another current directory
+                    self.directories.add(os.path.dirname(name) or os.curdir)
             paths.append(None if not cell else os.path.abspath(name) if is_here else beside)
         return paths
 
 
-def _first_step(column: str, steps: Sequence[StepConfig]) -> StepConfig | None:
+def first_step(column: str, steps: Sequence[StepConfig]) -> StepConfig | None:
     """Return the first step that names a column."""
     for step in steps:
         if any(column == name or fnmatchcase(column, name) for name in step.columns or ()):

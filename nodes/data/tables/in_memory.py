@@ -83,7 +83,7 @@ def with_labels(x: object, y: Any, label: str | None = None) -> tuple[pa.Table, 
     if label is None:
         name = getattr(y, "name", None)
         label = name.strip() if isinstance(name, str) and name.strip() else DEFAULT_LABEL
-        if label in table.column_names and label != DEFAULT_LABEL:
+        if label in table.column_names and isinstance(name, str) and label == name.strip():
             raise DataError(f"data: the label {label!r} is also a column of x: drop it from x")
         while label in table.column_names:
             label += "_"

@@ -14,7 +14,7 @@ from nodes.data.config import DataConfig
 from nodes.data.encoded import Encoded
 from nodes.data.label_encoding import LabelEncoder
 from nodes.data.pipeline.fitted import FittedPipeline
-from nodes.data.pipeline.inputs import Input
+from nodes.data.pipeline.inputs import Input, is_string, plain_array
 from nodes.data.pipeline.values import CellError, Report
 from nodes.data.readers.tabular.source import TableSource
 from nodes.data.schema import Schema, TableColumn, TableSchema
@@ -117,6 +117,8 @@ class ModelInputs:
         found = found if labeled else None
         classes = schema.task == "classification"
         columns = dict(zip(self._names, known.columns, strict=True))
+        if schema.table is not None:
+            columns |= _stored_numbers(table, self._names, load_pipeline(schema.table))
         self._table = select_as_trained(table, self._names, columns, found, classes=classes)
         self.rows = self._table.rows
         self._target = None
@@ -151,6 +153,19 @@ class ModelInputs:
                 valid, x = self._reader.encode(replace(chunk, batch=renamed), self._encode)
                 yield x, None if y is None else y[valid]
         self._reader.finish()
+
+
+def _stored_numbers(
+    table: TableSource, names: Sequence[str], pipeline: FittedPipeline
+) -> dict[str, TableColumn]:
+    """Return the numeric columns that were text such as "1.200,50 €", where 1.234 would be 1234."""
+    return {
+        name: TableColumn(source.name, "number")
+        for name, source in zip(names, pipeline.inputs, strict=True)
+        if source.decimal == ","
+        and (stored := table.first_values(name)) is not None
+        and not is_string(plain_array(stored).type)
+    }
 
 
 def _unnamed_numbers(features: int) -> TableSchema:

@@ -51,7 +51,7 @@ def open_for_model(
         keys["decimal"] = ","  # a short file may not show it
     config = config.model_copy(update=keys)
     expected = [column.name for column in known.columns] if known and known.named else []
-    options = ReadOptions(config, expected, inference=True)
+    options = ReadOptions(config, expected, inference=True, keep_empty_rows=not labeled)
     if isinstance(data, Path):
         name = str(data)
         if data.suffix.lower() not in (".npy", ".npz"):

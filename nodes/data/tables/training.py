@@ -7,6 +7,7 @@ training rows on which the pipeline is fitted, and to encode every row.
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +20,7 @@ from nodes.data.blocks.cache import Cache
 from nodes.data.blocks.manifest import SplitName
 from nodes.data.config import DataConfig, dataset_name
 from nodes.data.dataset import PIXEL_SCALE, Dataset
+from nodes.data.error_messages import translate_file_errors
 from nodes.data.label_encoding import LabelEncoder, label_key
 from nodes.data.pipeline.fitted import FittedPipeline
 from nodes.data.pipeline.fitting import fit_pipeline, text_columns
@@ -32,9 +34,10 @@ from nodes.data.readers.tabular.source import TableSource
 from nodes.data.sampling import FIT_SAMPLE_STREAM, random_words
 from nodes.data.schema import ColumnType, Schema, TableColumn, TableSchema
 from nodes.data.splitting import TRAIN, Splitter
+from nodes.data.table_paths import find_files
 from nodes.data.tables import labels
 from nodes.data.tables.fine_tuning import inherit_pipeline
-from nodes.data.tables.image_paths import ImagePaths
+from nodes.data.tables.image_paths import ImagePaths, first_step
 from nodes.data.tables.model_inputs import (
     ModelInputs,
     load_pipeline,
@@ -84,6 +87,7 @@ def prepare_table(config: DataConfig, base: Schema | None, directories: set[str]
     """
     assert config.path is not None
     name = dataset_name(config.path)
+    _check_held_out_files(config, config.path)
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(Cache.default().scratch())
         with Progress(f"reading {name}") as progress:
@@ -113,6 +117,22 @@ def prepare_table(config: DataConfig, base: Schema | None, directories: set[str]
                         assert y is not None
                         writer.add(split, x, y)
         return writer.finish()
+
+
+def _check_held_out_files(config: DataConfig, path: Path) -> None:
+    """Raise `DataError` if the folder or pattern ``path`` also covers a held-out split's file."""
+    for key in ("test_path", "validation_path"):
+        other = getattr(config, key)
+        if other is None or other == path or path.is_file():
+            continue
+        with translate_file_errors(path):
+            training = {os.path.realpath(file) for file in find_files(path)}
+            shared = sorted(f for f in find_files(other) if os.path.realpath(f) in training)
+        if shared:
+            raise DataError(
+                f"{shared[0]}: is in both data.path and data.{key}, so held-out rows would be "
+                "trained on: move it, or narrow the pattern"
+            )
 
 
 def _select(
@@ -179,6 +199,8 @@ class _TrainingTable:
             raise DataError(f"{self.table.name}: {error}") from None
         notes = list(pipeline.notes)
         if base is not None and base.table is not None:
+            steps = {name: first_step(name, config.pipeline) for name in sample.column_names}
+            sample = sample.drop_columns([n for n, s in steps.items() if s and s.type == "drop"])
             pipeline, notes = inherit_pipeline(load_pipeline(base.table), pipeline, sample)
         for note in notes:
             echo(f"{self.table.name}: {note}")

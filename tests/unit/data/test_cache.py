@@ -142,7 +142,7 @@ def test_the_least_recently_used_dataset_is_evicted_unless_it_is_in_use(
         os.utime(datasets / name, (1000 + age, 1000 + age))
     sources[1].load()
     gc.collect()
-    (datasets / "tmp-killed").mkdir()
+    (datasets / "tmp-0123456789abcdef").mkdir()
     (datasets / "someone else's").mkdir()
     newest = sources[3].load()
     assert set(os.listdir(datasets)) == {*names[:2], newest.fingerprint(), "someone else's"}
@@ -165,3 +165,12 @@ def test_an_invalid_size_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PARAMSERVER_CACHE_SIZE", "a lot")
     with pytest.raises(ConfigurationError, match="must be a size such as 50GB"):
         Cache.default()
+
+
+def test_directories_of_the_user_are_never_evicted(datasets: Path) -> None:
+    files = [datasets / name / "rows.csv" for name in ("tmp-export", "x" * 64)]
+    for file in files:
+        file.parent.mkdir(parents=True)
+        file.write_text("a,b")
+    Cache(datasets.parent, limit=1).make_room(100)
+    assert all(file.exists() for file in files)

@@ -9,6 +9,7 @@ import pytest
 from sklearn.linear_model import LogisticRegression, Ridge
 
 from nodes.data import DataConfig, Dataset, load_dataset
+from nodes.errors import DataError
 from tests.harness.tables import csv_text, feature_names, load_text
 
 ROWS = 400
@@ -106,3 +107,15 @@ def test_index_column_of_pandas_is_left_out(
     data = load_text(tmp_path / "a.csv", csv_text({"": range(ROWS), **pumps}), standardize=False)
     assert "'Unnamed: 0'" in capsys.readouterr().err
     assert feature_names(data.schema) == ["heat", "load"]
+
+
+@pytest.mark.parametrize("key", ["test_path", "validation_path"])
+@pytest.mark.parametrize("pattern", ["*.csv", ""])
+def test_held_out_file_is_not_among_the_training_files(
+    tmp_path: Path, pumps: dict[str, np.ndarray], key: str, pattern: str
+) -> None:
+    for name in ("a.csv", "b.csv"):
+        (tmp_path / name).write_text(csv_text(pumps))
+    config = DataConfig.model_validate({"path": tmp_path / pattern, key: tmp_path / "b.csv"})
+    with pytest.raises(DataError, match=rf"b\.csv: is in both data\.path and data\.{key}"):
+        load_dataset(config)

@@ -152,6 +152,7 @@ def test_data_frames_are_trained_on_as_files(
     assert prepared[-1].schema.text_labels
     for data, message in (
         ((frame, y), "'state' is also a column of x"),
+        ((x.assign(label=y), y.rename("label")), "'label' is also a column of x"),
         ((x, y[1:]), "y has 59 rows"),
     ):
         with pytest.raises(DataError, match=message):

@@ -356,3 +356,45 @@ def test_columns_in_another_spelling_are_pointed_out(tmp_path: Path, model: Trai
     table = {"Size_" if name == "size" else name: values for name, values in TABLE.items()}
     with pytest.raises(DataError, match=r"\): rename 'Size_' to 'size'$"):
         predict(model, tmp_path, text(table))
+
+
+def test_late_decimal_comma_applies_to_every_column(tmp_path: Path) -> None:
+    rows = [f"{1 + n % 9},{101 + n};{n % 7};{'ab'[n % 2]}\n" for n in range(ROWS)]
+    trained = build_model(tmp_path, "x;z;y\n" + "".join(rows) + "1,500;0,5;a\n", test=0.0)
+    x = read_inputs(tmp_path / "train.csv", trained.schema)[0][:, 0]
+    np.testing.assert_allclose([x.mean(), x.std()], [0, 1], atol=1e-5)
+
+
+@pytest.mark.parametrize("tail", ["", "3,4,\n"])  # which makes the file irregular
+def test_row_of_missing_values_gets_its_prediction(tmp_path: Path, tail: str) -> None:
+    trained = build_model(tmp_path, text({name: TABLE[name] for name in ("a", "b", "colour")}))
+    expected = trained.predict({"a": [1, None, 2], "b": [5, None, 6]})
+    found = predict(trained, tmp_path, "a,b\n1,5\n,\n\n2,6\n" + tail)
+    np.testing.assert_array_equal(found[:3], expected)
+    with pytest.raises(DataError, match="line 4: column 'a'"):
+        predict(trained, tmp_path, "a,b\n1,5\n,\nx,6\n" + tail)
+
+
+def test_columns_as_dicts_give_their_values(model: TrainedModel) -> None:
+    frame = pd.DataFrame(TABLE)
+    np.testing.assert_array_equal(model.predict(frame.to_dict()), model.predict(frame))
+    with pytest.raises(DataError, match="column 'b' has other keys than"):
+        model.predict({"a": {0: 1, 1: 2}, "b": {1: 2, 2: 3}})
+
+
+def test_reordered_file_has_no_test_split(tmp_path: Path) -> None:
+    table = {name: TABLE[name] for name in ("size", "colour")}  # whose order changes no statistic
+    trained = build_model(tmp_path, text(table))
+    assert nodes.evaluate(trained, device="numpy")
+    (tmp_path / "train.csv").write_text(text({name: table[name][::-1] for name in table}))
+    with pytest.raises(DataError, match="its test split may now have training rows"):
+        nodes.evaluate(trained, device="numpy")
+
+
+@pytest.mark.parametrize("suffix", ["", " €"])
+def test_single_column_with_decimal_commas(tmp_path: Path, suffix: str) -> None:
+    rows = "".join(f"{n},50{suffix};{'ab'[n % 2]}\n" for n in range(1, 60))
+    schema = build_model(tmp_path, "price;y\n" + rows, standardize=False).schema
+    (tmp_path / "new.csv").write_text(f"price\n1,125{suffix}\n")
+    for data in (tmp_path / "new.csv", {"price": [1.125]}):
+        assert read_inputs(data, schema)[0].tolist() == [[1.125]]

@@ -101,3 +101,9 @@ def test_layers_that_read_features_by_position_are_refused(base: TrainedModel) -
     later = dict(reversed(pumps(1, ["west", "south"], ["b", "c"]).items()))
     with pytest.raises(ModelError, match="layer 0 reads them by position"):
         start(base, later, {"layers": [{"type": "layer_norm"}, {}]})
+
+
+def test_drop_step_removes_an_inherited_column(base: TrainedModel) -> None:
+    content, steps = csv_text(pumps(1, ["west"], ["b"])), [{"type": "drop", "columns": ["heat"]}]
+    data = load_text(base.path.with_name("later.csv"), content, base.schema, pipeline=steps)
+    assert {"heat", "load"} & {*feature_names(data.schema)} == {"load"}

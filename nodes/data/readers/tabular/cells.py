@@ -126,6 +126,8 @@ def find_date_formats(cells: pa.Array) -> list[str]:
         cells.cast(TIMESTAMP)
         return [ISO]
     counts = [len(dates) - dates.null_count for dates in _parse_dates(cells, _DAYS)]
+    if not any_match(cells, r"(^|\.)0\d|:"):  # 1.2.10 is more often a version than a date
+        counts[_DAYS.index("%d.%m.%y")] = 0
     best = max(counts)
     return [day for day, n in zip(_DAYS, counts, strict=True) if n == best and 2 * n > len(cells)]
 

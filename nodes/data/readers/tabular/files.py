@@ -69,7 +69,7 @@ class Files:
         key = [
             [(str(file.absolute()), self._kind_of(file), v) for file, v in self._versions.items()],
             options.config.model_dump(include=FORMAT_KEYS),
-            [list(options.expected), options.inference],
+            [list(options.expected), options.inference, options.keep_empty_rows],
         ]
         return hashlib.sha256(json.dumps(key, sort_keys=True).encode()).hexdigest()
 
@@ -146,6 +146,10 @@ class _Partition:
         self._part = part
         self._keys = keys
         self.name, self.named, self.names = part.name, part.named, (*keys, *part.names)
+
+    @property
+    def decimal_comma(self) -> bool:
+        return getattr(self._part, "decimal_comma", False)
 
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]

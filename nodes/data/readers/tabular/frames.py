@@ -40,6 +40,7 @@ class Frame:
         self.name = name
         if isinstance(data, Mapping) or hasattr(data, "iloc"):
             items = [(str(key), values) for key, values in data.items()]
+            items = _without_row_keys(items, name)
             names = unique_names([key for key, _ in items])
             columns = [_to_arrow(values, f"{name}: column {key!r}") for key, values in items]
             if len(set(map(len, columns))) > 1:
@@ -95,6 +96,18 @@ class Frame:
         rows = max(1, len(table) * BATCH_BYTES // max(table.get_total_buffer_size(), BATCH_BYTES))
         for start in range(0, len(table), rows):
             yield pa.concat_batches(table.slice(start, rows).to_batches())
+
+
+def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str, Any]]:
+    """Replace columns that map row labels to values, as from `DataFrame.to_dict`, by lists."""
+    keyed = [(key, values) for key, values in items if isinstance(values, Mapping)]
+    for key, values in keyed:
+        if values.keys() != keyed[0][1].keys():
+            raise DataError(f"{name}: column {key!r} has other keys than {keyed[0][0]!r}")
+    return [
+        (key, [values[row] for row in keyed[0][1]] if isinstance(values, Mapping) else values)
+        for key, values in items
+    ]
 
 
 def _to_arrow(values: Any, location: str) -> pa.Array | pa.ChunkedArray:

@@ -26,6 +26,7 @@ class ReadOptions:
         expected: A model's column names. A first line that has all of them is a header.
         inference: The file is for a trained model, and may differ from ``config`` in its delimiter
             and encoding.
+        keep_empty_rows: A CSV row such as ",," has missing values, unless only such rows follow.
         scratch: The directory for temporary files, which can be as large as the table. By default
             the system's.
         progress: Called with the number of rows parsed so far.
@@ -35,6 +36,7 @@ class ReadOptions:
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
     expected: Sequence[str] = ()
     inference: bool = False
+    keep_empty_rows: bool = False
     scratch: Path | None = None
     progress: Callable[[int], None] | None = None
     flatten: bool = True

@@ -106,7 +106,7 @@ class TableSource:
     @property
     def decimal_comma(self) -> bool:
         """True if a text file writes numbers as in 1,5. It may be known only after parsing."""
-        return any(getattr(part, "decimal_comma", False) for part in self._readable)
+        return any(self._decimal_commas)
 
     def first_values(self, name: str) -> pa.Array | None:
         """Return the first batch of a column as it is stored, or None if it has none."""
@@ -200,6 +200,10 @@ class TableSource:
             parsed.close()
 
     @property
+    def _decimal_commas(self) -> list[bool]:
+        return [getattr(part, "decimal_comma", False) for part in self._readable]
+
+    @property
     def _readable(self) -> list[Part]:
         return [part for part in self._origin.parts if not isinstance(part, DataError)]
 
@@ -209,13 +213,15 @@ class TableSource:
 
     @cached_property
     def _parsed(self) -> ParsedTable:
-        """Parse the table; again if a late value changed a column's type, which happens once."""
+        """Parse the table; again if a late value changed a column's type or the decimal separator."""
         while True:
             for converter in self._converters.values():
                 converter.restart()
+            commas = self._decimal_commas
             parsed = ParsedTable(self._origin.parts, self._converters, self._options)
             self._origin.check_unchanged()
-            if not any(converter.stale for converter in self._converters.values()):
+            stale = any(converter.stale for converter in self._converters.values())
+            if not stale and commas == self._decimal_commas:
                 break
             parsed.close()
         pa.default_memory_pool().release_unused()

@@ -1,6 +1,7 @@
 """Images in the columns of a table."""
 
 import io
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -104,3 +105,23 @@ def test_augmentation_changes_only_the_image(tmp_path: Path) -> None:
     data.minibatch(0, 0, 0, ROWS, x, y)
     np.testing.assert_array_equal(x[:, 0], y)
     assert 5 < np.sum(x[:, 1] > x[:, 2]) < 25
+
+
+def test_images_that_arrive_later_are_used(tmp_path: Path) -> None:
+    path = write_table(tmp_path)
+    (tmp_path / "images").rename(tmp_path / "elsewhere")
+    assert load(path).features == 1
+    (tmp_path / "elsewhere").rename(tmp_path / "images")
+    assert load(path).features == 25
+
+
+def test_images_in_another_current_directory_are_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, found = tmp_path / "rows.csv", set()
+    shutil.copy(write_table(tmp_path / "a"), path)
+    write_table(tmp_path / "b", first=7)
+    for name in "ab":
+        monkeypatch.chdir(tmp_path / name)
+        found.add(load(path).fingerprint())
+    assert len(found) == 2

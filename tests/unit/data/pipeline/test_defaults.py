@@ -182,3 +182,15 @@ def test_a_column_of_only_rare_categories_is_named():
 def test_mixed_currencies_are_named():
     (note,) = fit({"price": [f"{'$€'[n % 2]}{n}.5" for n in N]}).notes
     assert note == "column 'price' mixes currencies ($ €), which are not converted"
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        [f"{feet}'{inches}" for feet in (4, 5, 6) for inches in range(12)],
+        [f"{first} {second}" for first in (4, 5, 6) for second in range(12)],
+        [*(f"{number}.5K" for number in range(1, 30)), "950", "12"],
+    ],
+)
+def test_text_is_not_read_as_another_number(cells):
+    assert fit({"x": cells * 5}).inputs[0].kind == "category"

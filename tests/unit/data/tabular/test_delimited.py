@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from nodes.data.readers.tabular.opening import open_table
+from nodes.data.readers.tabular.parts import ReadOptions
 from tests.unit.data.tabular.reading import columns, error, read, source, write
 
 TABLE = {"a": [n / 4 for n in range(30)], "b": list(range(30, 0, -1)), "y": ["red", "grün"] * 15}
@@ -134,3 +136,24 @@ def test_late_irregularity_neither_repeats_nor_loses_rows(
 def test_decimal_commas_after_the_first_batch(tmp_path: Path) -> None:
     text = "rain;y\n" + "0;a\n" * 5000 + "3,2;b\n"
     assert read(write(tmp_path / "t.csv", text))["rain"][-2:] == [0, 3.2]
+
+
+def test_thousands_separators_beside_decimal_commas(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    text = "price;km;latitude\n1.234,5;120.000;48.137\n12,25;950;9.5\n2.000;1.500;7.25\n"
+    assert read(write(tmp_path / "a.csv", text)) == {
+        "price": [1234.5, 12.25, 2000],
+        "km": [120_000, 950, 1500],
+        "latitude": [48.137, 9.5, 7.25],
+    }
+    [note] = capsys.readouterr().err.splitlines()
+    assert "reading 120.000 in column 'km' as 120000" in note
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_empty_rows_are_kept_across_batches(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.csv", "a,b\n1,x\n" + ",\n" * 5000 + "2,y\n" + ",\n" * 3000)
+    table = open_table(path, ReadOptions(keep_empty_rows=True))
+    assert columns(table)["a"] == [1, *[None] * 5000, 2]
+    assert table.locate(5001) == f"{path}: line 5003"

@@ -173,3 +173,10 @@ def test_lists_and_unsupported_types(tmp_path: Path) -> None:
     assert error(path).endswith("drop them with --set data.drop=s,b")
     pq.write_table(pa.table({"v": [[1.0], None, [2.0, float("inf")]]}), path)
     assert error(path).startswith("row 2: column 'v' has a value that is not a finite float32")
+
+
+def test_version_numbers_are_not_dates(tmp_path: Path) -> None:
+    text = "version,day\n1.2.10,1.02.10\n1.2.11,1.02.11\n2.10.12,2.10.12\n"
+    table = read(write(tmp_path / "a.csv", text))
+    assert table["version"] == ["1.2.10", "1.2.11", "2.10.12"]
+    assert [day.month for day in table["day"]] == [2, 2, 10]

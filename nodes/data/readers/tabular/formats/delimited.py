@@ -42,6 +42,7 @@ MAX_SAMPLE_LINES = 1000
 """The limit when the sample is extended to finish a multiline quoted field."""
 
 _DECIMALS = re.compile(r"[-+.eE0-9\n]*")
+_GROUPED = r"^\s*[+-]?[1-9]\d{0,2}(\.\d{3})+(,\d+)?\s*$"
 
 
 class CsvFile:
@@ -57,6 +58,7 @@ class CsvFile:
         self.name = str(path)
         self._path = path
         self._scratch = options.scratch
+        self._keep_empty = options.keep_empty_rows
         known = (CsvOptions.for_inference if options.inference else CsvOptions.for_training)(
             options.config
         )
@@ -74,6 +76,7 @@ class CsvFile:
             dialect.delimiter != " " and dialect.skip_lines <= 1 and not skipped.count('"') % 2
         )
         self._reported = False
+        self._has_thousands: dict[str, bool] = {}
         self.named = dialect.header is not None
         self.names = unique_names(dialect.header or [str(n) for n in range(dialect.columns)])
         self._floats = self._find_floats(lines)
@@ -87,13 +90,17 @@ class CsvFile:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `Part.scan`. Rows whose fields are all empty are ignored."""
+        """Yield the rows; see `Part.scan`. By default, rows with only empty fields are ignored."""
         empty = 0
-        for batch in self._all_rows(reject, self._floats.difference(exact)):
-            filled = _without_empty_rows(batch)
+        floats = () if self.decimal_comma else self._floats.difference(exact)
+        for batch in self._all_rows(reject, floats):
+            filled = _without_empty_rows(batch, only_last=self._keep_empty)
+            if self._keep_empty and empty and filled.num_rows:  # they were not the last after all
+                yield pa.record_batch({name: pa.nulls(empty) for name in columns})
+                empty = 0
             empty += batch.num_rows - filled.num_rows
             if filled.num_rows:
-                yield pa.record_batch({name: self._clean(filled.column(name)) for name in columns})
+                yield pa.record_batch({name: self._clean(name, filled[name]) for name in columns})
         if empty and not self._reported:
             self._reported = True
             echo(f"{self.name}: ignored {pluralize(empty, 'empty row')}")
@@ -101,7 +108,8 @@ class CsvFile:
     def locate(self, row: int) -> str:
         """Return the line on which a row begins."""
         with self._open() as chunks:
-            rows = (record for record in read_records(chunks, self._dialect) if record.text)
+            records = read_records(chunks, self._dialect)
+            rows = (r for r in records if r.text or (self._keep_empty and not r.problem))
             record = next(islice(rows, row, None), None)
         return f"line {record.line}" if record is not None else f"row {row}"
 
@@ -180,18 +188,39 @@ class CsvFile:
         stray = r"\t.*\n|\n.*\t" if self._dialect.delimiter == "\t" else rf"^({delimiter}.*|\r)?\n"
         return cells.any_match(strings, rf"\x00|{stray}")
 
-    def _clean(self, strings: pa.Array) -> pa.Array:
-        """Normalize newlines and decimal commas."""
+    def _clean(self, name: str, strings: pa.Array) -> pa.Array:
+        """Normalize the newlines, thousands separators and decimal commas of a column."""
         if not pa.types.is_string(strings.type):
             return strings
         if cells.contains(strings, "\r"):
             strings = pc.replace_substring_regex(strings, r"\r\n?", "\n")
+        if self.decimal_comma and self._dialect.delimiter != "," and cells.contains(strings, "."):
+            strings = self._ungroup(name, strings)
         if (self.decimal_comma or self._may_use_decimal_comma) and cells.contains(strings, ","):
             self.decimal_comma = self.decimal_comma or _has_decimal_commas(strings)
             if self.decimal_comma:
                 number = pc.match_substring_regex(strings, r"^\s*[+-]?\d*,\d+([eE][+-]?\d+)?\s*$")
                 strings = pc.if_else(number, pc.replace_substring(strings, ",", "."), strings)
         return strings
+
+    def _ungroup(self, name: str, strings: pa.Array) -> pa.Array:
+        """Remove the points of 1.200,50 and 1.200, unless the column's first points are others."""
+        grouped = pc.match_substring_regex(strings, _GROUPED)
+        if name not in self._has_thousands:
+            dotted = cells.without_missing(strings)
+            dotted = dotted.filter(pc.match_substring(dotted, "."))
+            if not len(dotted):
+                return strings
+            self._has_thousands[name] = pc.sum(grouped).as_py() == len(dotted)
+            if self._has_thousands[name] and not cells.any_match(strings, ","):
+                cell = dotted[0].as_py()
+                echo(
+                    f"{self.name}: reading {cell} in column {name!r} as {cell.replace('.', '')}, "
+                    "since the decimal separator is a comma (data.decimal)"
+                )
+        if not self._has_thousands[name]:
+            return strings
+        return pc.if_else(grouped, pc.replace_substring(strings, ".", ""), strings)
 
     @contextlib.contextmanager
     def _open(self) -> Iterator[Iterator[str]]:
@@ -247,13 +276,16 @@ def _read_sample(lines: Iterator[str]) -> list[str]:
     return first
 
 
-def _without_empty_rows(batch: pa.RecordBatch) -> pa.RecordBatch:
+def _without_empty_rows(batch: pa.RecordBatch, *, only_last: bool) -> pa.RecordBatch:
     empty = pa.scalar(True)
     for column in batch.columns:
         blank = pc.utf8_is_space(column) if pa.types.is_string(column.type) else column.is_null()
         empty = pc.and_(empty, blank.fill_null(True))
         if not pc.any(empty).as_py():
             return batch
+    if only_last:
+        filled = pc.indices_nonzero(pc.invert(empty))
+        return batch.slice(0, filled[-1].as_py() + 1 if len(filled) else 0)
     return batch.filter(pc.invert(empty))
 
 

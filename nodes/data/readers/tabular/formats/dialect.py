@@ -6,7 +6,7 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -111,6 +111,10 @@ def sniff_dialect(
     first = next(filter(has_content, reader), None)
     if first is None:
         return None
+    is_one_column = len(first) == 1 < width and (options.decimal == "," or first == list(names))
+    if is_one_column and delimiter == "," and not skip_lines:
+        # The commas belong to values such as 1,5; they do not follow unnamed row names.
+        return sniff_dialect(lines, replace(options, delimiters=(";",)), names)
     after = skip_lines + reader.line_num
     below = [row for row in reader if len(row) == width and has_content(row)]
     trailing_delimiter = bool(below) and not any(row[-1].strip() for row in below)
