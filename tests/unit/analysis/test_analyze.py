@@ -69,6 +69,7 @@ def test_the_report_fits_the_terminal(
     sales: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, width: int
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
+    monkeypatch.chdir(Path(sales).parent)  # a long path is not broken
     analyze(sales, label="paid")
     text = capsys.readouterr().out
     assert max(map(cell_len, text.splitlines())) <= width
