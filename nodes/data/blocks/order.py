@@ -25,7 +25,8 @@ from nodes.data.sampling import (
 MIN_WINDOW_ROWS = 2048
 MAX_WINDOW_BLOCKS = 16
 """Blocks with few rows, such as large images, are mixed, so that minibatches differ by epoch."""
-PREFETCH_BLOCKS = 4
+PREFETCH_BLOCKS = 16
+"""Blocks to read ahead. More are requested when half are used: each request starts a thread."""
 SAMPLED_WINDOW_ROWS = 1 << 14
 
 Indices = npt.NDArray[np.int64]
@@ -55,7 +56,7 @@ class EpochOrder:
         if samples is not None:
             self._starts = [*range(0, samples, SAMPLED_WINDOW_ROWS), samples]
         self._current: tuple[int, Indices] = (-1, np.zeros(0, np.int64))
-        self._announced = -1
+        self._announced = range(0)  # the windows whose blocks were requested, with enough to follow
 
     def rows(self, start: int, stop: int) -> Indices:
         """Return the row indices at the positions ``[start, stop)``.
@@ -74,11 +75,11 @@ class EpochOrder:
         return parts[0] if len(parts) == 1 else np.concatenate([np.zeros(0, np.int64), *parts])
 
     def take_blocks_ahead(self) -> list[int]:
-        """Return the blocks to prefetch, once for each window: its own, and some that follow."""
+        """Return the blocks to prefetch, if any are due: the window's own, and some that follow."""
         window = self._current[0]
-        if self._samples is not None or window == self._announced:
+        if self._samples is not None or window in self._announced:
             return []
-        self._announced = window
+        self._announced = range(window, window + max(PREFETCH_BLOCKS // 2 // self._width, 1))
         first = window * self._width
         return list(self._blocks[first : first + self._width + max(self._width, PREFETCH_BLOCKS)])
 

@@ -32,6 +32,7 @@ def _small_blocks(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(writer, "RUN_BYTES", 16384)
     monkeypatch.setattr(store, "MIN_MAPPED_BYTES", 1024)
     monkeypatch.setattr(order, "MIN_WINDOW_ROWS", 1)
+    monkeypatch.setattr(order, "PREFETCH_BLOCKS", 4)
 
 
 def sorted_rows() -> Dataset:
