@@ -99,13 +99,21 @@ class Frame:
 
 
 def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str, Any]]:
-    """Replace columns that map row labels to values, as from `DataFrame.to_dict`, by lists."""
-    keyed = [(key, values) for key, values in items if isinstance(values, Mapping)]
-    for key, values in keyed:
-        if values.keys() != keyed[0][1].keys():
-            raise DataError(f"{name}: column {key!r} has other keys than {keyed[0][0]!r}")
+    """Replace columns that map row labels to values, as from `DataFrame.to_dict`, by lists.
+
+    A mapping whose keys are all strings is one object instead.
+    """
+    keyed = {
+        key: values
+        for key, values in items
+        if isinstance(values, Mapping) and not all(isinstance(row, str) for row in values)
+    }
+    first = next(iter(keyed), "")
+    for key, values in keyed.items():
+        if values.keys() != keyed[first].keys():
+            raise DataError(f"{name}: column {key!r} has other keys than {first!r}")
     return [
-        (key, [values[row] for row in keyed[0][1]] if isinstance(values, Mapping) else values)
+        (key, [values[row] for row in keyed[first]] if key in keyed else values)
         for key, values in items
     ]
 
@@ -113,8 +121,6 @@ def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str
 def _to_arrow(values: Any, location: str) -> pa.Array | pa.ChunkedArray:
     if isinstance(values, pa.Array | pa.ChunkedArray):
         return values
-    if isinstance(values, Mapping) and not all(isinstance(key, str) for key in values):
-        raise DataError(f'{location} is a dict by row: pass lists, as from to_dict("list")')
     if isinstance(values, str | bytes | Mapping) or not hasattr(values, "__len__"):
         values = [values]
     elif isinstance(values, np.ndarray) and values.ndim != 1:

@@ -13,7 +13,6 @@ from nodes.data.config import DataConfig
 from nodes.data.readers.tabular.opening import open_frame, open_table
 from nodes.data.readers.tabular.parts import ReadOptions
 from nodes.data.tables.selection import choose_features
-from nodes.errors import DataError
 from tests.unit.data.tabular.reading import columns
 
 ROWS = [
@@ -63,8 +62,8 @@ def test_a_dict_in_a_dict_of_columns_is_one_object_and_never_its_keys() -> None:
         "user.age": [41],
         "y.ok": [True],
     }
-    with pytest.raises(DataError, match="column 'x' is a dict by row"):
-        open_frame(pd.DataFrame({"x": [5.0, 7.0]}).to_dict(), ReadOptions())
+    by_row = pd.DataFrame({"x": [5.5, 7.5]}).to_dict()
+    assert columns(open_frame(by_row, ReadOptions())) == {"x": [5.5, 7.5]}
 
 
 def test_intervals_are_categories() -> None:
