@@ -253,7 +253,7 @@ class DataConfig(Section):
     standardize: Annotated[Standardize, BeforeValidator(_standardize)] = True
     rescale_pixels: bool | None = None
     image_size: Size | None = None
-    augment: AugmentConfig = AugmentConfig()
+    augment: AugmentConfig = Field(default_factory=AugmentConfig)
     shift_augmentation: ShiftSplits | None = None
     reconstruct: bool = False
     columns: ColumnList | None = None
