@@ -156,7 +156,7 @@ class BlockStore:
                 info = self._wanted.popleft()
             try:
                 self.block(info)
-            except Exception:  # whoever needs the block tries again, and gets the error
+            except Exception:  # `block` retries on demand, and raises the error then
                 with self._lock:
                     self._wanted.clear()
 

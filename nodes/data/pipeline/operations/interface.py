@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from typing import Any, ClassVar, Self
 
 from nodes.data.pipeline.config import StepConfig
@@ -50,10 +51,10 @@ class Operation(Section):
         """Return the names of those features. A name has the same meaning in every fit."""
         return []
 
+    @abstractmethod
     def apply(self, value: Any, report: Report) -> list[Value]:
         """Transform a column's values, without changing them; return one value per output.
 
         Raises:
             CellError: Some rows cannot be transformed.
         """
-        raise NotImplementedError

@@ -245,7 +245,7 @@ class _Head:
         self.parts = [_FirstBatch(part) for part in parts]
 
     def check_unchanged(self) -> None:
-        """Do nothing: whoever reads the whole table checks."""
+        """Do nothing: the full scan does this check."""
 
 
 class _FirstBatch:
