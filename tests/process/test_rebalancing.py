@@ -87,4 +87,5 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
         assert second.process.poll() is None
         second.signal(signal.SIGKILL)
         stop.set()
-        np.testing.assert_array_equal(table.pull(), -pushing.result())
+        pushes = pushing.result()  # a push may still be in flight
+        np.testing.assert_array_equal(table.pull(), -pushes)
