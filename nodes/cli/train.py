@@ -18,6 +18,7 @@ from paramserver.cli.options import Join, Secret, Sets, ZooKeeper
 from paramserver.cli.signals import Signals, interruptible
 from paramserver.config.address import check_join
 from paramserver.errors import UserError
+from paramserver.launch.engines import ENGINES
 from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.events.progress import Progress, in_terminal
 from paramserver.training.events.progress_lines import ProgressMode, open_progress
@@ -27,7 +28,7 @@ from paramserver_kernels.engine.optimizer import OPTIMIZERS
 if TYPE_CHECKING:
     from nodes.driver.session import TrainingSession
 
-LOCAL_PANEL = "Local cluster"
+LOCAL_PANEL = "Peers to start"
 
 
 def train(
@@ -59,21 +60,47 @@ def train(
         float | None, typer.Option(help="Constant learning rate; replaces the recipe's schedule.")
     ] = None,
     optimizer: Annotated[str | None, typer.Option(help=f"{', '.join(OPTIMIZERS)}.")] = None,
-    peers: Annotated[
-        int | None,
+    on: Annotated[
+        str | None,
         typer.Option(
-            help="Peers that are both worker and shard. Default: 2.", rich_help_panel=LOCAL_PANEL
+            metavar="ENGINE",
+            help=f"What starts the peers: {', '.join(ENGINES)}. Default: local.",
+            rich_help_panel=LOCAL_PANEL,
+        ),
+    ] = None,
+    peers: Annotated[
+        str | None,
+        typer.Option(
+            metavar="N|MIN:MAX",
+            help="Peers that are both worker and shard. A range starts at MIN and grows. Default: 2.",
+            rich_help_panel=LOCAL_PANEL,
         ),
     ] = None,
     workers: Annotated[
-        int | None,
-        typer.Option(help="Dedicated workers, instead of --peers.", rich_help_panel=LOCAL_PANEL),
+        str | None,
+        typer.Option(
+            metavar="N|MIN:MAX",
+            help="Dedicated workers, instead of --peers.",
+            rich_help_panel=LOCAL_PANEL,
+        ),
     ] = None,
     shards: Annotated[
         int | None,
         typer.Option(
             help="Dedicated shards, with --workers. Default: 1.", rich_help_panel=LOCAL_PANEL
         ),
+    ] = None,
+    cpus: Annotated[
+        int | None,
+        typer.Option(help="Cores per peer. Default on an engine: 1.", rich_help_panel=LOCAL_PANEL),
+    ] = None,
+    gpus: Annotated[
+        float | None,
+        typer.Option(help="GPUs per worker, up to 1. Default: 0.", rich_help_panel=LOCAL_PANEL),
+    ] = None,
+    memory: Annotated[
+        str | None,
+        typer.Option(help="Memory per peer on an engine, such as 4G.", rich_help_panel=LOCAL_PANEL),
     ] = None,
     device: Annotated[
         str | None,
@@ -95,7 +122,8 @@ def train(
     ] = ProgressMode.AUTO,
     set_: Sets = None,
 ) -> None:
-    """Train a model on a local cluster that this command starts, or on a running cluster."""
+    """Train a model on peers that this command starts, or on a running cluster."""
+    from nodes.driver.peers import count_flags
     from nodes.driver.resume import latest, recipe_of
     from nodes.driver.session import TrainingSession, record_outcome
     from paramserver.training.driver.plan import new_run_name
@@ -113,9 +141,13 @@ def train(
                 "train.batch_size": batch_size,
                 "train.learning_rate": learning_rate,
                 "train.optimizer": optimizer,
-                "cluster.peers": peers,
+                **count_flags("peers", peers),
                 "cluster.shards": shards,
-                "cluster.workers": workers,
+                **count_flags("workers", workers),
+                "launch.on": on,
+                "launch.cpus": cpus,
+                "launch.gpus": gpus,
+                "launch.memory": memory,
                 "device.select": device,
                 "cluster.zookeeper.address": zookeeper,
                 "cluster.secret_file": str(secret_file) if secret_file is not None else None,

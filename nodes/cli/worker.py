@@ -14,6 +14,7 @@ from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
 from paramserver.base.wording import echo
 from paramserver.cli.console import start_logging
 from paramserver.cli.options import (
+    Bootstrap,
     ConfigFile,
     Insecure,
     Join,
@@ -32,9 +33,9 @@ from paramserver.config.address import check_join
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import UserError
-from paramserver.launch.children import report_startup_progress
 from paramserver.launch.foreground import run_together
 from paramserver.launch.lifeline import die_with_launcher
+from paramserver.launch.logs import report_startup_progress
 
 if TYPE_CHECKING:
     from paramserver_kernels.engine.device_info import DeviceInfo
@@ -60,6 +61,7 @@ def worker(
     set_: Sets = None,
     verbose: Verbose = False,
     lifeline: Lifeline = None,
+    bootstrap: Bootstrap = None,
     launcher: Lifeline = None,
 ) -> None:
     """Start a worker, which computes gradients for a cluster until Ctrl-C or SIGTERM."""
@@ -77,7 +79,8 @@ def worker(
     secret = read_secret(loaded.config)
     check_join(join)
     address = loaded.config.cluster.zookeeper.address
-    if (join and zookeeper) or not (join or address or lifeline is not None):
+    launched = lifeline is not None or bootstrap is not None
+    if (join and zookeeper) or not (join or address or launched):
         raise UserError(
             "specify one coordinator: --join HOST:PORT (a `paramserver serve --embedded` peer) "
             "or --zookeeper HOST:PORT (cluster.zookeeper.address)"
@@ -117,6 +120,7 @@ def worker(
         join=join,
         listen=listen,
         lifeline=lifeline,
+        bootstrap=bootstrap,
     )
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from nodes.driver.local_peers import peer_config
+from nodes.driver.peers import peer_config
 from nodes.driver.task import RecipeTask
 from paramserver.base.identity import new_identity
 from paramserver.base.wording import echo, pluralize

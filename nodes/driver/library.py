@@ -10,6 +10,7 @@ from typing import Any, cast
 from nodes.data.dataset import Dataset
 from nodes.data.readers.arrays import ARRAYS_FILE, FRAME_FILES, InMemoryData, is_frame, write_arrays
 from nodes.data.schema import Schema
+from nodes.driver.peers import count_flags
 from nodes.driver.resume import TOPOLOGY
 from nodes.driver.session import TrainingSession, record_outcome
 from nodes.driver.session_thread import reraise_signal, run_in_thread
@@ -36,6 +37,10 @@ SHORTHANDS = {
     "peers": "cluster.peers",
     "shards": "cluster.shards",
     "workers": "cluster.workers",
+    "on": "launch.on",
+    "cpus": "launch.cpus",
+    "gpus": "launch.gpus",
+    "memory": "launch.memory",
 }
 
 
@@ -75,7 +80,7 @@ def train(
     progress: bool = True,
     **overrides: Any,
 ) -> TrainResult:
-    """Train a model on local peers, and block until the run ends.
+    """Train a model on local peers or on an engine, and block until the run ends.
 
     Works in scripts, in notebooks and inside a running event loop. To keep a loop responsive, use
     ``await asyncio.to_thread(paramserver.train, ...)``. Ctrl-C or SIGTERM stops the run gracefully
@@ -92,8 +97,9 @@ def train(
         output: The run's directory; defaults to a new one under ``runs/``.
         progress: Show progress on stderr, or below the cell in a notebook.
         **overrides: Recipe keys, with ``__`` for the dot: ``train__learning_rate=0.1``, ``seed=1``.
-            Keys of ``train`` need no prefix (``epochs=3``). ``label``, ``device``, ``peers``,
-            ``shards`` and ``workers`` match the command-line options.
+            Keys of ``train`` need no prefix (``epochs=3``). ``label``, ``device``, ``on``, ``peers``,
+            ``shards``, ``workers``, ``cpus``, ``gpus`` and ``memory`` match the command-line
+            options: ``on="ray", peers="2:8", memory="4G"``.
 
     Returns:
         The metrics, the training history and the model.
@@ -128,6 +134,9 @@ def train(
     result = TrainResult(run=new_run_name(name), recipe=name)
     session = TrainingSession(result, output=parse_path(output) if output is not None else None)
     flags = {_dotted_key(given): value for given, value in overrides.items()}
+    for key in ("peers", "workers"):
+        if f"cluster.{key}" in flags:
+            flags |= count_flags(key, flags[f"cluster.{key}"])
     with echo_for_notebooks() if progress else suppress_echo():
         try:
             with record_outcome(result), session:

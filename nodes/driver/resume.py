@@ -41,7 +41,7 @@ DERIVED_FIELDS = (
     *("examples", "test_examples", "validation_examples"),
 )
 """Fields of `RunSpec` that follow from the recipe and the data, and are checked against them."""
-LOCATION_KEYS = re.compile(rf"(cluster|device|status)\.|data\.({'|'.join(PATH_KEYS)})$")
+LOCATION_KEYS = re.compile(rf"(cluster|launch|device|status)\.|data\.({'|'.join(PATH_KEYS)})$")
 MUTABLE_KEYS = re.compile(
     r"(checkpoint|early_stopping)\.|staleness$"
     r"|pretrain\.(learning_rate|momentum)$"
@@ -139,7 +139,8 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     name = str(checkpoint.directory / MANIFEST)
     loaded = load(
         Recipe,
-        document={**stored, "cluster": cluster},
+        # A checkpoint may come from someone else, and must not choose what runs where.
+        document={**stored, "cluster": cluster, "launch": {}},
         name=name,
         aliases=ENV_ALIASES,
         sets=sets,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from nodes.data import Dataset, load_dataset
 from nodes.data.remote.shared_cache import SharedCache
 from nodes.data.schema import Schema
-from nodes.driver.local_peers import LocalPeers, peer_config, start_peers, with_peer_per_gpu
+from nodes.driver.peers import Peers, peer_config, plan_peers, with_peer_per_gpu
 from nodes.driver.resume import changes, resume_plan
 from nodes.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.driver.solving.checks import check_solver
@@ -30,8 +30,15 @@ from paramserver.checkpoint.files import Checkpoint
 from paramserver.cli.signals import Interrupted
 from paramserver.config.documents import to_toml
 from paramserver.config.secrets import read_secret
-from paramserver.errors import ConfigurationError, NotReady, ParamserverError, error_class
-from paramserver.launch.children import Children
+from paramserver.errors import (
+    ConfigurationError,
+    NotReady,
+    ParamserverError,
+    UserError,
+    error_class,
+)
+from paramserver.launch.engines import create_launcher
+from paramserver.launch.launcher import Launcher
 from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
 from paramserver.training.driver.plan import Plan
 from paramserver.training.events.history import History
@@ -83,13 +90,13 @@ def _publish(dataset: Dataset, location: str) -> None:
 class TrainingSession:
     """One run: `prepare` it, `run` it on an event loop, and `stop` or `cancel` it from that loop.
 
-    Use it as a context manager: it locks the run's directory, and kills leftover local peers on exit.
+    Use it as a context manager: it locks the run's directory, and stops leftover peers on exit.
 
     Args:
         result: Updated as the run progresses.
         output: The run's directory; defaults to the checkpoint's, or a new one under ``runs/``.
         join: Address of a running cluster's coordinator. Without it the run uses the recipe's
-            ZooKeeper if there is one, and otherwise starts local peers.
+            ZooKeeper if there is one, and otherwise launches its own peers.
         checkpoint: The checkpoint to resume from.
     """
 
@@ -110,7 +117,7 @@ class TrainingSession:
         self._directory = RunDirectory(self.directory, resuming=self._resuming)
         self._exit_stack = contextlib.ExitStack()
         self._plan: Plan[RecipeTask] | None = None
-        self._peers: LocalPeers | None = None
+        self._launched: tuple[Peers, Launcher, str] | None = None
         self._driver: Driver | None = None
         self._page: RunPage | None = None
         self._task: asyncio.Task[object] | None = None
@@ -125,7 +132,7 @@ class TrainingSession:
         self._exit_stack.close()
 
     def prepare(self, recipe: Recipe, schema: Schema | None = None) -> None:
-        """Start the local peers, select the device and load the data. Blocks.
+        """Connect to the launcher, select the device and load the data. Blocks.
 
         Args:
             recipe: What to train.
@@ -136,14 +143,17 @@ class TrainingSession:
             KernelError: No device matches the configuration.
         """
         if self._join is not None or recipe.cluster.zookeeper.address is not None:
+            if recipe.launch.on != "local":
+                raise UserError(
+                    f"--on {recipe.launch.on} starts a new cluster: omit it, or --join and --zookeeper"
+                )
             read_secret(peer_config(recipe))  # fail early on a bad secret
-        else:  # start them first: their imports take longer than loading the data
+        else:  # first: an engine may be unreachable, and local peers are slow to import
             recipe = with_peer_per_gpu(recipe)
-            children = Children(self.directory)
-            self._exit_stack.callback(self._kill_children, children)
-            self._peers = LocalPeers(children, start_peers(children, recipe))
-        self._plan = self._build_plan(recipe, schema)
-        if self._peers is None and recipe.cluster.shared_cache is not None:
+            self._connect(plan_peers(recipe, self.result.run, self.directory))
+        local = self._launched is not None and recipe.launch.on == "local"
+        self._plan = self._build_plan(recipe, schema, local=local)
+        if not local and recipe.cluster.shared_cache is not None:
             _publish(self._plan.task.dataset, recipe.cluster.shared_cache)
         self.result.settings = recipe.dump()
         if self._checkpoint is None:
@@ -171,17 +181,20 @@ class TrainingSession:
         text = to_toml(recipe.model_dump(mode="json", exclude_unset=True))
         write_atomic(path, f"{RECIPE_HEADER}{self.result.run}.\n{text}".encode())
 
-    def _kill_children(self, children: Children) -> None:
-        children.kill()
-        self._directory.track(*children.created_logs)
+    def _connect(self, peers: Peers) -> None:
+        launcher = create_launcher(peers.job)
+        logs = [self.directory / f"{name}.log" for name in peers.job.commands]
+        self._exit_stack.callback(self._directory.track, *(log for log in logs if not log.exists()))
+        self._exit_stack.callback(launcher.stop)
+        self._launched = peers, launcher, launcher.connect()
 
-    def _build_plan(self, recipe: Recipe, schema: Schema | None) -> Plan[RecipeTask]:
+    def _build_plan(
+        self, recipe: Recipe, schema: Schema | None, *, local: bool
+    ) -> Plan[RecipeTask]:
         """Select the device, load the data and the checkpoint, and print a summary of them."""
         result, checkpoint = self.result, self._checkpoint
         info = (
-            select_device(recipe.device.select, recipe.device.target_cpu, echo)
-            if self._peers is not None
-            else None
+            select_device(recipe.device.select, recipe.device.target_cpu, echo) if local else None
         )
         start = recipe.model.weights
         if start is not None and checkpoint is not None:  # the original file may be gone
@@ -236,7 +249,7 @@ class TrainingSession:
         return plan
 
     async def run(self, progress: Progress) -> None:
-        """Train to the end, on the local peers or on the cluster.
+        """Train to the end, on the launched peers or on the cluster.
 
         A requested stop is not an error: the result's status is then "stopped".
 
@@ -252,7 +265,7 @@ class TrainingSession:
         # Imported here so that the local peers start in parallel with these slow imports.
         from nodes.driver.best_weights import restore_best_weights
         from nodes.driver.joined import train_on_cluster
-        from nodes.driver.local import train_locally
+        from nodes.driver.launched import train_on_launched_peers
         from paramserver.training.events.event_log import EVENTS_FILE, EventLog
         from paramserver.training.events.run_page import RunPage
 
@@ -268,9 +281,9 @@ class TrainingSession:
             stream = EventStream(events, history, page, progress)
             remedy: tuple[str, ...] = ()
             try:
-                if self._peers is not None:
-                    await train_locally(
-                        plan, result, self.directory, stream, self._on_driver, page, self._peers
+                if self._launched is not None:
+                    await train_on_launched_peers(
+                        plan, result, self.directory, stream, self._on_driver, page, *self._launched
                     )
                 else:
                     await train_on_cluster(
@@ -307,7 +320,7 @@ class TrainingSession:
                         result.time_breakdown,
                         plan.task.recipe,
                         parameters=plan.task.model.size,
-                        local=self._peers is not None,
+                        local=self._launched is not None and plan.task.recipe.launch.on == "local",
                     )
                 stream.end(result)
 

@@ -16,6 +16,7 @@ from nodes.data.config import PATH_KEYS, DataConfig
 from nodes.models.config import ModelConfig
 from nodes.pretraining.config import PretrainConfig
 from paramserver.base.identity import Consistency
+from paramserver.config.launch import LaunchConfig
 from paramserver.config.sections import (
     MAX_MICROBATCHES,
     ClusterConfig,
@@ -44,7 +45,7 @@ MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
 }
 MODES = tuple(dict.fromkeys((*get_args(Mode), *MODE_ALIASES)))
 OPERATIONAL_KEYS: dict[str, bool | set[str]] = {
-    **dict.fromkeys(("cluster", "device", "status", "checkpoint"), True),
+    **dict.fromkeys(("cluster", "launch", "device", "status", "checkpoint"), True),
     "train": {"max_restarts"},
 }
 """The keys that do not affect the trained weights, and are therefore omitted from model files."""
@@ -245,6 +246,7 @@ class Recipe(Section):
         train: The optimizer, batch size and number of epochs.
         pretrain: Layer-wise unsupervised pretraining.
         cluster: The peers, replication and timeouts.
+        launch: The engine that starts the peers, and their resources.
         device: The OpenCL device.
         status: The status page.
         checkpoint: The checkpoint interval and retention.
@@ -261,6 +263,7 @@ class Recipe(Section):
     train: TrainConfig = Field(default_factory=TrainConfig)
     pretrain: PretrainConfig = Field(default_factory=PretrainConfig)
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
+    launch: LaunchConfig = Field(default_factory=LaunchConfig)
     device: DeviceConfig = Field(default_factory=DeviceConfig)
     status: StatusConfig = Field(default_factory=StatusConfig)
     checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
@@ -290,6 +293,10 @@ class Recipe(Section):
     @model_validator(mode="after")
     def _check(self) -> Recipe:
         self.__dict__["status"] = self.status.with_default_host(self.cluster)
+        if (most := self.launch.max_peers) is not None and most < self.cluster.worker_count:
+            raise field_error(
+                "launch.max_peers", f"{most} is below the minimum of {self.cluster.worker_count}"
+            )
         if self.train.solver is not None:
             for key, required in (("consistency", "bsp"), ("mode", "gradient")):
                 if getattr(self, key) != required:

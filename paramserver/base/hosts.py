@@ -13,6 +13,7 @@ from aiohappyeyeballs import start_connection
 
 HAPPY_EYEBALLS_DELAY = 0.25
 """Seconds before a host's next address is tried in parallel (RFC 8305)."""
+DISCARD_PORT = 9
 
 
 class Address(NamedTuple):
@@ -41,6 +42,25 @@ async def connect_to(host: str, port: int, *, timeout: float) -> socket.socket:
         addresses = await resolve_host(host, port)
         infos = [(family, socket.SOCK_STREAM, 0, "", name) for family, name in addresses]
         return await start_connection(infos, happy_eyeballs_delay=HAPPY_EYEBALLS_DELAY)
+
+
+def local_address(host: str) -> str:
+    """Return the IP address of this machine's interface that reaches ``host``. Sends nothing.
+
+    A machine's own name is no substitute: it may resolve to loopback or to another network.
+
+    Raises:
+        OSError: The host is unknown, or no route leads to it.
+    """
+    errors = []
+    for family, name in _getaddrinfo(host, DISCARD_PORT):
+        try:
+            with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.connect(name)
+                return str(probe.getsockname()[0])
+        except OSError as error:
+            errors.append(error)
+    raise errors[0]
 
 
 async def resolve_host(host: str, port: int = 0) -> Sequence[Address]:

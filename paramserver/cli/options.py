@@ -67,6 +67,7 @@ Insecure = Annotated[
 ]
 Verbose = Annotated[bool, typer.Option("--verbose", help="Enable debug logging.")]
 Lifeline = Annotated[int | None, typer.Option(hidden=True)]
+Bootstrap = Annotated[Path | None, typer.Option(hidden=True)]
 
 
 def load_peer(

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable, Coroutine
 from functools import partial
+from pathlib import Path
 
+from paramserver.base.hosts import local_address
 from paramserver.base.identity import PeerId
 from paramserver.base.loop import run_loop
 from paramserver.base.waiting import root_cause
 from paramserver.base.wording import echo
 from paramserver.cli.options import name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
-from paramserver.config.address import is_loopback, parse_address
+from paramserver.config.address import is_loopback, parse_address, split_address
 from paramserver.config.sections import PeerConfig
+from paramserver.errors import NotReady
+from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.lifeline import read_bootstrap_info, watch_lifeline
 from paramserver.peer.peer import Peer
 from paramserver.peer.role import Role
-from paramserver.peer.watchdog import watch_coordinator
+from paramserver.peer.watchdog import watch_coordinator, watch_driver
 from paramserver.training.events.peer_log import log_cluster_events
 from paramserver.transport.tcp.sockets import is_local
 from paramserver_kernels.factory import open_optimizer_device
@@ -35,6 +40,7 @@ def run_peer(
     join: str | None,
     listen: str | None,
     lifeline: int | None,
+    bootstrap: Path | None,
     embedded: bool = False,
 ) -> None:
     """Run a peer until it shuts down. If a signal caused the shutdown, exit by that signal.
@@ -48,14 +54,19 @@ def run_peer(
         join: Address of the peer that hosts the coordinator.
         listen: The ``--listen`` value, used only in error messages.
         lifeline: File descriptor of the launcher's pipe, which overrides ``secret`` and ``join``.
+        bootstrap: A file that overrides them instead.
         embedded: Whether this peer hosts the coordinator.
 
     Raises:
         TryAgain: The coordinator is unreachable and no run is active.
     """
-    if lifeline is not None:
-        bootstrap = read_bootstrap_info(lifeline)
-        join, secret = bootstrap.join, bytes.fromhex(bootstrap.secret)
+    info = read_bootstrap_info(lifeline) if lifeline is not None else None
+    info = BootstrapInfo.read(bootstrap) if bootstrap is not None else info
+    monitor = watch_coordinator if join is not None else None
+    if info is not None:
+        join, secret, monitor = info.join, bytes.fromhex(info.secret), None
+        if info.remote:
+            config, monitor = _listening_toward(config, info.join), watch_driver
     peer = Peer(
         without_zookeeper(config) if join is not None or embedded else config,
         me,
@@ -68,12 +79,30 @@ def run_peer(
         ),
     )
     with name_listen_in_errors(listen):
-        signals = run_loop(_serve(peer, lifeline=lifeline, embedded=embedded))
+        signals = run_loop(_serve(peer, monitor, lifeline=lifeline, embedded=embedded))
     signals.reraise()
 
 
-async def _serve(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals:
-    """Run a peer until a signal arrives or its lifeline closes; return the signal handler."""
+def _listening_toward(config: PeerConfig, driver: str) -> PeerConfig:
+    """Return ``config`` with the address of the interface that reaches the driver."""
+    try:
+        host = local_address(split_address(driver)[0])
+    except OSError as error:
+        raise NotReady(
+            f"cannot reach the driver at {driver}: {error.strerror}; set cluster.advertise to an "
+            "address of the driver's machine that the peers can reach"
+        ) from error
+    return config.model_copy(update={"cluster": config.cluster.model_copy(update={"host": host})})
+
+
+async def _serve(
+    peer: Peer,
+    monitor: Callable[[Peer], Coroutine[None, None, None]] | None,
+    *,
+    lifeline: int | None,
+    embedded: bool,
+) -> Signals:
+    """Run a peer until a signal, the lifeline or ``monitor`` ends it; return the signal handler."""
     stop = asyncio.Event()
 
     def leave(reason: str) -> None:
@@ -121,8 +150,8 @@ async def _serve(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals
                 async with peer.running():
                     ready()
                     monitors = [group.create_task(log_cluster_events(peer))]
-                    if peer.join is not None and lifeline is None:
-                        monitors.append(group.create_task(watch_coordinator(peer)))
+                    if monitor is not None:
+                        monitors.append(group.create_task(monitor(peer)))
                     try:
                         await stop.wait()
                         if signals.received is not None:

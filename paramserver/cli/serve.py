@@ -13,6 +13,7 @@ import typer
 from paramserver.base.identity import new_identity
 from paramserver.cli.console import start_logging
 from paramserver.cli.options import (
+    Bootstrap,
     ConfigFile,
     Insecure,
     Join,
@@ -49,6 +50,7 @@ def serve(
     set_: Sets = None,
     verbose: Verbose = False,
     lifeline: Lifeline = None,
+    bootstrap: Bootstrap = None,
 ) -> None:
     """Start a shard, which stores part of the weights until Ctrl-C or SIGTERM."""
     if lifeline is not None:
@@ -62,8 +64,9 @@ def serve(
     start_logging(verbose)
     secret = read_secret(loaded.config)
     check_join(join)
+    launched = lifeline is not None or bootstrap is not None
     if [join is not None, zookeeper is not None, embedded].count(True) > 1 or not (
-        join or embedded or loaded.config.cluster.zookeeper.address or lifeline is not None
+        join or embedded or loaded.config.cluster.zookeeper.address or launched
     ):
         raise UserError(
             "specify one coordinator: --embedded (host it here), --join HOST:PORT (a peer that "
@@ -79,5 +82,6 @@ def serve(
         join=join,
         listen=listen,
         lifeline=lifeline,
+        bootstrap=bootstrap,
         embedded=embedded,
     )

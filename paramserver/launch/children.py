@@ -1,104 +1,113 @@
-"""Starts, logs and stops a launcher's child processes."""
+"""A child process that is tied to its parent by a lifeline, and writes to a log file."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection
 from pathlib import Path
 
-from paramserver.base.wording import echo
-from paramserver.launch.lifeline import BootstrapInfo
+from paramserver.launch.bootstrap import BootstrapInfo
+from paramserver.launch.launcher import MAX_LOG_BYTES, Command
 
-MAX_READ_BYTES = 4000
-"""Maximum bytes read from a child's log at a time."""
-PROGRESS_PREFIX = "first start: "
-"""Marks the log lines in which a child explains a slow startup to the user."""
 POLL_INTERVAL = 0.1
-"""Seconds between checks of the children."""
+"""Seconds between checks of child processes."""
+STOP_TIMEOUT = 3.0
+"""Seconds within which a child should exit after its lifeline closes."""
 KILL_TIMEOUT = 1.0
 """Seconds to wait for a killed process, which may be stuck in uninterruptible I/O."""
 
 
-@dataclass(frozen=True, slots=True)
-class Command:
-    """A child's command, ``python -m module arguments``, pinned to ``cores`` unless that is empty."""
-
-    module: str
-    arguments: tuple[str, ...]
-    environment: Mapping[str, str]
-    cores: frozenset[int]
-
-
-@dataclass(slots=True)
 class Child:
-    """A child process.
+    """A running peer process, which waits for `send_bootstrap` before it joins its cluster.
 
-    Attributes:
-        lifeline: Write end of the pipe whose closing makes the child exit; -1 once closed.
-        log: File that receives stdout and stderr; restarts append to it.
-        log_offset: Byte offset at which this process's output starts.
-        read_offset: Byte offset up to which `read_progress` has read.
+    Linux kills it when the thread that created it exits.
+
+    Args:
+        command: What to run; ``--lifeline FD`` is appended.
+        log: The file to which stdout and stderr are appended.
+
+    Raises:
+        OSError: The process could not be created, e.g. for lack of memory.
     """
 
-    name: str
-    command: Command
-    process: subprocess.Popen[bytes]
-    lifeline: int
-    log: Path
-    log_offset: int
-    read_offset: int = 0
+    def __init__(self, command: Command, log: Path) -> None:
+        self._log = log
+        read, self._lifeline = os.pipe()
+        try:
+            with log.open("ab") as output:
+                self._log_offset = output.tell()
+                self.process = subprocess.Popen(
+                    [
+                        sys.executable,
+                        *safe_path(),
+                        *("-m", command.module, *command.arguments),
+                        *("--lifeline", str(read)),
+                    ],
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    pass_fds=(read,),
+                    start_new_session=True,
+                    env={**os.environ, **command.environment},
+                )
+        except BaseException:
+            os.close(self._lifeline)
+            raise
+        finally:
+            os.close(read)
+        if command.cores:
+            with contextlib.suppress(OSError):  # not permitted, or already exited
+                os.sched_setaffinity(self.process.pid, command.cores)
 
-    def __repr__(self) -> str:
-        return f"<Child {self.name}, pid {self.process.pid}, exit {self.process.poll()}>"
+    def send_bootstrap(self, bootstrap: BootstrapInfo | bytes) -> None:
+        """Send the address and the secret; bytes are forwarded without being decoded here."""
+        line = bootstrap if isinstance(bootstrap, bytes) else bootstrap.encode()
+        with contextlib.suppress(BrokenPipeError):  # the child exited; its exit code says why
+            os.write(self._lifeline, line)
 
-    @property
-    def ended(self) -> bool:
-        """True if the process has exited."""
-        return self.process.poll() is not None
-
-    @property
-    def exit_description(self) -> str:
-        """How the process exited, as a phrase to follow its name: "exited with code 1"."""
-        return describe_exit(self.process.returncode)
-
-    def read_progress(self) -> list[str]:
-        """Return the `report_startup_progress` messages logged since the last call."""
-        with contextlib.suppress(OSError), self.log.open("rb") as file:
-            file.seek(max(self.read_offset, self.log_offset))
-            text, newline, rest = file.read(MAX_READ_BYTES).rpartition(b"\n")
-            if newline or len(rest) >= MAX_READ_BYTES:  # skip an overlong line
-                self.read_offset = file.tell() - (len(rest) if newline else 0)
-            lines = text.decode(errors="replace").splitlines()
-            return [
-                line.removeprefix(PROGRESS_PREFIX)
-                for line in lines
-                if line.startswith(PROGRESS_PREFIX)
-            ]
-        return []
+    def close_lifeline(self) -> None:
+        """Tell the child to exit, without draining. Idempotent."""
+        if self._lifeline >= 0:
+            os.close(self._lifeline)
+            self._lifeline = -1
 
     def tail(self) -> str:
-        """Return the end of this process's log output."""
-        with contextlib.suppress(OSError), self.log.open("rb") as file:
-            file.seek(max(self.log.stat().st_size - MAX_READ_BYTES, self.log_offset))
-            return file.read().decode(errors="replace").strip()
-        return ""
+        """Return the end of this process's output."""
+        return read_tail(self._log, self._log_offset)
 
 
-def describe_exit(code: int) -> str:
-    """Describe a process's return code, as a phrase to follow its name."""
-    return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+def read_tail(log: Path, offset: int = 0) -> str:
+    """Return the last `MAX_LOG_BYTES` of a file from ``offset`` on; empty if it is unreadable."""
+    with contextlib.suppress(OSError), log.open("rb") as file:
+        file.seek(max(log.stat().st_size - MAX_LOG_BYTES, offset))
+        return file.read(MAX_LOG_BYTES).decode(errors="replace")
+    return ""
 
 
-def report_startup_progress(text: str) -> None:
-    """Explain a slow startup from within a child; the launcher shows the text to the user."""
-    echo(f"{PROGRESS_PREFIX}{text}")
+def stop_children(children: Collection[Child], grace: float = STOP_TIMEOUT) -> None:
+    """Close the children's lifelines, and kill those that still run after ``grace`` seconds."""
+    for child in children:
+        child.close_lifeline()
+    try:
+        _wait(children, grace)
+    finally:
+        for child in children:
+            if child.process.poll() is None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(child.process.pid, signal.SIGKILL)
+        _wait(children, KILL_TIMEOUT)
+
+
+def _wait(children: Collection[Child], timeout: float) -> None:
+    deadline = time.monotonic() + timeout
+    for child in children:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            child.process.wait(max(deadline - time.monotonic(), 0.0))
 
 
 def partition_cores(count: int) -> list[set[int]]:
@@ -113,6 +122,12 @@ def partition_cores(count: int) -> list[set[int]]:
     return [set(cores[total * i // count : total * (i + 1) // count]) for i in range(count)]
 
 
+def gpu_environment(ids: Collection[int | str]) -> dict[str, str]:
+    """Return the variables that limit NVIDIA's, AMD's and Intel's OpenCL drivers to some GPUs."""
+    names = ("CUDA_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK")
+    return dict.fromkeys(names, ",".join(map(str, ids))) if ids else {}
+
+
 def safe_path() -> list[str]:
     """Return the interpreter options that give a child the same import path as this process.
 
@@ -123,134 +138,3 @@ def safe_path() -> list[str]:
         if not {"", os.getcwd()} & set(sys.path):
             return ["-P"]
     return []
-
-
-class Children:
-    """A launcher's child processes. As an async context manager, stops them all on exit.
-
-    Each child waits for `BootstrapInfo` on its lifeline, which closes when this process exits.
-    `start`
-    and `kill` need no event loop, so children can start up while the launcher loads its data.
-
-    Args:
-        logs: Directory for the children's log files.
-    """
-
-    def __init__(self, logs: Path) -> None:
-        self._logs = logs
-        self.all: list[Child] = []
-        self.created_logs: list[Path] = []
-        """Log files that this launcher created."""
-        self._bootstrap: BootstrapInfo | None = None
-
-    async def __aenter__(self) -> Children:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.end(grace=3.0)
-
-    def start(
-        self,
-        name: str,
-        module: str,
-        arguments: Sequence[str],
-        environment: Mapping[str, str],
-        cores: Collection[int] = (),
-    ) -> None:
-        """Start ``python -m module arguments`` with its own lifeline and log file.
-
-        Args:
-            name: The child's name; its log is ``<name>.log``.
-            module: Module to run.
-            arguments: Command line arguments; ``--lifeline FD`` is appended.
-            environment: Variables added to this process's environment.
-            cores: Cores to pin the child to, so that a busy child cannot starve the others.
-        """
-        command = Command(module, tuple(arguments), dict(environment), frozenset(cores))
-        self.all.append(self._launch(name, command))
-
-    def restart_child(self, child: Child) -> None:
-        """Restart an exited child with the same name, command, cores and log.
-
-        Raises:
-            OSError: The process could not be created, e.g. for lack of memory.
-        """
-        fresh = self._launch(child.name, child.command)
-        _close_lifeline(child)
-        self.all[self.all.index(child)] = fresh
-        if self._bootstrap is not None:
-            _send(fresh, self._bootstrap)
-
-    def _launch(self, name: str, command: Command) -> Child:
-        read, write = os.pipe()
-        path = self._logs / f"{name}.log"
-        if not path.exists():
-            self.created_logs.append(path)
-        try:
-            with path.open("ab") as log:
-                log_offset = log.tell()
-                process = subprocess.Popen(
-                    [
-                        sys.executable,
-                        *safe_path(),
-                        *("-m", command.module, *command.arguments),
-                        *("--lifeline", str(read)),
-                    ],
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                    pass_fds=(read,),
-                    start_new_session=True,
-                    env={**os.environ, **command.environment},
-                )
-                if command.cores:
-                    with contextlib.suppress(OSError):  # not permitted, or already exited
-                        os.sched_setaffinity(process.pid, command.cores)
-        except BaseException:
-            os.close(write)
-            raise
-        finally:
-            os.close(read)
-        return Child(name, command, process, write, path, log_offset)
-
-    def send_bootstrap_info(self, bootstrap: BootstrapInfo) -> None:
-        """Send the join address and secret to all children, including those restarted later."""
-        self._bootstrap = bootstrap
-        for child in self.all:
-            _send(child, bootstrap)
-
-    async def end(self, grace: float) -> None:
-        """Stop all children: close their lifelines, wait ``grace`` seconds, then kill them."""
-        for child in self.all:
-            _close_lifeline(child)
-        end = time.monotonic() + grace
-        try:
-            for child in self.all:
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    await asyncio.to_thread(child.process.wait, max(end - time.monotonic(), 0.0))
-        finally:
-            self.kill()
-
-    def kill(self) -> None:
-        """Kill all children that are still running."""
-        for child in self.all:
-            _close_lifeline(child)
-        alive = [child for child in self.all if not child.ended]
-        for child in alive:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(child.process.pid, signal.SIGKILL)
-        end = time.monotonic() + KILL_TIMEOUT
-        for child in alive:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                child.process.wait(max(end - time.monotonic(), 0.0))
-
-
-def _send(child: Child, bootstrap: BootstrapInfo) -> None:
-    with contextlib.suppress(BrokenPipeError):  # the child exited; its exit code says why
-        os.write(child.lifeline, bootstrap.encode())
-
-
-def _close_lifeline(child: Child) -> None:
-    if child.lifeline >= 0:
-        os.close(child.lifeline)
-        child.lifeline = -1

@@ -12,7 +12,8 @@ from collections.abc import Mapping, Sequence
 
 from paramserver.base.loop import TERMINATION_SIGNALS
 from paramserver.base.wording import echo
-from paramserver.launch.children import POLL_INTERVAL, describe_exit, safe_path
+from paramserver.launch.children import POLL_INTERVAL, safe_path
+from paramserver.launch.launcher import describe_exit
 
 
 async def run_together(module: str, commands: Mapping[str, Sequence[str]]) -> int:

@@ -1,8 +1,7 @@
 """The lifeline: a pipe from a launcher to a child, which makes the child exit with the launcher.
 
-The launcher writes one JSON line with the cluster's secret and address, which arguments or
-environment variables would expose to other processes, and keeps the pipe open. However the launcher
-exits, the child reads EOF and shuts down. A stopped child cannot read, so Linux also kills it with a
+The launcher writes `BootstrapInfo` as one line, and keeps the pipe open. However the launcher exits,
+the child reads EOF and shuts down. A stopped child cannot read, so Linux also kills it with a
 parent-death signal.
 """
 
@@ -11,32 +10,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
-import json
 import os
 import select
 import signal
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
 
 from paramserver.errors import NotReady, TryAgain
+from paramserver.launch.bootstrap import BootstrapInfo
 
 MAX_BOOTSTRAP_BYTES = 65536
 """Maximum size of an encoded `BootstrapInfo`."""
 SHUTDOWN_TIMEOUT = 2.0
 """Seconds within which a child exits after its launcher."""
 PR_SET_PDEATHSIG = 1  # from Linux's prctl.h; other systems have none
-
-
-@dataclass(frozen=True, slots=True)
-class BootstrapInfo:
-    """What a launcher sends to a child: the cluster's secret (hex) and the address to join."""
-
-    secret: str
-    join: str
-
-    def encode(self) -> bytes:
-        """Encode as one JSON line."""
-        return json.dumps(asdict(self)).encode() + b"\n"
 
 
 def read_bootstrap_info(fd: int) -> BootstrapInfo:
@@ -57,12 +43,7 @@ def read_bootstrap_info(fd: int) -> BootstrapInfo:
         line += chunk
     if not line:
         raise TryAgain("the launcher exited before it sent the address to join")
-    try:
-        return BootstrapInfo(**json.loads(line))
-    except (ValueError, TypeError) as error:
-        raise NotReady(
-            f"invalid data on file descriptor {fd}: --lifeline is internal to `paramserver train`"
-        ) from error
+    return BootstrapInfo.decode(line, f"on file descriptor {fd}: --lifeline")
 
 
 def die_with_launcher(fd: int) -> None:

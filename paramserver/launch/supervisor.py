@@ -1,106 +1,242 @@
-"""Restarts crashed child processes, with backoff and a crash limit."""
+"""Follows a run's peers through their launcher: restarts them, and reports queues and errors."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from concurrent.futures import ThreadPoolExecutor
 
 from paramserver.base.loop import TERMINATION_SIGNALS
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.base.wording import echo
-from paramserver.launch.children import POLL_INTERVAL, Child, Children
+from paramserver.base.wording import echo, pluralize
+from paramserver.errors import NotReady, ParamserverError, TryAgain
+from paramserver.launch.bootstrap import BootstrapInfo
+from paramserver.launch.launcher import Job, Launcher, PeerStatus
+from paramserver.launch.logs import failure_reason, peer_error, startup_progress
+
+log = logging.getLogger(__name__)
 
 MIN_UPTIME = 12.0
-"""Seconds a child must run for its count of consecutive crashes to reset."""
+"""Seconds a peer must run for its count of consecutive crashes to reset."""
 MAX_CRASHES = 5
-"""Consecutive crashes after which a child is no longer restarted."""
+"""Consecutive crashes after which a peer is no longer restarted."""
+FIRST_NOTICE_AFTER = 2.0
+NOTICE_INTERVAL = 30.0
+"""Seconds between notices about peers in the engine's queue."""
 
 
 class Supervisor:
-    """Restarts crashed children, from `start` until the async context exits.
+    """Keeps the peers of a job running.
 
     The first restart is immediate. Consecutive crashes back off by 1 s, 2 s and so on, up to
-    `MAX_CRASHES`. A child that shuts down gracefully, e.g. after SIGTERM, is not restarted.
+    `MAX_CRASHES`. After SIGTERM a local peer stays down, because its user stopped it. A peer on an
+    engine is requested again, because it was preempted.
 
     Args:
-        children: The processes to supervise.
-        report: Called with a message for the user after each crash.
+        launcher: Starts the peers; already connected.
+        job: The launcher's job.
+        workers: The names of the peers of which the run needs at least one.
+        bootstrap: What the peers need to join.
+        report: Called with each message for the user.
+
+    Attributes:
+        gone: The peers that will not be restarted, each with the error that ended it.
+        replaced: The total number of restarts.
+        run_started: Set this when the run has started. Until then, a peer's error fails the run.
+        waits_for: Describes the queue while too few peers run; otherwise None.
     """
 
-    def __init__(self, children: Children, report: Callable[[str], None] = echo) -> None:
-        self._children = children
+    def __init__(
+        self,
+        launcher: Launcher,
+        job: Job,
+        workers: Collection[str],
+        bootstrap: BootstrapInfo,
+        report: Callable[[str], None] = echo,
+    ) -> None:
+        self._launcher, self._job, self._bootstrap = launcher, job, bootstrap
+        self._workers = frozenset(workers)
         self._report = report
-        self._started: dict[str, float] = {}
+        self.gone: dict[str, ParamserverError] = {}
+        self.replaced = 0
+        self.run_started = False
+        self.waits_for: str | None = None
+        self._running_since: dict[str, float] = {}
         self._crashes: Counter[str] = Counter()
         self._restart_at: dict[str, float] = {}
-        self._task: asyncio.Task[None] | None = None
-        self.gone: dict[str, Child] = {}
-        """Children that will not be restarted, by name."""
-        self.replaced = 0
-        """Total number of restarts."""
+        self._shown: set[tuple[str, str]] = set()
+        self._queued_since: float | None = None
+        self._notice_at = math.inf
+        self._responding = True
+        self._progressed = False
+        self._error: BaseException | None = None
 
-    async def __aenter__(self) -> Supervisor:
-        return self
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[Supervisor]:
+        """Start the peers, supervise them inside the context, and then stop them.
 
-    async def __aexit__(self, *_: object) -> None:
-        if self._task is not None:
-            await cancel_and_wait(self._task)
+        Raises:
+            ParamserverError: The engine refused the job.
+        """
+        loop = asyncio.get_running_loop()
+        # One thread: calls never overlap, and it outlives the child processes that it starts.
+        thread = ThreadPoolExecutor(1, "launcher")
 
-    @property
-    def started(self) -> bool:
-        """True once `start` has been called."""
-        return self._task is not None
+        async def watch() -> None:
+            try:
+                while True:
+                    await loop.run_in_executor(thread, lambda: self.poll(time.monotonic()))
+                    await asyncio.sleep(self._launcher.poll_interval)
+            except Exception as error:
+                self._error = error
 
-    def start(self) -> None:
-        """Start supervising. Idempotent."""
-        if self._task is None:
-            self._task = asyncio.create_task(self._watch())
+        try:
+            names = list(self._job.commands)
+            await loop.run_in_executor(thread, self._launcher.start, names, self._bootstrap)
+            task = asyncio.create_task(watch())
+            try:
+                yield self
+            finally:
+                await cancel_and_wait(task)
+        finally:
+            stopped = loop.run_in_executor(thread, self._stop)
+            thread.shutdown(wait=False)
+            await asyncio.shield(stopped)
 
-    async def _watch(self) -> None:
-        while True:
-            self.poll(time.monotonic())
-            await asyncio.sleep(POLL_INTERVAL)
+    def check(self) -> bool:
+        """Return True if the run should keep waiting: peers are queued, or are starting slowly.
+
+        Raises:
+            ParamserverError: A peer failed before the run started, no worker can be restarted, or
+                the queue timed out. The leader reports lost shards, because it knows their slices.
+        """
+        if self._error is not None:
+            raise self._error
+        progressed, self._progressed = self._progressed, False
+        return progressed or self.waits_for is not None
 
     def poll(self, now: float) -> None:
-        """Detect exited children, and restart those whose backoff has expired at ``now``."""
-        for child in tuple(self._children.all):
-            if not child.ended or child.name in self.gone:
-                continue
-            if child.name not in self._restart_at:
-                self._schedule_restart(child, child.exit_description, now)
-            if self._restart_at.get(child.name, now + 1) <= now:
-                self._restart(child, now)
+        """Poll the engine, and restart the peers whose backoff has expired at ``now``. Blocks.
 
-    def _schedule_restart(self, child: Child, what: str, now: float) -> None:
-        """Schedule an exited child's restart or give up on it, and report a crash."""
-        code = child.process.returncode
-        if code == 0 or -code in TERMINATION_SIGNALS:
-            self.gone[child.name] = child
+        Raises:
+            ParamserverError: See `check`.
+        """
+        try:
+            statuses = self._launcher.poll()
+        except ParamserverError as error:  # the peers train on without their engine
+            if self._responding:
+                self._report(f"{error}; peers cannot be restarted until it responds")
+            self._responding = False
             return
-        if now - self._started.get(child.name, -math.inf) >= MIN_UPTIME:
-            self._crashes[child.name] = 0
-        self._crashes[child.name] += 1
-        crashes = self._crashes[child.name]
-        if crashes >= MAX_CRASHES:
-            self.gone[child.name] = child
-            self._report(
-                f"{child.name} {what}, {crashes} times in a row: giving up; see {child.log}"
-            )
+        self._responding = True
+        for name, status in statuses.items():
+            if status.state == "running":
+                self._running_since.setdefault(name, now)
+                if not self.run_started:
+                    self._show_progress(name)
+            elif status.state == "exited" and name not in self.gone:
+                if name not in self._restart_at:
+                    self._handle_exit(name, status, now)
+                if self._restart_at.get(name, math.inf) <= now:
+                    self._restart(name, now)
+        if self._workers <= self.gone.keys():
+            raise [*self.gone.values()][-1]
+        self._watch_queue(statuses, now)
+
+    def _show_progress(self, name: str) -> None:
+        for text in startup_progress(self._launcher.logs(name)):
+            if (name, text) not in self._shown:
+                self._shown.add((name, text))
+                self._report(f"{name}: {text}")
+                self._progressed = True
+
+    def _handle_exit(self, name: str, status: PeerStatus, now: float) -> None:
+        output, code = self._save_logs(name), status.exit_code
+        error = peer_error(name, status, output, str(self._job.directory / f"{name}.log"))
+        local = not self._bootstrap.remote
+        if not self.run_started and (local or (code and not isinstance(error, TryAgain))):
+            raise error
+        if local and code is not None and (code == 0 or -code in TERMINATION_SIGNALS):
+            self._give_up(name, error)
+            return
+        reason = failure_reason(output) if code is not None and code > 0 else None
+        what = f"{name} {status.describe_exit()}" + (f" ({reason})" if reason else "")
+        if now - self._running_since.pop(name, now) >= MIN_UPTIME:
+            self._crashes[name] = 0
+        self._schedule_restart(name, what, error, now)
+
+    def _schedule_restart(self, name: str, what: str, error: ParamserverError, now: float) -> None:
+        self._crashes[name] += 1
+        if (crashes := self._crashes[name]) >= MAX_CRASHES:
+            file = self._job.directory / f"{name}.log"
+            self._report(f"{what}, {crashes} times in a row: giving up; see {file}")
+            self._give_up(name, error)
             return
         backoff = float(crashes - 1)
-        self._restart_at[child.name] = now + backoff
-        when = f" in {backoff:g} s" if backoff else ""
-        self._report(f"{child.name} {what}: restarting it{when}")
+        self._restart_at[name] = now + backoff
+        self._report(f"{what}: restarting it" + (f" in {backoff:g} s" if backoff else ""))
 
-    def _restart(self, child: Child, now: float) -> None:
-        del self._restart_at[child.name]
-        self._started[child.name] = now
+    def _give_up(self, name: str, error: ParamserverError) -> None:
+        self.gone = {**self.gone, name: error}  # a copy, because the event loop reads it
+        if not self.run_started and len(self._job.commands) - len(self.gone) < self._job.min_peers:
+            raise error
+
+    def _restart(self, name: str, now: float) -> None:
+        del self._restart_at[name]
         try:
-            self._children.restart_child(child)
-        except OSError as error:
-            self._schedule_restart(child, f"cannot be started ({error.strerror})", now)
+            self._launcher.start([name], self._bootstrap)
+        except ParamserverError as error:
+            self._schedule_restart(name, str(error), error, now)
         else:
             self.replaced += 1
+
+    def _watch_queue(self, statuses: Mapping[str, PeerStatus], now: float) -> None:
+        """Show and bound the wait for the peers that the run needs to start, or to go on."""
+        pending = [status for status in statuses.values() if status.state == "pending"]
+        running = {name for name, status in statuses.items() if status.state == "running"}
+        shards = self._job.commands.keys() - self._workers or self._workers
+        enough = running & self._workers and running & shards
+        if not pending or (enough and (self.run_started or len(running) >= self._job.min_peers)):
+            self.waits_for, self._queued_since = None, None
+            return
+        if self._queued_since is None:
+            self._queued_since, self._notice_at = now, now + FIRST_NOTICE_AFTER
+        config, waited = self._job.config, now - self._queued_since
+        reasons = "; ".join(sorted({status.detail for status in pending if status.detail}))
+        self.waits_for = f"{config.on} to start {pluralize(len(pending), 'peer')}" + (
+            f" ({reasons})" if reasons else ""
+        )
+        if waited > config.queue_timeout:
+            raise NotReady(
+                f"waited {waited:.0f} s (launch.queue_timeout) for {self.waits_for}: ask for "
+                "fewer peers or resources, or raise the timeout"
+            )
+        if now >= self._notice_at:
+            self._notice_at = now + NOTICE_INTERVAL
+            self._report(
+                f"waiting for {self.waits_for}; {len(running)} running after {waited:.0f} s"
+            )
+
+    def _save_logs(self, name: str) -> str:
+        """Return a peer's output, and append that of a remote peer to its log file here."""
+        output = self._launcher.logs(name)
+        if output and self._bootstrap.remote:
+            try:
+                with (self._job.directory / f"{name}.log").open("a", encoding="utf-8") as file:
+                    file.write(output)
+            except OSError as error:
+                log.warning("cannot save the log of %s: %s", name, error.strerror)
+        return output
+
+    def _stop(self) -> None:
+        try:
+            if self._bootstrap.remote and self._responding:
+                for name in self._running_since:
+                    self._save_logs(name)
+        finally:
+            self._launcher.stop()

@@ -9,9 +9,40 @@ from __future__ import annotations
 import asyncio
 
 from paramserver.base.clock import PauseAwareClock
+from paramserver.base.hosts import connect_to
 from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
+from paramserver.config.address import split_address
 from paramserver.errors import TryAgain
 from paramserver.peer.peer import Peer
+
+
+async def watch_driver(peer: Peer) -> None:
+    """Monitor the driver for which an engine started this peer, until cancelled.
+
+    The driver hosts the coordinator, so nothing can use this peer once it is gone.
+
+    Raises:
+        TryAgain: The driver's port refuses connections, or the driver was unreachable for
+            ``cluster.recovery_timeout``.
+    """
+    assert peer.join is not None
+    loop, timeout = asyncio.get_running_loop(), peer.config.cluster.recovery_timeout
+    awake = PauseAwareClock(loop.time(), PROBE_TIMEOUT + 2 * POLL_INTERVAL)
+    since = awake.read(loop.time())
+    while True:
+        await asyncio.sleep(min(POLL_INTERVAL, timeout))
+        now = awake.read(loop.time())
+        if peer.coordinator.state == "connected":
+            since = now
+            continue
+        if now - since > timeout:
+            raise TryAgain(f"the driver at {peer.join} was unreachable for {timeout:g} s")
+        try:
+            (await connect_to(*split_address(peer.join), timeout=PROBE_TIMEOUT)).close()
+        except ConnectionRefusedError:
+            raise TryAgain(f"the driver at {peer.join} has exited") from None
+        except OSError:
+            continue  # a partition may heal
 
 
 async def watch_coordinator(peer: Peer) -> None:

@@ -17,7 +17,7 @@ from typing import IO, Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.readers.extras import import_optional
+from paramserver.base.extras import import_optional
 from paramserver.base.files import open_file
 
 FORMATS = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "AVIF", "PPM")
@@ -41,7 +41,7 @@ class UnreadableError(Exception):
 
 def pillow() -> Any:
     """Return the module `PIL.Image`, or raise `NotReady` if Pillow is not installed."""
-    return import_optional("PIL.Image", "images", "images")
+    return import_optional("PIL.Image", "reading images", "images")
 
 
 @contextlib.contextmanager
@@ -122,7 +122,7 @@ def _with_low_bytes(image: Any) -> Any:
 
 
 def _pixels(image: Any) -> Pixels:
-    import_optional("PIL.ImageOps", "images", "images").exif_transpose(image, in_place=True)
+    import_optional("PIL.ImageOps", "reading images", "images").exif_transpose(image, in_place=True)
     if image.mode == "F" or image.mode.startswith("I"):
         values: Pixels = np.asarray(image).astype(np.float32)[:, :, None]
         values = values * 255 if image.mode == "F" else values / 257

@@ -14,7 +14,7 @@ from nodes.data.images.decoding import (
     check_pixel_count,
     open_encoded,
 )
-from nodes.data.readers.extras import import_optional
+from paramserver.base.extras import import_optional
 
 CONTAINERS = "mov,matroska,avi,mpeg,mpegts,mpegvideo,ogg,asf,flv,gif"
 """The demuxers that FFmpeg may use. Others, such as playlists, open further files or URLs."""
@@ -29,7 +29,7 @@ def decode_video(source: Encoded, frames: int) -> Iterator[Pixels]:
         UnreadableError: The video is missing, corrupt or too large, or has no frames.
         NotReady: PyAV is not installed.
     """
-    av = import_optional("av", "videos", "video")
+    av = import_optional("av", "reading videos", "video")
     with open_encoded(source) as file:
         # Headers often lack the number of frames. Counting packets needs no decoding.
         with _open(av, file) as container:

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from nodes.data.readers.extras import import_optional
 from nodes.errors import DataError
+from paramserver.base.extras import import_optional
 from paramserver.errors import NotReady
 
 CONNECT_TIMEOUT, IDLE_TIMEOUT = timedelta(seconds=5), timedelta(seconds=30)
@@ -50,7 +50,7 @@ class Bucket:
 
     def __init__(self, url: str, retries: int = 4) -> None:
         self.url = url
-        self._obstore = import_optional("obstore", "from an object store", "s3")
+        self._obstore = import_optional("obstore", "reading from an object store", "s3")
         with self._errors(""):
             self._store = self._obstore.store.from_url(
                 url,

@@ -1,4 +1,4 @@
-"""Imports of the optional dependencies that some readers need."""
+"""Imports of optional dependencies."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any
 from paramserver.errors import NotReady
 
 
-def import_optional(module: str, file_type: str, extra: str) -> Any:
+def import_optional(module: str, purpose: str, extra: str) -> Any:
     """Import an optional dependency.
 
     Args:
         module: The module to import.
-        file_type: What it reads, such as "images", for the error message.
+        purpose: What needs it, such as "reading images", for the error message.
         extra: The paramserver extra that installs it.
 
     Raises:
@@ -24,5 +24,5 @@ def import_optional(module: str, file_type: str, extra: str) -> Any:
     except ImportError:
         package = {"PIL": "Pillow"}.get(root := module.partition(".")[0], root)
         raise NotReady(
-            f'reading {file_type} requires {package}: pip install "paramserver[{extra}]"'
+            f'{purpose} requires {package}: pip install "paramserver[{extra}]"'
         ) from None

@@ -1,0 +1,115 @@
+"""The schema of the section ``launch``: the engine that starts a run's peers, and their resources."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Literal
+
+from pydantic import BeforeValidator, Field
+
+from paramserver.config.sections import Seconds, Section, Text
+
+EngineName = Literal["local", "ray", "spark", "slurm", "kubernetes"]
+
+MIN_PEER_BYTES = 100 << 20
+"""Minimum memory use of one peer."""
+_SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt])(i?b?)", re.IGNORECASE)
+
+
+def _parse_memory(value: object) -> object:
+    """Convert a size such as "4G" to bytes. Units are binary, as in Slurm and Spark."""
+    if isinstance(value, str):
+        if (match := _SIZE.fullmatch(value.strip())) is not None:
+            value = int(float(match[1]) * 1024 ** ("kmgt".index(match[2].lower()) + 1))
+        elif value.isdecimal():
+            value = int(value)
+        else:
+            raise ValueError(f"{value!r} is not a size such as 512M or 4G")
+    if isinstance(value, int) and value < MIN_PEER_BYTES:
+        raise ValueError(f"a peer needs at least {MIN_PEER_BYTES >> 20}M; give a unit, as in 4G")
+    return value
+
+
+def _check_gpus(value: object) -> object:
+    if isinstance(value, int | float) and value > 1:
+        raise ValueError("a peer computes on one GPU: start more peers instead")
+    return value
+
+
+class RayConfig(Section):
+    """The section ``launch.ray``.
+
+    Attributes:
+        address: The cluster's address, as for ``ray.init``.
+    """
+
+    address: Text | None = None
+
+
+class SparkConfig(Section):
+    """The section ``launch.spark``.
+
+    Attributes:
+        master: The master URL, if there is no active Spark session.
+    """
+
+    master: Text | None = None
+
+
+class SlurmConfig(Section):
+    """The section ``launch.slurm``.
+
+    Attributes:
+        partition: The partition to submit to.
+    """
+
+    partition: Text | None = None
+
+
+class KubernetesConfig(Section):
+    """The section ``launch.kubernetes``.
+
+    Attributes:
+        image: The container image of the peers.
+    """
+
+    image: Text | None = None
+
+
+class LaunchConfig(Section):
+    """The section ``launch``: what starts the peers of a run, unless it joins a running cluster.
+
+    A resumed run takes none of these keys from its checkpoint.
+
+    Attributes:
+        on: The engine: "local" (child processes), "ray", "spark", "slurm" or "kubernetes".
+        max_peers: The number of peers to request. The run starts as soon as ``cluster.peers`` of
+            them are ready, and grows as the others arrive. ``--peers 2:8`` sets both keys.
+        cpus: CPU cores per peer. Defaults to 1 on an engine, and to an equal share of this machine
+            for local peers.
+        gpus: GPUs per worker: 0, 1, or a fraction if the engine can share a GPU. With 0, a worker on
+            an engine computes on its CPU cores.
+        memory: Memory to reserve per peer on an engine, in bytes or with a binary unit: "4G".
+            Defaults to the engine's default.
+        queue_timeout: Seconds to wait for the engine to start enough peers.
+        ray: Settings for Ray.
+        spark: Settings for Spark.
+        slurm: Settings for Slurm.
+        kubernetes: Settings for Kubernetes.
+    """
+
+    on: EngineName = "local"
+    max_peers: Annotated[int, Field(gt=0, le=1024)] | None = None
+    cpus: Annotated[int, Field(gt=0, le=4096)] | None = None
+    gpus: Annotated[float, Field(ge=0), BeforeValidator(_check_gpus)] = 0.0
+    memory: Annotated[int | str, BeforeValidator(_parse_memory)] | None = None
+    queue_timeout: Seconds = 86_400.0
+    ray: RayConfig = Field(default_factory=RayConfig)
+    spark: SparkConfig = Field(default_factory=SparkConfig)
+    slurm: SlurmConfig = Field(default_factory=SlurmConfig)
+    kubernetes: KubernetesConfig = Field(default_factory=KubernetesConfig)
+
+    @property
+    def memory_bytes(self) -> int | None:
+        """The value of ``memory`` in bytes."""
+        return int(self.memory) if self.memory is not None else None

@@ -1,0 +1,1 @@
+"""Real cluster engines for tests, each in a sandbox without a network."""
