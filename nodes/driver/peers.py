@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ from pathlib import Path
 from nodes.recipe.config import Recipe
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.address import is_loopback
+from paramserver.config.documents import toml_value
 from paramserver.config.launch import MIN_PEER_BYTES, LaunchConfig
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import UserError
@@ -48,18 +48,9 @@ def launch_options(config: LaunchConfig) -> tuple[str, ...]:
         inner = value.items() if isinstance(value, dict) else [(None, value)]
         for key, setting in inner:
             name = f"launch.{section}.{key}" if key is not None else f"launch.{section}"
-            options += ["--set", f"{name}={_as_text(setting)}"]
+            text = setting if isinstance(setting, str) else toml_value(setting)
+            options += ["--set", f"{name}={text}"]
     return tuple(options)
-
-
-def _as_text(value: object, *, quote: bool = False) -> str:
-    """Format a value as ``--set`` parses it: TOML, but a bare string at the top level."""
-    if isinstance(value, dict):
-        pairs = (f"{json.dumps(key)}={_as_text(one, quote=True)}" for key, one in value.items())
-        return f"{{{','.join(pairs)}}}"
-    if isinstance(value, list):
-        return f"[{','.join(_as_text(one, quote=True) for one in value)}]"
-    return value if isinstance(value, str) and not quote else json.dumps(value)
 
 
 def peer_config(recipe: Recipe) -> PeerConfig:

@@ -71,20 +71,19 @@ def _toml_lines(table: Mapping[str, object], key: Key) -> Iterator[str]:
     if plain and key:
         yield f"\n[{dotted(key)}]"
     for name, value in plain.items():
-        yield f"{name} = {_toml_value(value)}"
+        yield f"{name} = {toml_value(value)}"
     for name, value in present.items():
         if isinstance(value, Mapping):
             yield from _toml_lines(value, (*key, name))
 
 
-def _toml_value(value: object) -> str:
+def toml_value(value: object) -> str:
+    """Format a JSON value as an inline TOML value."""
     if isinstance(value, Mapping):
-        pairs = (
-            f"{name} = {_toml_value(item)}" for name, item in value.items() if item is not None
-        )
+        pairs = (f"{name} = {toml_value(item)}" for name, item in value.items() if item is not None)
         return f"{{ {', '.join(pairs)} }}".replace("{  }", "{}")
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_toml_value, value))}]"
+        return f"[{', '.join(map(toml_value, value))}]"
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 

@@ -102,7 +102,7 @@ class LaunchConfig(Section):
     max_peers: Annotated[int, Field(gt=0, le=1024)] | None = None
     cpus: Annotated[int, Field(gt=0, le=4096)] | None = None
     gpus: Annotated[float, Field(ge=0), BeforeValidator(_check_gpus)] = 0.0
-    memory: Annotated[int | str, BeforeValidator(_parse_memory)] | None = None
+    memory: Annotated[int, BeforeValidator(_parse_memory)] | None = None
     queue_timeout: Seconds = 86_400.0
     ray: RayConfig = Field(default_factory=RayConfig)
     spark: SparkConfig = Field(default_factory=SparkConfig)

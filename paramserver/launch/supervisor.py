@@ -72,6 +72,7 @@ class Supervisor:
         self._shown: set[tuple[str, str]] = set()
         self._queued_since: float | None = None
         self._notice_at = math.inf
+        self._statuses: Mapping[str, PeerStatus] = {}
         self._responding = True
         self._progressed = False
         self._error: BaseException | None = None
@@ -132,8 +133,9 @@ class Supervisor:
             if self._responding:
                 self._report(f"{error}; peers cannot be restarted until it responds")
             self._responding = False
+            self._watch_queue(self._statuses, now)
             return
-        self._responding = True
+        self._responding, self._statuses = True, statuses
         for name, status in statuses.items():
             if status.state == "running":
                 self._running_since.setdefault(name, now)

@@ -51,7 +51,7 @@ def test_both_programs_have_every_command(capsys: pytest.CaptureFixture[str], na
 
 def test_options_are_grouped_by_heading(capsys: pytest.CaptureFixture[str]) -> None:
     _, out, _ = run(capsys, "paramserver", "train", "--help")
-    general, _, rest = out.partition("\nLocal cluster:\n")
+    general, _, rest = out.partition("\nPeers to start:\n")
     peers, _, cluster = rest.partition("\nRunning cluster:\n")
     assert all(f"  {one} " in general for one in ("--epochs", "--learning-rate", "--optimizer"))
     assert "  --workers " in peers
