@@ -8,7 +8,14 @@ from pathlib import Path
 from typing import Any, cast
 
 from nodes.data.dataset import Dataset
-from nodes.data.readers.arrays import ARRAYS_FILE, FRAME_FILES, InMemoryData, is_frame, write_arrays
+from nodes.data.readers.arrays import (
+    ARRAYS_FILE,
+    FRAME_FILES,
+    InMemoryData,
+    is_frame,
+    is_stream,
+    write_arrays,
+)
 from nodes.data.schema import Schema
 from nodes.driver.peers import count_flags
 from nodes.driver.resume import TOPOLOGY
@@ -92,7 +99,8 @@ def train(
             a data file such as a CSV, or in-memory data, a recipe is generated.
         data: A pandas or Polars data frame or an Arrow table, with the column ``label``; or ``(x,
             y)`` or ``(x, y, x_test, y_test)``, with ``x`` a data frame or an array of shape
-            [examples, ...]; or a `Dataset`. Replaces the recipe's data.
+            [examples, ...]; or a `Dataset`. An iterator of Arrow batches or data frames is
+            streamed to the run's directory, so it need not fit in memory. Replaces the recipe's data.
         model: A `paramserver.Sequential` or `paramserver.Graph` that replaces the recipe's model.
         output: The run's directory; defaults to a new one under ``runs/``.
         progress: Show progress on stderr, or below the cell in a notebook.
@@ -116,9 +124,8 @@ def train(
         print(result.accuracy, result.history["loss"])
         ```
     """
-    if isinstance(recipe, Dataset | list | tuple) or (
-        is_frame(recipe) and not isinstance(recipe, Mapping)
-    ):
+    is_table = is_stream(recipe) or (is_frame(recipe) and not isinstance(recipe, Mapping))
+    if is_table or isinstance(recipe, Dataset | list | tuple):
         if data is not None:
             raise UserError("paramserver.train: data was passed both positionally and as data=")
         recipe, data = None, cast(InMemoryData, recipe)
@@ -234,7 +241,7 @@ def _prepare(
         session.prepare(_load_recipe(recipe, flags, model))
         return
     parts = data if isinstance(data, list | tuple) else ()
-    is_table = is_frame(data) or (len(parts) in (2, 4) and is_frame(parts[0]))
+    is_table = is_stream(data) or is_frame(data) or (len(parts) in (2, 4) and is_frame(parts[0]))
     names = FRAME_FILES if is_table else (ARRAYS_FILE,)
     paths = [(session.directory / name).absolute() for name in names]
     try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from numbers import Real
 from pathlib import Path
 from typing import Any, Protocol
@@ -28,8 +28,8 @@ class DataFrame(Protocol):
         """The columns, or their names."""
 
 
-InMemoryData = Dataset | DataFrame | Sequence[Any]
-"""A `Dataset`, a data frame with a label column, (x, y), or (x, y, x_test, y_test)."""
+InMemoryData = Dataset | DataFrame | Iterator[Any] | Sequence[Any]
+"""A `Dataset`, a data frame or a stream with a label column, (x, y), or (x, y, x_test, y_test)."""
 
 
 def is_frame(data: object) -> bool:
@@ -37,6 +37,11 @@ def is_frame(data: object) -> bool:
     return isinstance(data, Mapping) or (
         hasattr(data, "columns") and (hasattr(data, "__arrow_c_stream__") or hasattr(data, "iloc"))
     )
+
+
+def is_stream(data: object) -> bool:
+    """Return True for an iterator of Arrow batches or data frames, such as a `RecordBatchReader`."""
+    return isinstance(data, Iterator)
 
 
 def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -10,8 +12,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nodes.data.readers.arrays import is_frame
+from nodes.data.readers.arrays import is_frame, is_stream
 from nodes.data.readers.tabular.frames import Frame
+from nodes.data.readers.tabular.streams import unify_stream
 from nodes.data.schema import TableSchema
 from nodes.data.tables.selection import list_names
 from nodes.errors import DataError
@@ -102,8 +105,9 @@ def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
     """Write in-memory tables to new Parquet files, so that a run can be resumed and evaluated.
 
     Args:
-        data: A data frame with a label column, or ``(x, y)`` or ``(x, y, x_test, y_test)`` with
-            data frames as the features.
+        data: A data frame or a stream of Arrow batches with a label column, or ``(x, y)`` or
+            ``(x, y, x_test, y_test)`` with data frames as the features. A stream is never held in
+            memory.
         paths: The files to create, for the training rows and for any test rows.
 
     Returns:
@@ -115,26 +119,36 @@ def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
         NotReady: The disk is full, or the directory is not writable.
     """
     keys: dict[str, object] = {"data.source": "parquet"}
-    if is_frame(data):
-        tables = [to_table(data)]
+    files: list[Iterable[pa.Table]]
+    if is_stream(data):
+        files = [unify_stream(data, paths[0].parent)]
+    elif is_frame(data):
+        files = [[to_table(data)]]
     else:
         table, label = with_labels(*data[:2])
-        tables = [table, with_labels(data[2], data[3], label)[0]] if len(data) > 2 else [table]
+        files = [[table], [with_labels(data[2], data[3], label)[0]]] if len(data) > 2 else [[table]]
         keys["data.label"] = label
-    for key, table, path in zip(("data.path", "data.test_path"), tables, paths, strict=False):
+    for key, tables, path in zip(("data.path", "data.test_path"), files, paths, strict=False):
         keys[key] = str(path)
-        try:
-            with path.open("xb") as file:
-                pq.write_table(table.replace_schema_metadata(), file)
-        except FileExistsError:
-            raise UserError(f"{path} already exists: use another run directory") from None
-        except BaseException as error:
-            path.unlink(missing_ok=True)
-            if isinstance(error, OSError):
-                raise NotReady(
-                    f"cannot write {path}: {error.strerror}: check the free space and permissions"
-                ) from error
-            if isinstance(error, pa.ArrowException):
-                raise DataError(f"data: cannot be stored as Parquet: {error}") from None
-            raise
+        if os.path.lexists(path):  # before a long stream is read
+            raise UserError(f"{path} already exists: use another run directory")
+        _write_parquet(iter(tables), path)
     return keys
+
+
+def _write_parquet(tables: Iterator[pa.Table], path: Path) -> None:
+    """Write one or more tables with the same schema to a new file."""
+    first = next(tables)  # this reads a whole stream, whose own errors must pass unchanged
+    try:
+        with path.open("xb") as file, pq.ParquetWriter(file, first.schema.remove_metadata()) as out:
+            for table in chain([first], tables):
+                out.write_table(table)
+    except BaseException as error:
+        path.unlink(missing_ok=True)
+        if isinstance(error, OSError):
+            raise NotReady(
+                f"cannot write {path}: {error.strerror}: check the free space and permissions"
+            ) from error
+        if isinstance(error, pa.ArrowException):
+            raise DataError(f"data: cannot be stored as Parquet: {error}") from None
+        raise
