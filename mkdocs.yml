@@ -27,6 +27,7 @@ nav:
       - how-to/devices.md
       - how-to/checkpoints.md
       - how-to/object-stores.md
+      - how-to/engines.md
       - how-to/operations.md
       - how-to/bottlenecks.md
       - how-to/library.md

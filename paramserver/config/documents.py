@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -69,18 +70,27 @@ def _toml_lines(table: Mapping[str, object], key: Key) -> Iterator[str]:
     present = {name: value for name, value in table.items() if value is not None}
     plain = {name: value for name, value in present.items() if not isinstance(value, Mapping)}
     if plain and key:
-        yield f"\n[{dotted(key)}]"
+        yield f"\n[{'.'.join(map(_toml_key, key))}]"
     for name, value in plain.items():
-        yield f"{name} = {toml_value(value)}"
+        yield f"{_toml_key(name)} = {toml_value(value)}"
     for name, value in present.items():
         if isinstance(value, Mapping):
             yield from _toml_lines(value, (*key, name))
 
 
+def _toml_key(name: str | int) -> str:
+    """Quote a key if TOML requires it, as for "spark.executor.cores"."""
+    return str(name) if re.fullmatch(r"[A-Za-z0-9_-]+", str(name)) else toml_value(name)
+
+
 def toml_value(value: object) -> str:
     """Format a JSON value as an inline TOML value."""
     if isinstance(value, Mapping):
-        pairs = (f"{name} = {toml_value(item)}" for name, item in value.items() if item is not None)
+        pairs = (
+            f"{_toml_key(name)} = {toml_value(item)}"
+            for name, item in value.items()
+            if item is not None
+        )
         return f"{{ {', '.join(pairs)} }}".replace("{  }", "{}")
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(toml_value, value))}]"

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.config.documents import read_document
+from paramserver.config.documents import parse_document, read_document, to_toml
 from paramserver.errors import ConfigurationError
 
 
@@ -46,3 +46,8 @@ def test_missing_file_or_directory_is_an_error(tmp_path: Path) -> None:
         read_document(tmp_path / "none.toml")
     with pytest.raises(ConfigurationError, match="cannot be read"):
         read_document(tmp_path)
+
+
+def test_toml_quotes_keys_with_dots_and_slashes() -> None:
+    document = {"conf": {"spark.ui.enabled": "false", "a.b": {"example.com/c": [{"d e": 1}]}}}
+    assert parse_document(to_toml(document).encode(), "test") == document
