@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from nodes.data.config import parse_column
+from nodes.cli import options
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import load_recipe, recipe_name
 from nodes.reports.metrics_text import describe_baseline, format_test_summary, format_warnings
@@ -18,7 +18,6 @@ from paramserver.cli.options import Join, Secret, Sets, ZooKeeper
 from paramserver.cli.signals import Signals, interruptible
 from paramserver.config.address import check_join
 from paramserver.errors import UserError
-from paramserver.launch.engines import ENGINES
 from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.events.progress import Progress, in_terminal
 from paramserver.training.events.progress_lines import ProgressMode, open_progress
@@ -28,18 +27,10 @@ from paramserver_kernels.engine.optimizer import OPTIMIZERS
 if TYPE_CHECKING:
     from nodes.driver.session import TrainingSession
 
-LOCAL_PANEL = "Peers to start"
-
 
 def train(
-    recipe: Annotated[
-        str | None,
-        typer.Argument(
-            metavar="RECIPE|FILE",
-            help="Bundled recipe name, recipe file (TOML or JSON), or data file such as a CSV.",
-        ),
-    ] = None,
-    json_: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
+    recipe: options.RecipeArgument = None,
+    json_: options.Json = False,
     output: Annotated[
         Path | None, typer.Option(help="Output directory. Default: a new one in runs/.")
     ] = None,
@@ -54,76 +45,29 @@ def train(
     staleness: Annotated[
         int | None, typer.Option(help="Maximum steps a worker may run ahead in SSP.")
     ] = None,
-    epochs: Annotated[int | None, typer.Option(help="Number of epochs.")] = None,
+    epochs: options.Epochs = None,
     batch_size: Annotated[int | None, typer.Option(help="Examples per step.")] = None,
     learning_rate: Annotated[
         float | None, typer.Option(help="Constant learning rate; replaces the recipe's schedule.")
     ] = None,
     optimizer: Annotated[str | None, typer.Option(help=f"{', '.join(OPTIMIZERS)}.")] = None,
-    on: Annotated[
-        str | None,
-        typer.Option(
-            metavar="ENGINE",
-            help=f"What starts the peers: {', '.join(ENGINES)}. Default: local.",
-            rich_help_panel=LOCAL_PANEL,
-        ),
-    ] = None,
-    peers: Annotated[
-        str | None,
-        typer.Option(
-            metavar="N|MIN:MAX",
-            help="Peers that are both worker and shard. A range starts at MIN and grows. Default: 2.",
-            rich_help_panel=LOCAL_PANEL,
-        ),
-    ] = None,
-    workers: Annotated[
-        str | None,
-        typer.Option(
-            metavar="N|MIN:MAX",
-            help="Dedicated workers, instead of --peers.",
-            rich_help_panel=LOCAL_PANEL,
-        ),
-    ] = None,
-    shards: Annotated[
-        int | None,
-        typer.Option(
-            help="Dedicated shards, with --workers. Default: 1.", rich_help_panel=LOCAL_PANEL
-        ),
-    ] = None,
-    cpus: Annotated[
-        int | None,
-        typer.Option(help="Cores per peer. Default on an engine: 1.", rich_help_panel=LOCAL_PANEL),
-    ] = None,
-    gpus: Annotated[
-        float | None,
-        typer.Option(help="GPUs per worker, up to 1. Default: 0.", rich_help_panel=LOCAL_PANEL),
-    ] = None,
-    memory: Annotated[
-        str | None,
-        typer.Option(help="Memory per peer on an engine, such as 4G.", rich_help_panel=LOCAL_PANEL),
-    ] = None,
-    device: Annotated[
-        str | None,
-        typer.Option(
-            help="auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or name.",
-            rich_help_panel=LOCAL_PANEL,
-        ),
-    ] = None,
+    on: options.On = None,
+    peers: options.Peers = None,
+    workers: options.Workers = None,
+    shards: options.Shards = None,
+    cpus: options.Cpus = None,
+    gpus: options.Gpus = None,
+    memory: options.Memory = None,
+    device: options.Device = None,
     join: Join = None,
     zookeeper: ZooKeeper = None,
     secret_file: Secret = None,
-    data: Annotated[Path | None, typer.Option(help="Training data file or directory.")] = None,
-    label: Annotated[
-        str | None, typer.Option(help="Label column, by name or index. Default: the last.")
-    ] = None,
-    progress: Annotated[
-        ProgressMode,
-        typer.Option(help="auto: a live display in a terminal, otherwise plain lines."),
-    ] = ProgressMode.AUTO,
+    data: options.Data = None,
+    label: options.Label = None,
+    progress: options.ShowProgress = ProgressMode.AUTO,
     set_: Sets = None,
 ) -> None:
     """Train a model on peers that this command starts, or on a running cluster."""
-    from nodes.driver.peers import count_flags
     from nodes.driver.resume import latest, recipe_of
     from nodes.driver.session import TrainingSession, record_outcome
     from paramserver.training.driver.plan import new_run_name
@@ -141,18 +85,10 @@ def train(
                 "train.batch_size": batch_size,
                 "train.learning_rate": learning_rate,
                 "train.optimizer": optimizer,
-                **count_flags("peers", peers),
-                "cluster.shards": shards,
-                **count_flags("workers", workers),
-                "launch.on": on,
-                "launch.cpus": cpus,
-                "launch.gpus": gpus,
-                "launch.memory": memory,
-                "device.select": device,
+                **options.peer_flags(on, peers, workers, shards, cpus, gpus, memory, device),
                 "cluster.zookeeper.address": zookeeper,
                 "cluster.secret_file": str(secret_file) if secret_file is not None else None,
-                "data.path": str(data) if data is not None else None,
-                "data.label": parse_column(label) if label is not None else None,
+                **options.data_flags(data, label),
             }
             if join is not None and zookeeper is not None:
                 raise UserError("pass either --join or --zookeeper, not both")

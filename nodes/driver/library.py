@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 from pathlib import Path
 from typing import Any, cast
@@ -37,6 +38,8 @@ from paramserver.training.driver.plan import new_run_name
 from paramserver.training.events.progress_lines import ProgressMode, open_progress
 from paramserver.training.result import Result
 from paramserver_kernels.errors import KernelError
+
+RecipeSource = str | Path | Mapping[str, object] | Recipe
 
 SHORTHANDS = {
     "label": "data.label",
@@ -124,30 +127,17 @@ def train(
         print(result.accuracy, result.history["loss"])
         ```
     """
-    is_table = is_stream(recipe) or (is_frame(recipe) and not isinstance(recipe, Mapping))
-    if is_table or isinstance(recipe, Dataset | list | tuple):
-        if data is not None:
-            raise UserError("paramserver.train: data was passed both positionally and as data=")
-        recipe, data = None, cast(InMemoryData, recipe)
-    if recipe is None and data is None:
-        raise UserError("paramserver.train: give a recipe, a file of data, or data=(x, y)")
-    if not isinstance(recipe, str | Path | Mapping | Recipe | None):
-        raise UserError(
-            "paramserver.train: expected a recipe (name, path or dict) or data "
-            "(a data frame, (x, y) or Dataset), "
-            f"not {type(recipe).__name__}"
-        )
-    name = _recipe_name(recipe)
+    recipe, data = sort_sources("paramserver.train", recipe, data)
+    name = source_name(recipe)
     result = TrainResult(run=new_run_name(name), recipe=name)
     session = TrainingSession(result, output=parse_path(output) if output is not None else None)
-    flags = {_dotted_key(given): value for given, value in overrides.items()}
-    for key in ("peers", "workers"):
-        if f"cluster.{key}" in flags:
-            flags |= count_flags(key, flags[f"cluster.{key}"])
+    flags = keyword_flags(train, overrides)
     with echo_for_notebooks() if progress else suppress_echo():
         try:
             with record_outcome(result), session:
-                _prepare(session, recipe, data, model, flags)
+                where = session.directory, session.track_file
+                with open_recipe("paramserver.train", recipe, data, model, flags, *where) as loaded:
+                    session.prepare(*loaded)
                 shown = open_progress(ProgressMode.AUTO if progress else ProgressMode.NONE)
                 got = run_in_thread(session, shown)
                 for line in format_warnings(result.metrics):
@@ -155,7 +145,7 @@ def train(
         except KernelError as error:
             raise NotReady(str(error)) from error
     if got is not None:
-        reraise_signal(got, session)
+        reraise_signal(got, f"run {result.run}", session.directory)
     result.raise_if_stopped()
     return result
 
@@ -200,7 +190,47 @@ def evaluate(
         raise NotReady(str(error)) from error
 
 
-def _recipe_name(recipe: str | Path | Mapping[str, object] | Recipe | None) -> str:
+def sort_sources(
+    caller: str, recipe: RecipeSource | InMemoryData | None, data: InMemoryData | None
+) -> tuple[RecipeSource | None, InMemoryData | None]:
+    """Return the recipe and the data among the arguments of the function ``caller``.
+
+    Raises:
+        UserError: There is neither, the data is given twice, or a type is wrong.
+    """
+    is_table = is_stream(recipe) or (is_frame(recipe) and not isinstance(recipe, Mapping))
+    if is_table or isinstance(recipe, Dataset | list | tuple):
+        if data is not None:
+            raise UserError(f"{caller}: data was passed both positionally and as data=")
+        recipe, data = None, cast(InMemoryData, recipe)
+    if recipe is None and data is None:
+        raise UserError(f"{caller}: give a recipe, a file of data, or data=(x, y)")
+    if not isinstance(recipe, str | Path | Mapping | Recipe | None):
+        raise UserError(
+            f"{caller}: expected a recipe (name, path or dict) or data "
+            "(a data frame, (x, y) or Dataset), "
+            f"not {type(recipe).__name__}"
+        )
+    return recipe, data
+
+
+def keyword_flags(
+    caller: Callable[..., object], overrides: Mapping[str, object]
+) -> dict[str, object]:
+    """Return the recipe keys for the extra keyword arguments of the function ``caller``.
+
+    Raises:
+        UserError: An argument is not a key.
+    """
+    flags = {_dotted_key(given, caller): value for given, value in overrides.items()}
+    for key in ("peers", "workers"):
+        if f"cluster.{key}" in flags:
+            flags |= count_flags(key, flags[f"cluster.{key}"])
+    return flags
+
+
+def source_name(recipe: RecipeSource | None) -> str:
+    """Return the name for a recipe's runs; None stands for data in memory."""
     if recipe is None:
         return Path(ARRAYS_FILE).stem
     if isinstance(recipe, Recipe):
@@ -210,7 +240,7 @@ def _recipe_name(recipe: str | Path | Mapping[str, object] | Recipe | None) -> s
     return recipe_name(recipe)
 
 
-def _dotted_key(given: str) -> str:
+def _dotted_key(given: str, caller: Callable[..., object]) -> str:
     """Return the recipe key for a keyword argument; raise `ConfigurationError` if there is none."""
     if given in SHORTHANDS:
         return SHORTHANDS[given]
@@ -222,28 +252,37 @@ def _dotted_key(given: str) -> str:
     if section is None or last in section.model_fields:
         return key
     words = [one.replace(".", "__") for one in list_keys(Recipe)]
-    known = [*SHORTHANDS, *TrainConfig.model_fields, *(train.__kwdefaults__ or ()), *words]
-    raise ConfigurationError(f"paramserver.train: no argument {given}{did_you_mean(given, known)}")
+    known = [*SHORTHANDS, *TrainConfig.model_fields, *(caller.__kwdefaults__ or ()), *words]
+    raise ConfigurationError(
+        f"paramserver.{caller.__name__}: no argument {given}{did_you_mean(given, known)}"
+    )
 
 
-def _prepare(
-    session: TrainingSession,
-    recipe: str | Path | Mapping[str, object] | Recipe | None,
+@contextlib.contextmanager
+def open_recipe(
+    caller: str,
+    recipe: RecipeSource | None,
     data: InMemoryData | None,
     model: ModelConfig | None,
     flags: Mapping[str, object],
-) -> None:
-    """Prepare a session; in-memory data is first written to the run's directory."""
+    directory: Path,
+    track: Callable[[Path], None],
+) -> Iterator[tuple[Recipe, Schema | None]]:
+    """Yield the recipe that the arguments of the function ``caller`` describe, and any given schema.
+
+    In-memory data is first written to ``directory``, and ``track`` is called with each file. Data
+    errors inside the context do not show those files' paths.
+    """
     if isinstance(recipe, Recipe):
         recipe = _as_document(recipe, flags)
     if data is None:
-        assert recipe is not None  # checked by `train`
-        session.prepare(_load_recipe(recipe, flags, model))
+        assert recipe is not None  # checked by `sort_sources`
+        yield _load_recipe(caller, recipe, flags, model), None
         return
     parts = data if isinstance(data, list | tuple) else ()
     is_table = is_stream(data) or is_frame(data) or (len(parts) in (2, 4) and is_frame(parts[0]))
     names = FRAME_FILES if is_table else (ARRAYS_FILE,)
-    paths = [(session.directory / name).absolute() for name in names]
+    paths = [(directory / name).absolute() for name in names]
     try:
         if is_table:
             from nodes.data.tables.in_memory import write_frames  # slow to import
@@ -252,8 +291,10 @@ def _prepare(
         else:
             keys = write_arrays(data, paths[0])
         for path in paths[: len(parts) // 2 or 1]:
-            session.track_file(path)
-        loaded = _load_recipe(recipe if recipe is not None else paths[0], {**flags, **keys}, model)
+            track(path)
+        loaded = _load_recipe(
+            caller, recipe if recipe is not None else paths[0], {**flags, **keys}, model
+        )
         schema: Schema | None = None
         replaced_keys: list[str] = []  # these files of the recipe must not be read
         if isinstance(data, Dataset):
@@ -261,7 +302,7 @@ def _prepare(
         elif len(parts) > 2 and not is_table:
             replaced_keys = ["test_path"]
         own = loaded.data.model_copy(update=dict.fromkeys(replaced_keys))
-        session.prepare(loaded.model_copy(update={"data": own}), schema)
+        yield loaded.model_copy(update={"data": own}), schema
     except DataError as error:
         message = str(error)
         for path in paths:
@@ -279,6 +320,7 @@ def _as_document(recipe: Recipe, flags: Mapping[str, object]) -> dict[str, objec
 
 
 def _load_recipe(
+    caller: str,
     recipe: str | Path | Mapping[str, object],
     flags: Mapping[str, object],
     model: ModelConfig | None,
@@ -287,7 +329,7 @@ def _load_recipe(
         return load_recipe(recipe, flags=flags, model=model).config
     except ConfigurationError as error:
         lines = [
-            line.replace(f"{COMMAND_LINE}: ", "paramserver.train: ", 1)
+            line.replace(f"{COMMAND_LINE}: ", f"{caller}: ", 1)
             if line.startswith(COMMAND_LINE)
             else line
             for line in str(error).splitlines()

@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import cycle
+from itertools import cycle, islice
 from pathlib import Path
 
 from nodes.recipe.config import Recipe
@@ -113,13 +113,15 @@ def with_peer_per_gpu(recipe: Recipe) -> Recipe:
     return recipe.model_copy(update={"cluster": cluster})
 
 
-def plan_peers(recipe: Recipe, run: str, directory: Path) -> Peers:
+def plan_peers(recipe: Recipe, run: str, directory: Path, slot: int = 0) -> Peers:
     """Return the peers that a recipe asks for. Starts nothing.
 
     Args:
         recipe: Its sections ``cluster``, ``launch`` and ``device`` describe the peers.
         run: The run's name.
         directory: The run's directory.
+        slot: The run's index among several of equal size on this machine. Its workers take the
+            GPUs that follow those of the earlier runs.
 
     Raises:
         UserError: This machine is too small for that many local peers.
@@ -143,7 +145,8 @@ def plan_peers(recipe: Recipe, run: str, directory: Path) -> Peers:
         commands[name] = Command("paramserver", options, environment(1))
     role, prefix = ("worker", "worker") if cluster.dedicated else ("shard,worker", "peer")
     workers = [f"{prefix}-{index}" for index in range(count)]
-    devices = cycle((_local_gpus(recipe, count) if local else []) or [select])
+    gpus = _local_gpus(recipe, (slot + 1) * count) if local else []
+    devices = islice(cycle(gpus or [select]), slot * count, None)
     shares = partition_cores(count) if local else [set()] * count
     for name, cores in zip(workers, shares, strict=True):
         options = ("start", "--name", name, "--roles", role, "--device", next(devices), *common)

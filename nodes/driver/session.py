@@ -131,12 +131,21 @@ class TrainingSession:
         self._plan = None
         self._exit_stack.close()
 
-    def prepare(self, recipe: Recipe, schema: Schema | None = None) -> None:
+    def prepare(
+        self,
+        recipe: Recipe,
+        schema: Schema | None = None,
+        *,
+        dataset: Dataset | None = None,
+        slot: int = 0,
+    ) -> None:
         """Connect to the launcher, select the device and load the data. Blocks.
 
         Args:
             recipe: What to train.
             schema: Column and class names, if the data file does not contain them.
+            dataset: The recipe's data, if the caller has already loaded it.
+            slot: This run's index among several on this machine; see `plan_peers`.
 
         Raises:
             UserError: The data or the model is invalid.
@@ -150,9 +159,9 @@ class TrainingSession:
             read_secret(peer_config(recipe))  # fail early on a bad secret
         else:  # first: an engine may be unreachable, and local peers are slow to import
             recipe = with_peer_per_gpu(recipe)
-            self._connect(plan_peers(recipe, self.result.run, self.directory))
+            self._connect(plan_peers(recipe, self.result.run, self.directory, slot))
         local = self._launched is not None and recipe.launch.on == "local"
-        self._plan = self._build_plan(recipe, schema, local=local)
+        self._plan = self._build_plan(recipe, schema, dataset, local=local)
         if not local and recipe.cluster.shared_cache is not None:
             _publish(self._plan.task.dataset, recipe.cluster.shared_cache)
         self.result.settings = recipe.dump()
@@ -189,7 +198,7 @@ class TrainingSession:
         self._launched = peers, launcher, launcher.connect()
 
     def _build_plan(
-        self, recipe: Recipe, schema: Schema | None, *, local: bool
+        self, recipe: Recipe, schema: Schema | None, dataset: Dataset | None, *, local: bool
     ) -> Plan[RecipeTask]:
         """Select the device, load the data and the checkpoint, and print a summary of them."""
         result, checkpoint = self.result, self._checkpoint
@@ -202,7 +211,8 @@ class TrainingSession:
         base = read_table_schema(start) if start is not None else None
         if checkpoint is not None and base is not None and base.table and not base.table.inherited:
             base = None
-        dataset = load_dataset(recipe.data, base)
+        if dataset is None:
+            dataset = load_dataset(recipe.data, base)
         if schema is not None:
             dataset = replace(dataset, schema=schema)
         task = RecipeTask(recipe, dataset)

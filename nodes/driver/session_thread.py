@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextvars import copy_context
+from pathlib import Path
 from types import FrameType
 
 from nodes.driver.session import TrainingSession
@@ -18,7 +19,7 @@ from paramserver.cli.signals import SignalDebouncer
 from paramserver.training.events.progress import Progress
 
 
-class _SessionRun:
+class SessionRun:
     """A session with its own event loop, run as the target of a thread."""
 
     def __init__(self, session: TrainingSession, progress: Progress) -> None:
@@ -70,10 +71,10 @@ def run_in_thread(session: TrainingSession, progress: Progress) -> signal.Signal
     Returns:
         The signal that stopped the run, or None.
     """
-    run = _SessionRun(session, progress)
+    run = SessionRun(session, progress)
     thread = threading.Thread(target=copy_context().run, args=(run,), name=session.result.run)
     raised: BaseException | None = None
-    with _handle_signals(run.request_stop) as received:
+    with handle_signals(run.request_stop) as received:
         thread.start()
         while thread.is_alive():
             try:
@@ -91,7 +92,7 @@ def run_in_thread(session: TrainingSession, progress: Progress) -> signal.Signal
 
 
 @contextlib.contextmanager
-def _handle_signals(request_stop: Callable[[str], None]) -> Iterator[list[signal.Signals]]:
+def handle_signals(request_stop: Callable[[str], None]) -> Iterator[list[signal.Signals]]:
     """Turn termination signals into stop requests, and yield the list of signals received.
 
     Signals that the application ignores or handles are left alone, except SIGINT: an event loop's
@@ -121,8 +122,8 @@ def _handle_signals(request_stop: Callable[[str], None]) -> Iterator[list[signal
             signal.signal(number, own)
 
 
-def reraise_signal(received: signal.Signals, session: TrainingSession) -> None:
-    """Deliver the signal that stopped a run with its default behavior."""
+def reraise_signal(received: signal.Signals, what: str, directory: Path) -> None:
+    """Deliver the signal that stopped ``what``, such as "run NAME", with its default behavior."""
     if received is signal.SIGINT:
-        raise KeyboardInterrupt(f"run {session.result.run} was stopped: see {session.directory}")
+        raise KeyboardInterrupt(f"{what} was stopped: see {directory}")
     os.kill(os.getpid(), received)

@@ -114,6 +114,11 @@ def dotted(key: Key) -> str:
     return ".".join(str(part) for part in key)
 
 
+def split_key(key: str) -> Key:
+    """Return the key path that `dotted` formats as ``key``."""
+    return tuple(int(part) if part.isdecimal() else part for part in key.split("."))
+
+
 def leaves(value: object, key: Key = ()) -> Iterator[tuple[Key, object]]:
     """Yield the (key path, value) of each leaf of a document; a list of scalars is one leaf."""
     if isinstance(value, Mapping) and value:

@@ -20,7 +20,7 @@ from typing import Generic, NamedTuple, TypeVar
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from paramserver.config.documents import dotted, leaves
+from paramserver.config.documents import dotted, leaves, split_key
 from paramserver.config.error_messages import error_key, format_error, relevant_errors
 from paramserver.config.layers import COMMAND_LINE, DEFAULT, ConfigLayers, Source
 from paramserver.errors import ConfigurationError
@@ -72,7 +72,7 @@ def load(
         layers.add_text(text)
     for key, value in (flags or {}).items():
         if value is not None:
-            layers.put(tuple(key.split(".")), value, Source(COMMAND_LINE, COMMAND_LINE))
+            layers.put(split_key(key), value, Source(COMMAND_LINE, COMMAND_LINE))
     if layers.errors:
         raise _config_error(layers.errors)
     try:

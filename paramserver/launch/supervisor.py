@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 
 from paramserver.base.loop import TERMINATION_SIGNALS
 from paramserver.base.waiting import cancel_and_wait
@@ -87,25 +88,29 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         # One thread: calls never overlap, and it outlives the child processes that it starts.
         thread = ThreadPoolExecutor(1, "launcher")
+        context = copy_context()  # says where `echo` writes
+
+        def call(work: Callable[[], None]) -> asyncio.Future[None]:
+            return loop.run_in_executor(thread, context.run, work)
 
         async def watch() -> None:
             try:
                 while True:
-                    await loop.run_in_executor(thread, lambda: self.poll(time.monotonic()))
+                    await call(lambda: self.poll(time.monotonic()))
                     await asyncio.sleep(self._launcher.poll_interval)
             except Exception as error:
                 self._error = error
 
         try:
             names = list(self._job.commands)
-            await loop.run_in_executor(thread, self._launcher.start, names, self._bootstrap)
+            await call(lambda: self._launcher.start(names, self._bootstrap))
             task = asyncio.create_task(watch())
             try:
                 yield self
             finally:
                 await cancel_and_wait(task)
         finally:
-            stopped = loop.run_in_executor(thread, self._stop)
+            stopped = call(self._stop)
             thread.shutdown(wait=False)
             await asyncio.shield(stopped)
 

@@ -1,0 +1,115 @@
+"""The options that ``train`` and ``search`` share, and their recipe keys."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from nodes.data.config import parse_column
+from paramserver.launch.engines import ENGINES
+from paramserver.training.events.progress_lines import ProgressMode
+
+PEERS_PANEL = "Peers to start"
+
+RecipeArgument = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="RECIPE|FILE",
+        help="Bundled recipe name, recipe file (TOML or JSON), or data file such as a CSV.",
+    ),
+]
+Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+Epochs = Annotated[int | None, typer.Option(help="Number of epochs.")]
+Data = Annotated[Path | None, typer.Option(help="Training data file or directory.")]
+Label = Annotated[
+    str | None, typer.Option(help="Label column, by name or index. Default: the last.")
+]
+ShowProgress = Annotated[
+    ProgressMode, typer.Option(help="auto: a live display in a terminal, otherwise plain lines.")
+]
+On = Annotated[
+    str | None,
+    typer.Option(
+        metavar="ENGINE",
+        help=f"What starts the peers: {', '.join(ENGINES)}. Default: local.",
+        rich_help_panel=PEERS_PANEL,
+    ),
+]
+Peers = Annotated[
+    str | None,
+    typer.Option(
+        metavar="N|MIN:MAX",
+        help="Peers that are both worker and shard. A range starts at MIN and grows. Default: 2.",
+        rich_help_panel=PEERS_PANEL,
+    ),
+]
+Workers = Annotated[
+    str | None,
+    typer.Option(
+        metavar="N|MIN:MAX",
+        help="Dedicated workers, instead of --peers.",
+        rich_help_panel=PEERS_PANEL,
+    ),
+]
+Shards = Annotated[
+    int | None,
+    typer.Option(help="Dedicated shards, with --workers. Default: 1.", rich_help_panel=PEERS_PANEL),
+]
+Cpus = Annotated[
+    int | None,
+    typer.Option(help="Cores per peer. Default on an engine: 1.", rich_help_panel=PEERS_PANEL),
+]
+Gpus = Annotated[
+    float | None,
+    typer.Option(help="GPUs per worker, up to 1. Default: 0.", rich_help_panel=PEERS_PANEL),
+]
+Memory = Annotated[
+    str | None,
+    typer.Option(help="Memory per peer on an engine, such as 4G.", rich_help_panel=PEERS_PANEL),
+]
+Device = Annotated[
+    str | None,
+    typer.Option(
+        help="auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or name.",
+        rich_help_panel=PEERS_PANEL,
+    ),
+]
+
+
+def peer_flags(
+    on: On,
+    peers: Peers,
+    workers: Workers,
+    shards: Shards,
+    cpus: Cpus,
+    gpus: Gpus,
+    memory: Memory,
+    device: Device,
+) -> dict[str, object]:
+    """Map the options of the peers to recipe keys; None means unset.
+
+    Raises:
+        UserError: A count is neither a number nor a range.
+    """
+    from nodes.driver.peers import count_flags  # slow to import
+
+    return {
+        **count_flags("peers", peers),
+        "cluster.shards": shards,
+        **count_flags("workers", workers),
+        "launch.on": on,
+        "launch.cpus": cpus,
+        "launch.gpus": gpus,
+        "launch.memory": memory,
+        "device.select": device,
+    }
+
+
+def data_flags(data: Data, label: Label) -> dict[str, object]:
+    """Map ``--data`` and ``--label`` to recipe keys; None means unset."""
+    return {
+        "data.path": str(data) if data is not None else None,
+        "data.label": parse_column(label) if label is not None else None,
+    }
