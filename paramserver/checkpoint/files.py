@@ -187,7 +187,7 @@ def write(
 
 def _free_space(parent: Path) -> bool:
     """If another checkpoint does not fit, delete the oldest of several; return True if deleted."""
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError, ValueError):  # there may be no checkpoint yet
         newest, *older = list_checkpoints(parent)
         size = sum(path.stat().st_size for path in newest.iterdir())
         if older and shutil.disk_usage(parent).free < size:

@@ -30,7 +30,9 @@ class Sandbox:
     def prefix(self) -> list[str]:
         """The words before a command that runs inside. The command is a child of that process."""
         user = ["--user", "--preserve-credentials"] if os.geteuid() else []
-        return ["nsenter", f"--target={self.init}", *user, "--net", "--pid", "--mount", "--wd=."]
+        enter = ["nsenter", f"--target={self.init}", *user, "--net", "--pid", "--mount", "--wd=."]
+        # That directory is on the outer mounts, where renaming to an absolute path fails (EXDEV).
+        return [*enter, "sh", "-c", 'cd "$(pwd -P)" && exec "$@"', "sh"]
 
     def run(
         self,
