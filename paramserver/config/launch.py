@@ -40,10 +40,15 @@ class RayConfig(Section):
     """The section ``launch.ray``.
 
     Attributes:
-        address: The cluster's address, as for ``ray.init``.
+        address: The head node's ``HOST:PORT``, "auto" for the cluster that runs on this machine, or
+            "local" for a new one. Defaults to the connection that this process already has, then to
+            ``RAY_ADDRESS``, then to the cluster on this machine, and then to a new one.
+        wait_for_nodes: Wait in the queue even if the cluster is too small and has no autoscaler that
+            could enlarge it, for example while its nodes are still joining.
     """
 
     address: Text | None = None
+    wait_for_nodes: bool = False
 
 
 class SparkConfig(Section):

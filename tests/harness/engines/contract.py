@@ -21,7 +21,15 @@ from tests.harness.process import ROOT, Running, run
 
 COMMON = ("--json", "--device", "numpy", "--set", "train.microbatches=2")
 DIGITS = ("digits", "--epochs", "40")
-CSV = (str(ROOT / "examples/pumps.csv"), "--label", "state", "--epochs", "60", "--set", "early_stopping.patience=60")
+CSV = (
+    str(ROOT / "examples/pumps.csv"),
+    "--label",
+    "state",
+    "--epochs",
+    "60",
+    "--set",
+    "early_stopping.patience=60",
+)
 ENDLESS = ("digits", "--epochs", "100000")
 START_TIMEOUT = 240.0
 CLEANUP_TIMEOUT = 60.0
