@@ -18,8 +18,8 @@ from nodes.models.file import read_model
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import (
     ENV_ALIASES,
-    check_auth_file_source,
     check_momentum_is_used,
+    check_protected_keys,
     with_absolute_paths,
 )
 from paramserver.base.wording import echo
@@ -146,7 +146,7 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         sets=sets,
         flags=flags,
     )
-    check_auth_file_source(loaded, name)
+    check_protected_keys(loaded, name)
     check_momentum_is_used(loaded, name)
     recipe = loaded.config
     faults = [

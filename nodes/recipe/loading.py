@@ -135,7 +135,7 @@ def load_recipe(
         document = {**inferred, **others, **model_override}
     loaded = merged(document)
     if not isinstance(recipe, Mapping):
-        check_auth_file_source(loaded, name)
+        check_protected_keys(loaded, name)
     check_momentum_is_used(loaded, name)
     config, provenance = loaded
     if provenance["consistency"] == DEFAULT and config.consistency == "asp":
@@ -145,11 +145,19 @@ def load_recipe(
     return LoadedConfig(with_absolute_paths(config), provenance)
 
 
-def check_auth_file_source(loaded: LoadedConfig[Recipe], name: str) -> None:
-    """Raise ConfigurationError if the recipe file `name` sets the ZooKeeper credentials file.
+def check_protected_keys(loaded: LoadedConfig[Recipe], name: str) -> None:
+    """Raise ConfigurationError if the recipe file `name` sets a key that only its user may set.
 
-    An untrusted recipe could otherwise send any local file to a server of its choice.
+    An untrusted recipe could otherwise send any local file to a server of its choice, as ZooKeeper
+    credentials, or run commands in a Slurm job.
     """
+    for key in ("setup", "options"):
+        key, value = f"launch.slurm.{key}", getattr(loaded.config.launch.slurm, key)
+        if value and name in (by for one, by in loaded.provenance.items() if one.startswith(key)):
+            raise ConfigurationError(
+                f"{name}: {key}: for security, a recipe file cannot set what runs commands: "
+                f"use --set {key}=…"
+            )
     if loaded.provenance[AUTH_FILE] == name and loaded.config.cluster.zookeeper.auth_file:
         raise ConfigurationError(
             f"{name}: {AUTH_FILE}: for security, a recipe file cannot set the ZooKeeper credentials: "

@@ -5,14 +5,28 @@ from __future__ import annotations
 import re
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field
 
-from paramserver.config.sections import Seconds, Section, Text
+from paramserver.config.sections import FilePath, Seconds, Section, Text
 
 EngineName = Literal["local", "ray", "spark", "slurm", "kubernetes"]
 
 MIN_PEER_BYTES = 100 << 20
 """Minimum memory use of one peer."""
+_RESERVED_SBATCH_OPTIONS = frozenset(
+    {
+        "array",
+        "clusters",
+        "error",
+        "job-name",
+        "nodes",
+        "ntasks",
+        "output",
+        "requeue",
+        "wait",
+        "wrap",
+    }
+)
 _SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt])(i?b?)", re.IGNORECASE)
 
 
@@ -61,14 +75,46 @@ class SparkConfig(Section):
     master: Text | None = None
 
 
+def _minutes_as_text(value: object) -> object:
+    return str(value) if type(value) is int else value
+
+
+def _check_sbatch_option(option: str) -> str:
+    if not option.startswith("--"):
+        raise ValueError(f"{option!r} is not a long option, such as --constraint=a100")
+    if (name := option[2:].partition("=")[0]) in _RESERVED_SBATCH_OPTIONS:
+        raise ValueError(f"--{name} cannot be changed: each peer is one job with one task")
+    return option
+
+
 class SlurmConfig(Section):
     """The section ``launch.slurm``.
 
     Attributes:
-        partition: The partition to submit to.
+        partition: The partition to submit to; several are separated by commas.
+        account: The account to charge.
+        qos: The quality of service.
+        time: The time limit of each peer's job, as for ``sbatch --time``: minutes, "4:00:00" or "2-0".
+        options: Further options of ``sbatch``, such as ``["--constraint=a100"]``. A recipe file
+            cannot set this key.
+        setup: Lines of Bash to run before each peer, such as ``["module load cuda"]``. A recipe file
+            cannot set this key.
+        directory: A directory that the compute nodes share with this machine, for the secret and the
+            output of running jobs. Defaults to the run's directory.
+        submit: Whether to submit jobs even from inside an allocation. By default, the peers run as
+            its job steps, and ``partition``, ``account``, ``qos``, ``time`` and ``options`` are unused.
     """
 
     partition: Text | None = None
+    account: Text | None = None
+    qos: Text | None = None
+    time: Annotated[Text, BeforeValidator(_minutes_as_text)] | None = None
+    options: list[Annotated[Text, AfterValidator(_check_sbatch_option)]] = Field(
+        default_factory=list
+    )
+    setup: list[Text] = Field(default_factory=list)
+    directory: FilePath | None = None
+    submit: bool = False
 
 
 class KubernetesConfig(Section):

@@ -198,6 +198,20 @@ ensure_minio() {
   return 1
 }
 
+# Install Slurm and MUNGE, or fail. The tests start their own daemons, so the services of the packages
+# that this installs are stopped and disabled.
+ensure_slurm() {
+  local daemon missing=()
+  for daemon in slurmctld slurmd munged; do
+    PATH=$PATH:/usr/sbin command -v "$daemon" >/dev/null || missing+=("${daemon/munged/munge}")
+  done
+  ((${#missing[@]} > 0)) || return 0
+  apt_install "${missing[@]}" slurm-client || return 1
+  for daemon in "${missing[@]}"; do
+    systemctl disable --now "$daemon" || PATH=$PATH:/usr/sbin service "$daemon" stop || true
+  done >/dev/null 2>&1
+}
+
 # Replace the shell with `python -m` of a module in the checkout that is not part of the package.
 exec_module() {
   # PYTHONSAFEPATH keeps the current directory off sys.path, also in child processes.

@@ -11,7 +11,7 @@ ENGINES = {
     "local": ("LocalLauncher", None),
     "ray": ("RayLauncher", "ray"),
     "spark": ("SparkLauncher", "pyspark"),
-    "slurm": ("SlurmLauncher", "submitit"),
+    "slurm": ("SlurmLauncher", None),
     "kubernetes": ("KubernetesLauncher", "kubernetes"),
 }
 """The class in each engine's module, and the package that it needs."""

@@ -320,6 +320,15 @@ def test_learning_rate_schedules_are_shown_and_validated(tmp_path: Path) -> None
     ) == ["--set train.learning_rate.factor: must be at most 1.0, not 2.0"]
 
 
+@pytest.mark.parametrize("key", ["setup", "options"])
+def test_recipe_file_cannot_run_commands_on_slurm(tmp_path: Path, key: str) -> None:
+    path, value = tmp_path / "untrusted.toml", '["--export=BASH_ENV=x"]'
+    path.write_text(f"{RECIPE_TOML}[launch.slurm]\n{key} = {value}\n")
+    (line,) = error_lines(path)
+    assert f"launch.slurm.{key}: for security, a recipe file cannot" in line
+    assert getattr(load(path, sets=[f"launch.slurm.{key}={value}"]).launch.slurm, key)
+
+
 def test_recipe_file_cannot_set_zookeeper_credentials(tmp_path: Path) -> None:
     path, option = tmp_path / "untrusted.toml", "cluster.zookeeper.auth_file"
     path.write_text(
