@@ -28,6 +28,7 @@ nav:
       - how-to/checkpoints.md
       - how-to/object-stores.md
       - how-to/engines.md
+      - how-to/spark.md
       - how-to/slurm.md
       - how-to/operations.md
       - how-to/bottlenecks.md

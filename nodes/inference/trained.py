@@ -120,6 +120,17 @@ class TrainedModel:
         """The class names, in the order of `predict`'s columns; empty in a regression."""
         return self.schema.labels
 
+    @property
+    def class_labels(self) -> npt.NDArray[Any]:
+        """The value that `predict_classes` returns for each of `class_names`."""
+        keys: Sequence[object] = [label_key(name) for name in self.class_names]
+        words = [name.lower() for name in self.class_names]
+        if words == ["false", "true"] and not self.schema.text_labels:
+            keys = [False, True]
+        elif self.schema.text_labels or not all(isinstance(key, int) for key in keys):
+            keys = self.class_names
+        return np.array(keys)
+
     def predict(self, x: Inputs, *, sql: str | None = None) -> Floats:
         """Predict class probabilities or regression values.
 
@@ -175,14 +186,8 @@ class TrainedModel:
         """
         if self.schema.task == "regression":
             raise ModelError(f"{self.path}: a regression model has no classes: use predict()")
-        keys: Sequence[object] = [label_key(name) for name in self.class_names]
-        words = [name.lower() for name in self.class_names]
-        if words == ["false", "true"] and not self.schema.text_labels:
-            keys = [False, True]
-        elif self.schema.text_labels or not all(isinstance(key, int) for key in keys):
-            keys = self.class_names
         best = [outputs.argmax(axis=1) for outputs in self.iter_outputs(x, sql=sql)]
-        labels: npt.NDArray[Any] = np.array(keys)[np.concatenate([np.empty(0, np.intp), *best])]
+        labels: npt.NDArray[Any] = self.class_labels[np.concatenate([np.empty(0, np.intp), *best])]
         return labels
 
     def compute_outputs(self, x: Inputs, forward: Forward | None = None) -> Doubles:

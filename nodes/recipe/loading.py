@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from importlib import resources
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -149,10 +150,10 @@ def check_protected_keys(loaded: LoadedConfig[Recipe], name: str) -> None:
     """Raise ConfigurationError if the recipe file `name` sets a key that only its user may set.
 
     An untrusted recipe could otherwise send any local file to a server of its choice, as ZooKeeper
-    credentials, or run commands in a Slurm job.
+    credentials, or run commands in a Slurm job or a Spark application.
     """
-    for key in ("setup", "options"):
-        key, value = f"launch.slurm.{key}", getattr(loaded.config.launch.slurm, key)
+    for key in ("launch.slurm.setup", "launch.slurm.options", "launch.spark.conf"):
+        value = attrgetter(key)(loaded.config)
         if value and name in (by for one, by in loaded.provenance.items() if one.startswith(key)):
             raise ConfigurationError(
                 f"{name}: {key}: for security, a recipe file cannot set what runs commands: "

@@ -66,13 +66,17 @@ class RayConfig(Section):
 
 
 class SparkConfig(Section):
-    """The section ``launch.spark``.
+    """The section ``launch.spark``: the application to create if the process has no Spark session.
 
     Attributes:
-        master: The master URL, if there is no active Spark session.
+        master: The master URL, such as "spark://host:7077" or "yarn". Defaults to that of
+            ``spark-submit`` or ``spark-defaults.conf``, and else to "local[*]".
+        conf: Spark properties, such as ``{"spark.executor.cores" = 4}``. A recipe file cannot set
+            them. They are saved with the run, so keep passwords in ``spark-defaults.conf``.
     """
 
     master: Text | None = None
+    conf: dict[str, str | bool | int | float] = Field(default_factory=dict)
 
 
 def _minutes_as_text(value: object) -> object:

@@ -39,6 +39,11 @@ def is_frame(data: object) -> bool:
     )
 
 
+def is_spark_frame(data: object) -> bool:
+    """Return True for a Spark DataFrame, without importing PySpark."""
+    return hasattr(type(data), "mapInArrow")
+
+
 def is_stream(data: object) -> bool:
     """Return True for an iterator of Arrow batches or data frames, such as a `RecordBatchReader`."""
     return isinstance(data, Iterator)

@@ -329,6 +329,14 @@ def test_recipe_file_cannot_run_commands_on_slurm(tmp_path: Path, key: str) -> N
     assert getattr(load(path, sets=[f"launch.slurm.{key}={value}"]).launch.slurm, key)
 
 
+def test_recipe_file_cannot_set_spark_properties(tmp_path: Path) -> None:
+    path, conf = tmp_path / "untrusted.toml", '{"spark.pyspark.python" = "evil"}'
+    path.write_text(f"{RECIPE_TOML}[launch.spark]\nconf = {conf}\n")
+    assert "a recipe file cannot set what runs commands" in error_lines(path)[0]
+    path.write_text(RECIPE_TOML)
+    assert load(path, sets=[f"launch.spark.conf={conf}"]).launch.spark.conf
+
+
 def test_recipe_file_cannot_set_zookeeper_credentials(tmp_path: Path) -> None:
     path, option = tmp_path / "untrusted.toml", "cluster.zookeeper.auth_file"
     path.write_text(

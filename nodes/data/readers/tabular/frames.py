@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from nodes.data.readers.arrays import is_spark_frame
 from nodes.data.readers.tabular.engine import BATCH_BYTES
 from nodes.data.readers.tabular.nested import find_leaves
 from nodes.data.readers.tabular.parts import Reject, unique_names
@@ -38,6 +39,11 @@ class Frame:
 
     def __init__(self, data: Any, name: str, *, flatten: bool = False) -> None:
         self.name = name
+        if is_spark_frame(data):
+            raise DataError(
+                f"{name}: this would collect a Spark DataFrame: pass it to paramserver.train with "
+                "its label column, or predict with paramserver.spark.SparkModel"
+            )
         if isinstance(data, Mapping) or hasattr(data, "iloc"):
             items = [(str(key), values) for key, values in data.items()]
             items = _without_row_keys(items, name)
