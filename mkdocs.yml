@@ -24,6 +24,7 @@ nav:
       - how-to/images.md
       - how-to/models.md
       - how-to/solvers.md
+      - how-to/search.md
       - how-to/devices.md
       - how-to/checkpoints.md
       - how-to/object-stores.md

@@ -3,7 +3,8 @@
 UserError                 exit code 2
 ├── DataError             a data file is missing, malformed or incompatible
 │   └── EmptySplit        the data has too few rows for a validation split
-└── ModelError            a model is invalid, or does not match its data
+├── ModelError            a model is invalid, or does not match its data
+└── InvalidPoint          a search's values give no valid recipe
 """
 
 from __future__ import annotations
@@ -24,3 +25,7 @@ class ModelError(UserError):
 
     The message names the recipe key or the file.
     """
+
+
+class InvalidPoint(UserError):
+    """A search's values give no recipe that can be trained and compared. The message names them."""

@@ -1,8 +1,8 @@
 """An asyncio peer-to-peer parameter server that computes in OpenCL kernels.
 
-Train the built-in models with `train`, `evaluate` and `load`, or bring your own gradients with
-`connect` or `connect_sync`. Each name is imported on first use, so ``import paramserver`` is fast and
-imports neither numpy nor pyopencl.
+Train the built-in models with `train`, `search`, `evaluate` and `load`, or bring your own gradients
+with `connect` or `connect_sync`. Each name is imported on first use, so ``import paramserver`` is fast
+and imports neither numpy nor pyopencl.
 """
 
 import importlib
@@ -14,6 +14,7 @@ __all__ = [
     "Graph",
     "Layer",
     "Optimizer",
+    "SearchResult",
     "Sequential",
     "Step",
     "SyncClient",
@@ -24,6 +25,7 @@ __all__ = [
     "connect_sync",
     "evaluate",
     "load",
+    "search",
     "train",
 ]
 
@@ -33,6 +35,8 @@ _MODULES = {
     "SyncClient": "paramserver.client.sync",
     "connect_sync": "paramserver.client.sync",
     "Optimizer": "paramserver.spec.table",
+    "SearchResult": "nodes.search.report",
+    "search": "nodes.search.library",  # in `nodes`, this name is a package
 }
 """The module that defines each public name. All other public names come from `nodes`."""
 
@@ -48,6 +52,8 @@ if TYPE_CHECKING:
         load,
         train,
     )
+    from nodes.search.library import search
+    from nodes.search.report import SearchResult
     from paramserver.client.connect import Client, connect
     from paramserver.client.sync import SyncClient, connect_sync
     from paramserver.spec.table import Optimizer

@@ -29,6 +29,14 @@ COMMANDS = {
 {0} train mine.toml --workers 3
 {0} train --resume runs/NAME""",
         ),
+        "search": LazyCommand(
+            "nodes.cli.search:search",
+            "Search for the best hyperparameters.",
+            """\
+{0} search digits --over train.learning_rate=0.1,0.01 --over train.batch_size=16,64
+{0} search mine.csv --over train.l1=1e-6:1e-2:log --trials 40 --parallel 4
+{0} search --resume runs/NAME""",
+        ),
         "evaluate": LazyCommand(
             "nodes.cli.model:evaluate",
             "Evaluate a trained model.",

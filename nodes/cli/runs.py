@@ -16,6 +16,7 @@ from pydantic import BaseModel, ConfigDict
 
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import AUTH_FILE, RECIPE_FILE
+from nodes.search.journal import JOURNAL_FILE
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, format_columns, pluralize
 from paramserver.checkpoint.files import CHECKPOINTS_DIR
@@ -120,6 +121,8 @@ def _row(path: Path) -> Row:
         AUTH_KEY
     ):  # credentials are never taken from a checkpoint
         command += f" --set {AUTH_FILE}=FILE"
+    if not running and outcome.status != "done" and _mtime(path / JOURNAL_FILE):
+        command = f"paramserver search --resume {shlex.quote(str(path))}"
     return Row(when, cells, command)
 
 

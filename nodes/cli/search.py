@@ -1,0 +1,156 @@
+"""The ``paramserver search`` command."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from nodes.cli import options
+from nodes.recipe.loading import load_recipe, recipe_name
+from paramserver.base.wording import echo, escape_controls, suppress_echo
+from paramserver.cli.options import Sets
+from paramserver.cli.signals import exit_by_signal, interruptible
+from paramserver.errors import UserError
+from paramserver.training.events.progress_lines import ProgressMode
+
+if TYPE_CHECKING:
+    from nodes.search.report import SearchResult
+
+SEARCH_PANEL = "Search"
+
+
+def search(
+    recipe: options.RecipeArgument = None,
+    over: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=VALUES",
+            help="A key to vary: a list (relu,tanh) or a range (0.0:0.5, 16:256, 1e-4:0.1:log). "
+            "Repeatable.",
+            rich_help_panel=SEARCH_PANEL,
+        ),
+    ] = None,
+    sampler: Annotated[
+        str | None,
+        typer.Option(
+            help="grid, random or tpe. Default: grid for lists, tpe with a range or --trials.",
+            rich_help_panel=SEARCH_PANEL,
+        ),
+    ] = None,
+    trials: Annotated[
+        int | None,
+        typer.Option(help="Trials of random and tpe. Default: 20.", rich_help_panel=SEARCH_PANEL),
+    ] = None,
+    prune: Annotated[
+        bool | None,
+        typer.Option(
+            help="Stop trials that are worse than the median. Default: except in a grid.",
+            rich_help_panel=SEARCH_PANEL,
+        ),
+    ] = None,
+    metric: Annotated[
+        str | None,
+        typer.Option(
+            help="Validation metric that ranks the trials: loss or accuracy. Default: loss.",
+            rich_help_panel=SEARCH_PANEL,
+        ),
+    ] = None,
+    parallel: Annotated[
+        int,
+        typer.Option(help="Trials at a time, each on its own peers.", rich_help_panel=SEARCH_PANEL),
+    ] = 1,
+    json_: options.Json = False,
+    output: Annotated[
+        Path | None, typer.Option(help="Output directory. Default: a new one in runs/.")
+    ] = None,
+    resume: Annotated[
+        Path | None, typer.Option(help="Continue the search in this directory.")
+    ] = None,
+    seed: Annotated[
+        int | None, typer.Option(help="Seed of the sampler and of every trial.")
+    ] = None,
+    epochs: options.Epochs = None,
+    on: options.On = None,
+    peers: options.Peers = None,
+    workers: options.Workers = None,
+    shards: options.Shards = None,
+    cpus: options.Cpus = None,
+    gpus: options.Gpus = None,
+    memory: options.Memory = None,
+    device: options.Device = None,
+    data: options.Data = None,
+    label: options.Label = None,
+    progress: options.ShowProgress = ProgressMode.AUTO,
+    set_: Sets = None,
+) -> None:
+    """Train a recipe with different values of some keys, and keep the best model."""
+    from nodes.search.report import SearchResult
+    from nodes.search.session import SearchSession, record_error
+    from nodes.search.space import parse_options, parse_space
+
+    result = SearchResult(recipe_name(recipe) if recipe else "resumed")
+    session = None
+    try:
+        with record_error(result), suppress_echo(progress is ProgressMode.NONE):
+            flags = {
+                "seed": seed,
+                "train.epochs": epochs,
+                "early_stopping.metric": metric,
+                **options.peer_flags(on, peers, workers, shards, cpus, gpus, memory, device),
+                **options.data_flags(data, label),
+            }
+            if (recipe is None) == (resume is None):
+                raise UserError("pass either a RECIPE or --resume with a search's directory")
+            if resume is not None and (over or sampler is not None or prune is not None):
+                raise UserError(
+                    "--resume keeps the search's --over, --sampler and --prune: omit them"
+                )
+            space = parse_space(parse_options(over or ())) if resume is None else {}
+            session = SearchSession(result, output, resume, parallel)
+            with session.open():
+                with interruptible():
+                    if recipe is None:
+                        session.resume(set_ or (), flags, trials)
+                    else:
+                        session.check_unused()
+                        config = load_recipe(recipe, sets=set_ or (), flags=flags).config
+                        session.create(config, space, sampler, trials, prune)
+                session.run(live=progress is ProgressMode.AUTO)
+    finally:
+        try:
+            if json_:
+                print(result.to_json(), flush=True)
+            else:
+                _print_result(result)
+        finally:
+            if session is not None and session.signals:  # even if nothing can be printed
+                exit_by_signal(session.signals[0])
+
+
+def _print_result(result: SearchResult) -> None:
+    """Print the table of trials, the best one, and where the files are."""
+    from nodes.search.report import format_score, format_table
+    from nodes.search.space import format_point
+
+    if not result.trials:
+        return
+    echo("")
+    print(*format_table(result), "", sep="\n")
+    if (best := result.best) is not None:
+        point = escape_controls(format_point({key: best[key] for key in result.keys}))
+        print(f"best{'' if result.status == 'done' else ' so far'}: trial {best['trial']}, {point}")
+        tested = [name for name in ("loss", "accuracy", "r2") if name in result.test_metrics]
+        test = ", ".join(f"{name} {format_score(result.test_metrics[name])}" for name in tested)
+        score = f"validation {result.metric} {format_score(best['score'])}"
+        print(f"{score}; test {test}" if test else score)
+    for name, path in (
+        ("recipe", result.recipe_file),
+        ("model", result.model_file),
+        ("table", result.table_file),
+        ("plot", result.plot_file),
+        ("resume with", result.resume),
+    ):
+        if path is not None:
+            print(f"{name}: {path}")

@@ -1,0 +1,1 @@
+"""Hyperparameter search: many runs of one recipe, ranked on validation data."""

@@ -1,0 +1,88 @@
+"""Searches on local peers."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shlex
+import signal
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import paramserver
+from tests.harness.process import ROOT, THROTTLED_ENV, Running, run
+from tests.harness.searches import check_finished, ended, training
+
+pytestmark = pytest.mark.usefixtures("no_orphans")
+
+SEARCH = ("paramserver", "search", "--json", "--output", "out")
+
+
+@pytest.mark.timeout(300)
+def test_interrupted_grid_resumes_and_its_best_recipe_reproduces(tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    grid = ("iris", "--over", "train.learning_rate=0.02,1e30", "--peers", "1")
+    with Running(*SEARCH, *grid, cwd=tmp_path, **THROTTLED_ENV) as running:
+        running.wait_until(lambda: bool(training(out) or ended(out)))
+        running.signal(signal.SIGINT)
+        code, result = running.finish()
+    assert (code, result["status"]) == (-signal.SIGINT, "stopped"), running.stderr
+    assert "Traceback" not in running.stderr
+
+    done = run(
+        *shlex.split(result["resume"]), "--parallel", "2", "--json", cwd=tmp_path, seconds=120
+    )
+    assert done.returncode == 0, done.stderr
+    result = json.loads(done.stdout)
+    assert [row["status"] for row in result["trials"]] == ["done", "failed"]
+    assert "diverged" in result["trials"][1]["error"]
+    check_finished(out, result, 2)
+
+
+@pytest.mark.long
+def test_killed_peers_and_a_killed_search_change_nothing(tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    grid = (
+        str(ROOT / "examples/pumps.csv"),
+        "--over",
+        "model.layers.0.units=8,16",
+        "--epochs",
+        "8",
+    )
+    options = ("--metric", "accuracy", "--set", "checkpoint.every=0.5")
+    with Running(*SEARCH, *grid, *options, cwd=tmp_path, **THROTTLED_ENV) as running:
+        running.wait_until(lambda: bool(running.children()), 120)
+        for pid in running.children().values():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        running.wait_until(lambda: any(out.glob("trials/*/checkpoints/*/manifest.json")), 120)
+        running.signal(signal.SIGKILL)
+    assert "was killed by signal 9" in running.stderr
+    done = run(*SEARCH[:3], "--resume", "out", "--peers", "1", cwd=tmp_path, seconds=240)
+    assert done.returncode == 0, done.stderr
+    check_finished(out, json.loads(done.stdout), 2)
+
+
+@pytest.mark.long
+def test_python_search_prunes_a_trial_that_cannot_learn(tmp_path: Path) -> None:
+    found = paramserver.search(
+        pd.read_csv(ROOT / "examples/pumps.csv"),
+        {"train.learning_rate": [0.01, 0.005, 0.003, 0.0]},
+        prune=True,
+        label="state",
+        epochs=30,
+        early_stopping__patience=30,
+        peers=1,
+        device="numpy",
+        output=tmp_path / "out",
+    )
+    assert [row["status"] for row in found.trials] == ["done", "done", "done", "pruned"]
+    assert found.trials[-1]["train.learning_rate"] == 0
+    assert (
+        paramserver.evaluate(found.model, device="numpy")["accuracy"]
+        == found.test_metrics["accuracy"]
+    )
+    assert paramserver.search(resume=tmp_path / "out").trials == found.trials
