@@ -31,6 +31,7 @@ nav:
       - how-to/engines.md
       - how-to/spark.md
       - how-to/slurm.md
+      - how-to/kubernetes.md
       - how-to/operations.md
       - how-to/bottlenecks.md
       - how-to/library.md

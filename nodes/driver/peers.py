@@ -153,7 +153,7 @@ def plan_peers(recipe: Recipe, run: str, directory: Path, slot: int = 0) -> Peer
         threads = recipe.device.cores or launch.cpus or max(len(cores), 1)
         pinned = frozenset(cores if threads <= len(cores) else ())
         commands[name] = Command("nodes", options, environment(threads), pinned, launch.gpus)
-    job = Job(run, commands, cluster.worker_count + shards, launch, directory)
+    job = Job(run, commands, cluster.worker_count + shards, launch, directory, cluster.advertise)
     return Peers(job, frozenset(workers))
 
 

@@ -34,6 +34,14 @@ from paramserver.spec.table import MOMENTUM_OPTIMIZERS
 ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}
 SUFFIXES = (".toml", ".json")
 AUTH_FILE = "cluster.zookeeper.auth_file"
+COMMAND_KEYS = (
+    "launch.slurm.setup",
+    "launch.slurm.options",
+    "launch.spark.conf",
+    "launch.kubernetes.image",
+    "launch.kubernetes.pod_template",
+)
+"""The keys that select code to run."""
 RECIPE_FILE = "recipe.toml"
 """The name of the fully resolved recipe in a run directory."""
 
@@ -150,9 +158,9 @@ def check_protected_keys(loaded: LoadedConfig[Recipe], name: str) -> None:
     """Raise ConfigurationError if the recipe file `name` sets a key that only its user may set.
 
     An untrusted recipe could otherwise send any local file to a server of its choice, as ZooKeeper
-    credentials, or run commands in a Slurm job or a Spark application.
+    credentials, or run commands on a cluster.
     """
-    for key in ("launch.slurm.setup", "launch.slurm.options", "launch.spark.conf"):
+    for key in COMMAND_KEYS:
         value = attrgetter(key)(loaded.config)
         if value and name in (by for one, by in loaded.provenance.items() if one.startswith(key)):
             raise ConfigurationError(

@@ -125,10 +125,20 @@ class KubernetesConfig(Section):
     """The section ``launch.kubernetes``.
 
     Attributes:
-        image: The container image of the peers.
+        image: The peers' container image, with the driver's version of paramserver. Required.
+        context: The kubeconfig context. Defaults to the current one; in a pod without a kubeconfig,
+            the pod's service account is used.
+        namespace: Defaults to that of the context or the pod.
+        gpu_resource: The resource that ``launch.gpus`` requests, such as "amd.com/gpu".
+        pod_template: A YAML file with a partial pod, which is merged into each peer's pod: node
+            selectors, tolerations, pull secrets, volumes. The container's name is "peer".
     """
 
     image: Text | None = None
+    context: Text | None = None
+    namespace: Annotated[str, Field(pattern=r"^[a-z0-9-]{1,63}$")] | None = None
+    gpu_resource: Text = "nvidia.com/gpu"
+    pod_template: FilePath | None = None
 
 
 class LaunchConfig(Section):

@@ -57,6 +57,7 @@ class Job:
         min_peers: The number of peers without which the run cannot start.
         config: The engine's settings, and the resources per peer.
         directory: The run's directory on this machine, which exists.
+        advertise: This machine's address as the peers see it, if the user set ``cluster.advertise``.
     """
 
     name: str
@@ -64,6 +65,7 @@ class Job:
     min_peers: int
     config: LaunchConfig
     directory: Path
+    advertise: str | None = None
 
     @property
     def cpus(self) -> int:
@@ -82,12 +84,14 @@ class PeerStatus:
             died"); may be empty.
         exit_code: The exit code, or minus the signal's number; None if there is none.
         host: The machine that runs or ran it, if known.
+        blocked: True if it stays pending until the user acts; ``detail`` says how.
     """
 
     state: Literal["pending", "running", "exited"]
     detail: str = ""
     exit_code: int | None = None
     host: str | None = None
+    blocked: bool = False
 
     def describe_exit(self) -> str:
         """Describe how the peer ended, as a phrase to follow its name."""

@@ -211,6 +211,10 @@ class Supervisor:
         if not pending or (enough and (self.run_started or len(running) >= self._job.min_peers)):
             self.waits_for, self._queued_since = None, None
             return
+        blocked = [status.detail for status in pending if status.blocked]
+        possible = len(self._job.commands) - len(self.gone) - len(blocked)
+        if blocked and not self.run_started and possible < self._job.min_peers:
+            raise NotReady(f"{self._job.config.on} cannot start the peers: {blocked[0]}")
         if self._queued_since is None:
             self._queued_since, self._notice_at = now, now + FIRST_NOTICE_AFTER
         config, waited = self._job.config, now - self._queued_since

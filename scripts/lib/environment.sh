@@ -178,24 +178,33 @@ ensure_zookeeper() {
   apt_install zookeeper
 }
 
+# Install the conda-forge packages $3... into the directory $2, or fail. $1 names them in messages.
+conda_install() {
+  local conda output
+  if ! conda=$(type -P micromamba || type -P mamba || type -P conda); then
+    log "missing $1: install micromamba and run this again"
+    return 1
+  fi
+  log "installing $1 into $2"
+  rm -rf "$2"
+  output=$("$conda" create --yes --quiet --prefix "$2" --override-channels \
+    --channel conda-forge "${@:3}" 2>&1) && return
+  tail -n 5 <<<"$output" >&2
+  rm -rf "$2"
+  return 1
+}
+
+# Make Kubernetes' control plane, kubectl and Helm available to tests/harness/engines/kubernetes.py.
+ensure_kubernetes() {
+  [[ -x $venv/kubernetes/bin/kube-apiserver ]] || conda_install Kubernetes "$venv/kubernetes" \
+    kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4 etcd
+}
+
 # Make the S3 server MinIO available, or fail. Debian has no package, so conda-forge's is installed
 # into .venv, where tests/harness/minio.py finds it.
 ensure_minio() {
-  local conda output prefix="$venv/minio"
-  if [[ -x $prefix/bin/minio ]] || command -v minio >/dev/null; then
-    return 0
-  fi
-  if ! conda=$(type -P micromamba || type -P mamba || type -P conda); then
-    log 'missing MinIO: put minio on PATH, or install micromamba and run this again'
-    return 1
-  fi
-  log "installing MinIO into $prefix"
-  rm -rf "$prefix"
-  output=$("$conda" create --yes --quiet --prefix "$prefix" --override-channels \
-    --channel conda-forge minio-server 2>&1) && return
-  tail -n 5 <<<"$output" >&2
-  rm -rf "$prefix"
-  return 1
+  [[ -x $venv/minio/bin/minio ]] || command -v minio >/dev/null ||
+    conda_install MinIO "$venv/minio" minio-server
 }
 
 # Install Slurm and MUNGE, or fail. The tests start their own daemons, so the services of the packages

@@ -92,8 +92,8 @@ def test_notebook_runs(tmp_path: Path) -> None:
 
 
 def test_compose_file_uses_valid_options(tmp_path: Path) -> None:
-    yaml = pytest.importorskip("yaml", reason="NO PYYAML: examples/compose.yaml was not read")
-    services = yaml.safe_load((EXAMPLES / "compose.yaml").read_text())["services"]
+    yaml = pytest.importorskip("yaml", reason="NO PYYAML: deploy/compose.yaml was not read")
+    services = yaml.safe_load((EXAMPLES.parent / "deploy/compose.yaml").read_text())["services"]
     assert len([item for item in services.values() if "profiles" not in item]) == 3
     modules = {"paramserver": "paramserver", "node": "nodes"}
     options: dict[tuple[str, str], set[str]] = {}

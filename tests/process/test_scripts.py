@@ -269,13 +269,16 @@ def test_integration_tier(checkout: Checkout) -> None:
     assert pip_installs(checkout) == ["[test,integration]"]
 
 
-def test_minio_is_installed_once_if_there_is_a_conda(checkout: Checkout) -> None:
+def test_servers_are_installed_once_if_there_is_a_conda(checkout: Checkout) -> None:
     assert "tests that need MinIO will be skipped" in checkout.call("test", "--integration")[1]
-    install = 'mkdir -p "$5/bin" && cp "$TOOL" "$5/bin/minio" && echo "conda ${!#}" >>"$RECORD"'
+    install = (
+        'mkdir -p "$5/bin" && for name in minio kube-apiserver; do cp "$TOOL" "$5/bin/$name"; done'
+        ' && echo "conda ${!#}" >>"$RECORD"'
+    )
     checkout.add_executable("bin/micromamba", install)
     for _ in range(2):
         assert "MinIO will be skipped" not in checkout.call("test", "--integration")[1]
-    assert checkout.record.count("conda minio-server") == 1
+    assert checkout.record.count("conda minio-server") == checkout.record.count("conda etcd") == 1
 
 
 def test_missing_system_packages_do_not_stop_the_tests(checkout: Checkout) -> None:

@@ -208,3 +208,15 @@ async def test_peers_are_stopped_if_the_engine_refuses_the_job(tmp_path: Path) -
         async with launcher.supervisor.running():
             pass
     assert launcher.stopped
+
+
+def test_blocked_peer_fails_the_run_only_if_it_is_needed_to_start(tmp_path: Path) -> None:
+    blocked = PeerStatus("pending", "no such image", blocked=True)
+    launcher = ScriptedLauncher(tmp_path, "kubernetes", min_peers=1)
+    launcher.statuses = {"peer-0": QUEUED, "peer-1": blocked}
+    launcher.supervisor.poll(100.0)
+    launcher.statuses["peer-0"] = blocked
+    with pytest.raises(NotReady, match="kubernetes cannot start the peers: no such image"):
+        launcher.supervisor.poll(101.0)
+    launcher.supervisor.run_started = True
+    launcher.supervisor.poll(102.0)

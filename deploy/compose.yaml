@@ -1,12 +1,13 @@
 # Three peers in containers, and a run on them: `shard` hosts the coordinator and holds the weights, and two
 # workers compute. In a clone of the repository:
 #
-#   openssl rand -hex 32 > examples/secret; chmod 600 examples/secret
-#   docker compose -f examples/compose.yaml up --build --detach
-#   docker compose -f examples/compose.yaml run --rm train digits --epochs 30
-#   docker compose -f examples/compose.yaml down
+#   openssl rand -hex 32 > deploy/secret; chmod 600 deploy/secret
+#   mkdir -p deploy/runs; export RUN_AS=$(id -u):$(id -g)
+#   docker compose -f deploy/compose.yaml up --build --detach
+#   docker compose -f deploy/compose.yaml run --rm train digits --epochs 30
+#   docker compose -f deploy/compose.yaml down
 #
-# The run's directory appears in examples/runs.
+# The run's directory appears in deploy/runs.
 
 name: paramserver
 
@@ -14,14 +15,8 @@ x-peer: &peer
   image: paramserver
   build:
     context: ..
-    dockerfile_inline: |
-      FROM python:3.12
-      COPY pyproject.toml README.md LICENSE /source/
-      COPY kernels /source/kernels
-      COPY paramserver /source/paramserver
-      COPY nodes /source/nodes
-      RUN pip install --no-cache-dir /source
-      WORKDIR /srv
+    dockerfile: deploy/Dockerfile
+  user: ${RUN_AS:?set RUN_AS to the user and group that own the secret}
   secrets: [cluster]
   restart: on-failure
 

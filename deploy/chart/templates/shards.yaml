@@ -1,0 +1,29 @@
+{{- if not .Values.run.args }}
+{{- $shard := list . "shard" }}
+apiVersion: v1
+kind: Service
+{{ include "paramserver.metadata" $shard }}
+spec:
+  clusterIP: None
+  selector:
+    {{- include "paramserver.labels" $shard | nindent 4 }}
+  ports:
+    - { name: status, port: 8080 }
+---
+# In an upgrade, a StatefulSet lets each shard hand off its slices before it stops the next.
+apiVersion: apps/v1
+kind: StatefulSet
+{{ include "paramserver.metadata" $shard }}
+spec:
+  serviceName: {{ .Release.Name }}-shard
+  replicas: {{ .Values.shards.replicas }}
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "paramserver.labels" $shard | nindent 6 }}
+  template:
+    {{- include "paramserver.pod" (list . "shard" .Values.shards) | nindent 4 }}
+      {{- include "paramserver.peer" (list . (list "serve") .Values.shards.resources 1) | nindent 6 }}
+---
+{{ include "paramserver.disruptionBudget" $shard }}
+{{- end }}

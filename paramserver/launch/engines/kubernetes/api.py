@@ -1,0 +1,146 @@
+"""Requests to the API server through the official client, and the translation of its errors."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import kubernetes
+import urllib3
+
+from paramserver.config.launch import KubernetesConfig
+from paramserver.errors import NotReady, UserError
+
+REQUEST_TIMEOUT = 15.0
+NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
+
+
+def in_pod() -> bool:
+    """Return True if this process runs in a pod."""
+    return bool(os.environ.get("KUBERNETES_SERVICE_HOST"))
+
+
+class Api:
+    """One namespace of the cluster that the kubeconfig, or else the pod's service account, names.
+
+    Attributes:
+        url: The API server's URL.
+        namespace: The namespace.
+
+    Raises:
+        NotReady: There is no usable configuration.
+    """
+
+    def __init__(self, config: KubernetesConfig) -> None:
+        settings = kubernetes.client.Configuration()
+        files = os.environ.get("KUBECONFIG") or "~/.kube/config"
+        found = any(Path(file).expanduser().is_file() for file in files.split(os.pathsep))
+        try:
+            if in_pod() and not found and config.context is None:
+                kubernetes.config.load_incluster_config(settings)
+                default = NAMESPACE_FILE.read_text().strip()
+            else:
+                kubernetes.config.load_kube_config(files, config.context, settings)
+                contexts, current = kubernetes.config.list_kube_config_contexts(files)
+                context = next((c for c in contexts if c["name"] == config.context), current)
+                default = context["context"].get("namespace", "default")
+        except Exception as error:  # the loader also raises those of YAML and of its plugins
+            reason = _one_line(error) if found or in_pod() else f"{files} does not exist"
+            raise NotReady(
+                f"cannot find a Kubernetes cluster ({reason}): set KUBECONFIG or "
+                "launch.kubernetes.context so that `kubectl get pods` works"
+            ) from error
+        settings.retries = False  # urllib3 would log each retry
+        self.url: str = settings.host
+        self.namespace: str = config.namespace or default
+        self._client = kubernetes.client.ApiClient(settings)
+        # Plain JSON: the typed API takes seconds to import, and discovery needs a cache file.
+        self._dynamic = kubernetes.dynamic.DynamicClient(self._client, discoverer=lambda *_: None)
+
+    def request(self, method: str, resource: str, body: object = None, **query: object) -> Any:
+        """Send a request, and return the decoded JSON reply; see `request_text`."""
+        text = self.request_text(method, resource, body, **query)
+        try:
+            return json.loads(text)
+        except ValueError:
+            raise NotReady(f"{self.url} is not a Kubernetes API server: check KUBECONFIG") from None
+
+    def request_text(self, method: str, resource: str, body: object = None, **query: object) -> str:
+        """Send a request, and return the reply.
+
+        Args:
+            method: The HTTP method. A PATCH is a JSON merge patch.
+            resource: A path within the namespace, such as ``jobs/NAME``, or an absolute path.
+            body: The object to send as JSON.
+            query: The query parameters.
+
+        Raises:
+            UserError: The server found the object invalid.
+            NotReady: The server is unreachable, or refused.
+        """
+        group = "apis/batch/v1" if resource.startswith("jobs") else "api/v1"
+        inside = f"/{group}/namespaces/{self.namespace}/{resource}"
+        with self._translate_errors():
+            reply = self._dynamic.request(
+                method,
+                resource if resource.startswith("/") else inside,
+                body,
+                query_params=list(query.items()),
+                content_type=f"application/{'merge-patch+' if method == 'PATCH' else ''}json",
+                serialize=False,
+                _request_timeout=(REQUEST_TIMEOUT, REQUEST_TIMEOUT),
+            )
+            return bytes(reply.data).decode(errors="replace")
+
+    def allows(self, verb: str, resource: str) -> bool:
+        """Return True if this user may apply ``verb`` to a resource such as ``pods/log``."""
+        kind, _, part = resource.partition("/")
+        attributes = {
+            "namespace": self.namespace,
+            "verb": verb,
+            "group": "batch" if kind == "jobs" else "",
+            "resource": kind,
+            "subresource": part,
+        }
+        path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+        review = self.request("POST", path, {"spec": {"resourceAttributes": attributes}})
+        return bool(review["status"]["allowed"])
+
+    def close(self) -> None:
+        """Close the connections."""
+        self._client.close()
+
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except kubernetes.client.ApiException as error:
+            if not error.status:  # TLS failed
+                raise self._unreachable(error.reason) from error
+            if error.status == 401:
+                raise NotReady(
+                    f"the Kubernetes API server at {self.url} rejected the credentials: log in "
+                    "again, so that `kubectl get pods` works"
+                ) from error
+            message = error.reason
+            with contextlib.suppress(ValueError, KeyError, TypeError):
+                message = json.loads(error.body)["message"]
+            kind = UserError if error.status in (400, 422) else NotReady
+            raise kind(f"Kubernetes refused a request: {_one_line(message)}") from error
+        except (urllib3.exceptions.HTTPError, OSError) as error:
+            cause = error.__cause__ or error
+            raise self._unreachable(getattr(cause, "strerror", None) or cause) from error
+
+    def _unreachable(self, reason: object) -> NotReady:
+        return NotReady(
+            f"cannot reach the Kubernetes API server at {self.url} ({_one_line(reason)}): check "
+            "that `kubectl get pods` works"
+        )
+
+
+def _one_line(text: object) -> str:
+    return " ".join(str(text).split())

@@ -1,0 +1,300 @@
+"""The launcher and the Helm chart on a real control plane, whose pods run as local processes."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness.engines.contract import (
+    CLEANUP_TIMEOUT,
+    COMMON,
+    ENDLESS,
+    START_TIMEOUT,
+    LauncherContract,
+    driver,
+    submit,
+    wait_for_training,
+)
+from tests.harness.engines.kubelet import GATEWAY
+from tests.harness.engines.kubernetes import (
+    CHART,
+    IMAGE,
+    NODE_CPUS,
+    NODES,
+    Kubernetes,
+    run_kubernetes,
+)
+from tests.harness.engines.sandbox import wait_for
+from tests.harness.process import ROOT, Running
+from tests.harness.zookeeper.jars import ZooKeeperNotInstalled, class_path
+from tests.harness.zookeeper.server import HEAP, MAIN
+
+pytestmark = [pytest.mark.integration, pytest.mark.engine, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
+    with run_kubernetes(tmp_path_factory.mktemp("kubernetes")) as cluster:
+        yield cluster
+
+
+class TestKubernetes(LauncherContract):
+    pass
+
+
+def refusal(engine: Kubernetes, directory: Path, *options: str, **env: str) -> tuple[int, str]:
+    """Return the exit code and the only line of a run that is refused before it loads its data."""
+    with Running(
+        *("paramserver", "train", "digits", *COMMON, *options),
+        cwd=directory,
+        prefix=engine.sandbox.prefix,
+        **{**engine.environment, **env},
+    ) as running:
+        code, _ = running.finish(START_TIMEOUT)
+    (line,) = running.stderr.splitlines()
+    return code, line
+
+
+def failure(engine: Kubernetes, directory: Path, *options: str) -> tuple[int, str]:
+    """Return the exit code and the last line of a run whose peers cannot start."""
+    with submit(engine, directory, *ENDLESS, *options) as running:
+        code, _ = running.finish(START_TIMEOUT)
+    assert "Traceback" not in running.stderr
+    return code, running.stderr.splitlines()[-1]
+
+
+@contextlib.contextmanager
+def quota(engine: Kubernetes, cpus: int) -> Iterator[None]:
+    engine.kubectl("create", "quota", "team", f"--hard=requests.cpu={cpus}")
+    try:
+        engine.kubectl("wait", "quota/team", "--for=jsonpath={.status.used}", "--timeout=200s")
+        yield
+    finally:
+        engine.kubectl("delete", "quota", "team")
+
+
+@contextlib.contextmanager
+def cordoned(engine: Kubernetes, *nodes: str) -> Iterator[None]:
+    engine.kubectl("cordon", *nodes)
+    try:
+        yield
+    finally:
+        engine.kubectl("uncordon", *nodes)
+
+
+def test_unusable_cluster_is_refused_in_one_line(engine: Kubernetes, tmp_path: Path) -> None:
+    dead = engine.write_kubeconfig("dead", "none", f"https://{GATEWAY}:9")
+    code, line = refusal(engine, tmp_path, *engine.options, KUBECONFIG=str(dead))
+    assert code == 3
+    assert f"cannot reach the Kubernetes API server at https://{GATEWAY}:9 (Connection ref" in line
+
+    nobody = engine.write_kubeconfig("nobody", engine.kubectl("create", "token", "default").strip())
+    code, line = refusal(engine, tmp_path, *engine.options, KUBECONFIG=str(nobody))
+    assert (code, "may not create jobs, list jobs" in line) == (3, True), line
+
+    code, line = refusal(engine, tmp_path, *engine.options[:4])
+    assert (code, f"add --set cluster.advertise={GATEWAY}" in line) == (3, True), line
+
+    with quota(engine, cpus=3):
+        code, line = refusal(engine, tmp_path, *engine.options, "--peers", "4")
+    assert (code, "limits requests.cpu to 3" in line, "needs 4" in line) == (3, True, True), line
+
+
+@pytest.mark.long
+def test_invalid_settings_are_refused_in_one_line(engine: Kubernetes, tmp_path: Path) -> None:
+    (tmp_path / "typo.yaml").write_text("spec: {nodeSelektor: {pool: a}}")
+    expired = engine.write_kubeconfig("expired", "none")
+    for setting, env, expected, text in (
+        ("pod_template=typo.yaml", {}, 2, 'unknown field "spec.template.spec.nodeSelektor"'),
+        ("pod_template=absent.yaml", {}, 2, "absent.yaml: No such file"),
+        ("namespace=absent", {}, 3, 'namespaces "absent" not found'),
+        ("context=absent", {}, 3, "cannot find a Kubernetes cluster"),
+        ("context=test", {"KUBECONFIG": "absent"}, 3, "absent does not exist"),
+        ("context=test", {"KUBECONFIG": str(expired)}, 3, "rejected the credentials"),
+    ):
+        options = (*engine.options, "--set", f"launch.kubernetes.{setting}")
+        code, line = refusal(engine, tmp_path, *options, **env)
+        assert (code, text in line) == (expected, True), line
+
+
+def test_missing_image_fails_the_run(engine: Kubernetes, tmp_path: Path) -> None:
+    code, line = failure(engine, tmp_path, "--set", "launch.kubernetes.image=typo")
+    assert (code, "cannot pull the image typo (ImagePullBackOff)" in line) == (3, True), line
+
+
+@pytest.mark.long
+def test_forbidden_pod_fails_the_run(engine: Kubernetes, tmp_path: Path) -> None:
+    (tmp_path / "pod.yaml").write_text("spec: {securityContext: {runAsUser: 0}}")
+    code, line = failure(engine, tmp_path, "--set", "launch.kubernetes.pod_template=pod.yaml")
+    assert (code, 'violates PodSecurity "restricted' in line) == (3, True), line
+
+
+@pytest.mark.long
+def test_image_of_another_version_fails_the_run(engine: Kubernetes, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "import paramserver; paramserver.__version__ = '0.0'"
+    )
+    engine.add_image("paramserver:old", PYTHONPATH=f"{tmp_path}{os.pathsep}{ROOT}")
+    code, line = failure(engine, tmp_path, "--set", "launch.kubernetes.image=paramserver:old")
+    assert (code, "has paramserver 0.0 and the driver has" in line) == (3, True), line
+
+
+@pytest.mark.long
+def test_unreachable_driver_fails_the_run(engine: Kubernetes, tmp_path: Path) -> None:
+    code, line = failure(engine, tmp_path, "--set", "cluster.advertise=192.0.2.1")
+    assert (code, "set cluster.advertise" in line) == (3, True), line
+
+
+@pytest.mark.long
+def test_pending_pods_are_shown_and_do_not_outlive_a_killed_driver(
+    engine: Kubernetes, tmp_path: Path
+) -> None:
+    options = ("--workers", "1:2", "--gpus", "1", "--memory", "1G", "--cpus", str(NODE_CPUS + 1))
+    reasons = ("2 Insufficient cpu", "exceeded quota: team")
+    with (
+        quota(engine, cpus=2 * (NODE_CPUS + 1)),
+        submit(engine, tmp_path, *ENDLESS, *options) as running,
+    ):
+        running.wait_until(lambda: all(text in running.stderr for text in reasons), START_TIMEOUT)
+        limits = [
+            job["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]
+            for job in engine.get("jobs")["items"]
+        ]
+        memory = {"memory": "1073741824"}
+        assert limits == [memory, {**memory, "nvidia.com/gpu": "1"}]
+        # The lease is renewed: the pods outlast the first deadline.
+        pods = engine.kubectl("get", "pods", "--output=name")
+        running.wait_until(lambda: running.stderr.count("waiting for kub") > 2, START_TIMEOUT)
+        assert engine.kubectl("get", "pods", "--output=name") == pods
+        driver(running).kill()
+
+
+@pytest.mark.long
+def test_range_grows_and_a_deleted_pod_is_replaced(engine: Kubernetes, tmp_path: Path) -> None:
+    def joins(name: str) -> int:
+        lines = (tmp_path / "out/events.jsonl").read_text().split("\n")[:-1]
+        return sum(json.loads(line)["kind"] == "joined" and name in line for line in lines)
+
+    with contextlib.ExitStack() as cordon:
+        cordon.enter_context(cordoned(engine, NODES[1]))
+        options = ("--peers", "1:2", "--cpus", str(NODE_CPUS - 1))
+        with submit(engine, tmp_path, *ENDLESS, *options) as running:
+            wait_for_training(running)
+            (late,) = {"peer-0", "peer-1"} - engine.sandbox.peers().keys()
+            cordon.close()
+            running.wait_until(lambda: joins(late) >= 1, START_TIMEOUT)
+            engine.kubectl("delete", "pods", f"--field-selector=spec.nodeName={NODES[1]}")
+            running.wait_until(lambda: joins(late) >= 2, START_TIMEOUT)
+            driver(running).terminate()
+            assert running.finish(START_TIMEOUT)[1]["status"] == "stopped"
+    assert running.stderr.count("restarting it") == 1, running.stderr
+
+
+@contextlib.contextmanager
+def release(engine: Kubernetes, name: str, values: dict[str, object]) -> Iterator[str]:
+    """Install the chart, and yield its notes."""
+    file = engine.directory / f"{name}.values.json"
+    file.write_text(json.dumps({"image": IMAGE, **values}))
+    notes = engine.tool("helm", "install", name, CHART, "--values", file)
+    try:
+        yield notes
+    finally:
+        engine.tool("helm", "uninstall", name)
+        engine.kubectl("delete", "secret", f"{name}-secret", "--ignore-not-found")
+
+
+def wait_for_run(engine: Kubernetes, name: str) -> dict[str, object]:
+    """Wait for the driver of a release, and return its result."""
+    job = f"job/{name}-driver"
+    wait_for(
+        lambda: engine.get(job)["status"].keys() & {"succeeded", "failed"},
+        engine.describe,
+        START_TIMEOUT,
+    )
+    assert "succeeded" in engine.get(job)["status"], engine.describe()
+    (line,) = (text for text in engine.kubectl("logs", job).splitlines() if text.startswith("{"))
+    result: dict[str, object] = json.loads(line)
+    return result
+
+
+@pytest.fixture
+def zookeeper_image(engine: Kubernetes, tmp_path: Path) -> str:
+    try:
+        java = shlex.join(["java", *HEAP, "-cp", class_path(), MAIN])
+    except ZooKeeperNotInstalled as error:
+        pytest.skip(str(error))
+    script = tmp_path / "zkServer.sh"
+    script.write_text(f'#!/bin/sh\n[ "$1" = start-foreground ] && exec {java} "$2"\n')
+    script.chmod(0o755)
+    engine.add_image("zookeeper:test", PATH=f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    return "zookeeper:test"
+
+
+@pytest.mark.parametrize("servers", [1, pytest.param(3, marks=pytest.mark.long)])
+def test_standing_cluster_trains(engine: Kubernetes, zookeeper_image: str, servers: int) -> None:
+    name = f"lab{servers}"
+    for index in range(servers):
+        claim = {"namespace": "training", "name": f"data-{name}-zookeeper-{index}"}
+        spec = {
+            "capacity": {"storage": "1Gi"},
+            "accessModes": ["ReadWriteOnce"],
+            "hostPath": {"path": "/unused"},
+            "claimRef": claim,
+        }
+        engine.create(
+            {"kind": "PersistentVolume", "metadata": {"name": claim["name"]}, "spec": spec}
+        )
+    values: dict[str, object] = {
+        "config": {"device.select": "numpy", "cluster": {"timeout": 60, "session_timeout": 20}},
+        "antiAffinity": "required" if servers == 1 else "preferred",
+        "shards": {"replicas": 2},
+        "workers": {"replicas": 1},
+        "zookeeper": {"image": zookeeper_image, "replicas": servers},
+    }
+    with release(engine, name, values) as notes:
+        assert f"--set run.cluster={name}" in notes
+
+        def healthy() -> list[int]:
+            return [one["status"]["currentHealthy"] for one in engine.get("pdb")["items"]]
+
+        wait_for(lambda: healthy() == [2, 1, servers], engine.describe, START_TIMEOUT)
+        shards = engine.get("pods", "--selector=app.kubernetes.io/component=shard")["items"]
+        assert {pod["spec"]["nodeName"] for pod in shards} == set(NODES)
+        secret = engine.get(f"secret/{name}-secret")["data"]
+        engine.tool("helm", "upgrade", name, CHART, "--reuse-values", "--set=launcher.create=true")
+        assert engine.get(f"secret/{name}-secret")["data"] == secret
+        run = {"cluster": name, "args": ["digits", "--epochs", 3, "--json"]}
+        with release(engine, "run", {"run": run}):
+            result = wait_for_run(engine, "run")
+        assert (result["status"], result["peers"]) == ("done", 3)
+    wait_for(lambda: not engine.leftovers(), engine.describe, START_TIMEOUT)
+
+
+def test_chart_options_are_accepted(engine: Kubernetes) -> None:
+    def render(*settings: str) -> str:
+        options = [f"--set={text}" for text in (f"image={IMAGE}", *settings)]
+        file = engine.directory / "rendered.yaml"
+        file.write_text(engine.tool("helm", "template", "other", CHART, *options))
+        return engine.kubectl("create", "--dry-run=server", "--filename", file, "--output=yaml")
+
+    text = render("zookeeper.address=zk:2181/lab", "existingSecret=mine", "workers.gpus=1")
+    for expected in ("ADDRESS: zk:2181/lab", "secretName: mine", 'nvidia.com/gpu: "1"'):
+        assert expected in text
+    assert "other-zookeeper" not in text
+    assert "kind: Secret" not in text
+    with pytest.raises(AssertionError, match="replica"):
+        render("workers.replica=2")
+
+
+def test_driver_runs_as_a_job(engine: Kubernetes) -> None:
+    run = {"args": ["digits", "--epochs", 3, *COMMON]}
+    with release(engine, "mine", {"run": run}):
+        result = wait_for_run(engine, "mine")
+        assert (result["status"], result["peers"]) == ("done", 2)
+    wait_for(lambda: not engine.leftovers(), engine.describe, CLEANUP_TIMEOUT)
