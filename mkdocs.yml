@@ -29,6 +29,7 @@ nav:
       - how-to/checkpoints.md
       - how-to/object-stores.md
       - how-to/engines.md
+      - how-to/ray.md
       - how-to/spark.md
       - how-to/slurm.md
       - how-to/kubernetes.md

@@ -103,9 +103,9 @@ def train(
             a data file such as a CSV, or in-memory data, a recipe is generated.
         data: A pandas or Polars data frame or an Arrow table, with the column ``label``; or ``(x,
             y)`` or ``(x, y, x_test, y_test)``, with ``x`` a data frame or an array of shape
-            [examples, ...]; or a `Dataset`. A Spark DataFrame, or an iterator of Arrow batches or
-            data frames, is streamed to the run's directory, so it need not fit in memory. Replaces
-            the recipe's data.
+            [examples, ...]; or a `Dataset`. A Ray Dataset, a Spark DataFrame, or an iterator of Arrow
+            batches or data frames is streamed to the run's directory, so it need not fit in memory.
+            Replaces the recipe's data.
         model: A `paramserver.Sequential` or `paramserver.Graph` that replaces the recipe's model.
         output: The run's directory; defaults to a new one under ``runs/``.
         progress: Show progress on stderr, or below the cell in a notebook.

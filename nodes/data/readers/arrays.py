@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from numbers import Real
 from pathlib import Path
@@ -21,7 +22,7 @@ ARRAY_NAMES = ("x", "y", "x_test", "y_test")
 
 
 class DataFrame(Protocol):
-    """A pandas or Polars data frame, or an Arrow table."""
+    """A pandas or Polars data frame, an Arrow table, or a Ray Dataset."""
 
     @property
     def columns(self) -> Any:
@@ -45,8 +46,13 @@ def is_spark_frame(data: object) -> bool:
 
 
 def is_stream(data: object) -> bool:
-    """Return True for an iterator of Arrow batches or data frames, such as a `RecordBatchReader`."""
-    return isinstance(data, Iterator)
+    """Return True for a Ray Dataset, or an iterator of Arrow batches or data frames."""
+    return isinstance(data, Iterator) or is_ray_dataset(data)
+
+
+def is_ray_dataset(data: object) -> bool:
+    """Return True for a Ray Dataset, without importing Ray."""
+    return isinstance(data, getattr(sys.modules.get("ray.data"), "Dataset", ()))
 
 
 def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:

@@ -12,8 +12,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nodes.data.readers.arrays import is_frame, is_stream
+from nodes.data.readers.arrays import is_frame, is_ray_dataset, is_stream
 from nodes.data.readers.tabular.frames import Frame
+from nodes.data.readers.tabular.ray_data import stream_dataset
 from nodes.data.readers.tabular.streams import unify_stream
 from nodes.data.schema import TableSchema
 from nodes.data.tables.selection import list_names
@@ -121,7 +122,8 @@ def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
     keys: dict[str, object] = {"data.source": "parquet"}
     files: list[Iterable[pa.Table]]
     if is_stream(data):
-        files = [unify_stream(data, paths[0].parent)]
+        stream = stream_dataset(data) if is_ray_dataset(data) else data
+        files = [unify_stream(stream, paths[0].parent)]
     elif is_frame(data):
         files = [[to_table(data)]]
     else:

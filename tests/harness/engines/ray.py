@@ -63,7 +63,7 @@ class RayEngine:
         self.sandbox, self._server = sandbox, server
         self._log = Path(variables["HOME"]) / "server.log"
         self.nodes: dict[str, dict[str, Any]] = {}
-        self._call("add_node", {"num_cpus": 0})
+        self._head = self._call("add_node", {"num_cpus": 0})
         self.environment = {**variables, **LOOPBACK, "RAY_ADDRESS": self._call("address")}
 
     def _call(self, *request: object) -> Any:
@@ -84,10 +84,19 @@ class RayEngine:
         """Kill a node, and wait until Ray has noticed."""
         del self.nodes[node]
         self._call("remove_node", node)
-        wait_for(lambda: node not in self._call("live_nodes"), lambda: node, NODE_TIMEOUT)
+        self.settle()
+
+    def settle(self) -> None:
+        """Wait until Ray has removed the nodes that were killed or drained."""
+
+        def extra() -> set[str]:
+            return set(self._call("live_nodes")) - {self._head, *self.nodes}
+
+        wait_for(lambda: not extra(), extra, NODE_TIMEOUT)
 
     def drain_node(self, node: str) -> None:
         """Announce a node's preemption. Ray removes it when it is idle."""
+        del self.nodes[node]
         self._call("drain_node", node)
 
     def node_of(self, peer: psutil.Process) -> str:

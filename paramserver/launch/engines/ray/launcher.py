@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from paramserver.base.wording import pluralize
-from paramserver.errors import NotReady
+from paramserver.errors import NotReady, TryAgain
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.engines.ray import cluster
 from paramserver.launch.engines.ray.actor import define_actor
@@ -21,7 +21,7 @@ from paramserver.launch.engines.ray.placement import (
 )
 from paramserver.launch.launcher import MAX_LOG_BYTES, Job, PeerStatus
 
-STARTING = PeerStatus("pending", "starting an actor")
+STARTING = PeerStatus("pending", "an actor is starting, or is queued behind other jobs")
 
 
 @dataclass
@@ -95,7 +95,8 @@ class RayLauncher:
             else:
                 self._release(old)
                 self._peers[name] = _Peer()
-        self._schedule()
+        with contextlib.suppress(TryAgain):  # the next poll requests them
+            self._schedule()
 
     def _schedule(self) -> None:
         """Request the missing actors, and say why those without a node have to wait."""
@@ -105,10 +106,11 @@ class RayLauncher:
             return
         nodes, booting = cluster.read_state()
         used = [peer.node for peer in self._peers.values() if peer.actor is not None and peer.node]
-        needs = {name: self._need(name) for name, peer in waiting.items() if peer.actor is None}
-        chosen = choose_nodes(nodes, needs, used)
         # No worker can train without the shards, so none may get ahead of them in Ray's queue.
         shards = {name for name in pending if name.startswith("shard-")}
+        queued = any(waiting[name].actor is not None for name in shards & waiting.keys())
+        new = [n for n, p in waiting.items() if p.actor is None and (n in shards or not queued)]
+        chosen = choose_nodes(nodes, {name: self._need(name) for name in new}, used)
         for name, peer in waiting.items():
             peer.node = chosen.get(name)
             if peer.node is None:

@@ -15,6 +15,8 @@ Resources = Mapping[str, float]
 """Amounts by Ray's names: "CPU", "GPU" and "memory" (bytes)."""
 EPSILON = 1e-4
 """The precision of Ray's resource accounting."""
+MAX_NODES = 4096
+"""More nodes of one type than any run has peers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,7 @@ def largest_cluster(config: Mapping[str, Any]) -> list[Resources] | None:
     nodes: list[Resources] = []
     try:
         for name, kind in config["available_node_types"].items():
-            count = min(kind["max_workers"], config["max_workers"])
+            count = min(kind["max_workers"], config["max_workers"], MAX_NODES)
             if "CPU" not in kind["resources"]:  # detected when such a node starts
                 return None
             count += name == config["head_node_type"]
