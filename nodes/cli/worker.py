@@ -26,7 +26,7 @@ from paramserver.cli.options import (
     Verbose,
     ZooKeeper,
     listener_flags,
-    load_peer,
+    load_listener,
 )
 from paramserver.cli.signals import exit_by_signal
 from paramserver.config.address import check_join
@@ -74,10 +74,10 @@ def worker(
             f"--roles {roles}: must be worker or shard,worker; for a shard, use `paramserver serve`"
         )
     flags = listener_flags(listen, secret_file, insecure, zookeeper)
-    loaded = load_peer(config, set_, {**flags, "device.select": device})
+    loaded = load_listener(config, set_, {**flags, "device.select": device})
     start_logging(verbose)
-    secret = read_secret(loaded.config)
     check_join(join)
+    secret = read_secret(loaded.config, join)
     address = loaded.config.cluster.zookeeper.address
     launched = lifeline is not None or bootstrap is not None
     if (join and zookeeper) or not (join or address or launched):

@@ -54,7 +54,7 @@ async def train_on_cluster(
     cluster = plan.task.recipe.cluster
     config = peer_config(plan.task.recipe)
     peer = Peer(
-        config, new_identity(None, "driver"), read_secret(config), join=join, candidate=False
+        config, new_identity(None, "driver"), read_secret(config, join), join=join, candidate=False
     )
     async with peer.running(), page.attach(peer):
         members = peer.coordinator.members

@@ -156,7 +156,7 @@ class TrainingSession:
                 raise UserError(
                     f"--on {recipe.launch.on} starts a new cluster: omit it, or --join and --zookeeper"
                 )
-            read_secret(peer_config(recipe))  # fail early on a bad secret
+            read_secret(peer_config(recipe), self._join)  # fail early on a bad secret
         else:  # first: an engine may be unreachable, and local peers are slow to import
             recipe = with_peer_per_gpu(recipe)
             self._connect(plan_peers(recipe, self.result.run, self.directory, slot))

@@ -67,3 +67,8 @@ class ChainOwner(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
+
+
+def secret_file_name(cluster: str) -> str:
+    """Return the default location of a cluster's secret, with ``~`` for the home directory."""
+    return f"~/.paramserver-{cluster}.secret"

@@ -105,7 +105,7 @@ def resolve_cluster(
     loaded = load_peer(config, sets, flags)
     cluster = loaded.config.cluster
     if join is not None or (local is None and cluster.zookeeper.address is not None):
-        return ClusterTarget(cluster, read_secret(loaded.config), join)
+        return ClusterTarget(cluster, read_secret(loaded.config, join), join)
     local_run = find_local_run(local)
     named = cluster.model_copy(update={"name": local_run.cluster})
     return ClusterTarget(named, bytes.fromhex(local_run.secret), local_run.address)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
@@ -12,8 +13,9 @@ import typer
 from paramserver.config.address import check_join, split_address
 from paramserver.config.documents import read_document
 from paramserver.config.loading import LoadedConfig, load
+from paramserver.config.secrets import default_secret_file
 from paramserver.config.sections import PeerConfig, ZooKeeperConfig
-from paramserver.errors import NotReady, UserError
+from paramserver.errors import ConfigurationError, NotReady, UserError
 
 CLUSTER_PANEL = "Running cluster"
 """Help heading of the options that select a cluster."""
@@ -56,7 +58,10 @@ LocalRun = Annotated[
 ]
 Secret = Annotated[
     Path | None,
-    typer.Option(help="File with the cluster's shared secret.", rich_help_panel=CLUSTER_PANEL),
+    typer.Option(
+        help="File with the cluster's secret. Default: the one that `serve` wrote.",
+        rich_help_panel=CLUSTER_PANEL,
+    ),
 ]
 Listen = Annotated[
     str | None,
@@ -82,6 +87,24 @@ def load_peer(
         sets=sets or (),
         flags=flags,
     )
+
+
+def load_listener(
+    file: Path | None, sets: list[str] | None, flags: dict[str, object], *, may_start: bool = False
+) -> LoadedConfig[PeerConfig]:
+    """Like `load_peer`, but a peer that listens beyond loopback gets the default secret file.
+
+    That file must exist, unless the peer ``may_start`` a cluster, and so create it.
+    """
+    try:
+        return load_peer(file, sets, flags)
+    except ConfigurationError:
+        # This raises every error again, except for the lack of a secret.
+        cluster = load_peer(file, sets, {**flags, "cluster.insecure": True}).config.cluster
+        default = default_secret_file(cluster.name)
+        if default is None or not (may_start or os.path.exists(default)):
+            raise
+    return load_peer(file, sets, {**flags, "cluster.secret_file": default})
 
 
 def without_zookeeper(config: PeerConfig) -> PeerConfig:

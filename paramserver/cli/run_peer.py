@@ -42,6 +42,7 @@ def run_peer(
     lifeline: int | None,
     bootstrap: Path | None,
     embedded: bool = False,
+    on_ready: Callable[[str], None] | None = None,
 ) -> None:
     """Run a peer until it shuts down. If a signal caused the shutdown, exit by that signal.
 
@@ -56,6 +57,7 @@ def run_peer(
         lifeline: File descriptor of the launcher's pipe, which overrides ``secret`` and ``join``.
         bootstrap: A file that overrides them instead.
         embedded: Whether this peer hosts the coordinator.
+        on_ready: Called with the peer's address once it has joined.
 
     Raises:
         TryAgain: The coordinator is unreachable and no run is active.
@@ -79,7 +81,7 @@ def run_peer(
         ),
     )
     with name_listen_in_errors(listen):
-        signals = run_loop(_serve(peer, monitor, lifeline=lifeline, embedded=embedded))
+        signals = run_loop(_serve(peer, monitor, on_ready, lifeline=lifeline, embedded=embedded))
     signals.reraise()
 
 
@@ -98,6 +100,7 @@ def _listening_toward(config: PeerConfig, driver: str) -> PeerConfig:
 async def _serve(
     peer: Peer,
     monitor: Callable[[Peer], Coroutine[None, None, None]] | None,
+    on_ready: Callable[[str], None] | None,
     *,
     lifeline: int | None,
     embedded: bool,
@@ -123,6 +126,8 @@ async def _serve(
                 f"others join with --join {peer.address}; this peer hosts the coordinator: "
                 "the cluster cannot run without it"
             )
+        if on_ready is not None:
+            on_ready(peer.address)
         if peer.config.cluster.insecure and not is_loopback(peer.config.cluster.host):
             echo(
                 "warning: --insecure: any process that reaches this port can read and change the "

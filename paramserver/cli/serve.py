@@ -6,12 +6,14 @@ configuration errors appear immediately.
 
 from __future__ import annotations
 
+import contextlib
 from typing import Annotated
 
 import typer
 
 from paramserver.base.identity import new_identity
 from paramserver.cli.console import start_logging
+from paramserver.cli.invitation import Invitation
 from paramserver.cli.options import (
     Bootstrap,
     ConfigFile,
@@ -25,10 +27,11 @@ from paramserver.cli.options import (
     Verbose,
     ZooKeeper,
     listener_flags,
-    load_peer,
+    load_listener,
+    without_zookeeper,
 )
 from paramserver.config.address import check_join
-from paramserver.config.secrets import read_secret
+from paramserver.config.secrets import default_secret_file, read_secret
 from paramserver.errors import UserError
 from paramserver.launch.lifeline import die_with_launcher
 
@@ -60,9 +63,8 @@ def serve(
             f"--roles {roles}: must be shard or none; for a worker, use `paramserver worker`"
         )
     flags = listener_flags(listen, secret_file, insecure, zookeeper)
-    loaded = load_peer(config, set_, flags)
+    loaded = load_listener(config, set_, flags, may_start=join is None)
     start_logging(verbose)
-    secret = read_secret(loaded.config)
     check_join(join)
     launched = lifeline is not None or bootstrap is not None
     if [join is not None, zookeeper is not None, embedded].count(True) > 1 or not (
@@ -72,16 +74,23 @@ def serve(
             "specify one coordinator: --embedded (host it here), --join HOST:PORT (a peer that "
             "hosts it) or --zookeeper HOST:PORT (cluster.zookeeper.address)"
         )
-    from paramserver.cli.run_peer import run_peer
+    cluster = loaded.config.cluster
+    invitation = None
+    if join is None and (path := cluster.secret_file) and path == default_secret_file(cluster.name):
+        invitation = Invitation(cluster, path, embedded=embedded)
+    with invitation or contextlib.nullcontext():
+        secret = read_secret(without_zookeeper(loaded.config) if embedded else loaded.config, join)
+        from paramserver.cli.run_peer import run_peer
 
-    run_peer(
-        loaded.config,
-        secret,
-        me=new_identity(name, "shard" if roles == "shard" else "spare"),
-        shard=roles == "shard",
-        join=join,
-        listen=listen,
-        lifeline=lifeline,
-        bootstrap=bootstrap,
-        embedded=embedded,
-    )
+        run_peer(
+            loaded.config,
+            secret,
+            me=new_identity(name, "shard" if roles == "shard" else "spare"),
+            shard=roles == "shard",
+            join=join,
+            listen=listen,
+            lifeline=lifeline,
+            bootstrap=bootstrap,
+            embedded=embedded,
+            on_ready=invitation.show if invitation is not None else None,
+        )

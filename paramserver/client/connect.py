@@ -18,7 +18,7 @@ from paramserver.client.values import concatenate, split_value, unflatten
 from paramserver.cluster.map import ClusterMap, TableEntry
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.config.address import is_peer_address
-from paramserver.config.secrets import read_secret_file
+from paramserver.config.secrets import read_default_secret, read_secret_file
 from paramserver.errors import (
     DeadlineExceeded,
     NotReady,
@@ -242,7 +242,8 @@ async def connect(
     Args:
         address: A peer's ``host:port``, or several separated by commas.
         cluster: The cluster's name (``cluster.name``).
-        secret_file: The file with the cluster's secret, if it has one.
+        secret_file: The file with the cluster's secret, or "" for none. Beyond loopback it defaults
+            to the file that ``paramserver serve`` wrote, if it is in the home directory.
         timeout: Seconds that a call may go without progress before it fails.
 
     Yields:
@@ -261,8 +262,11 @@ async def connect(
             await table.push(gradient)
         ```
     """
-    secret = read_secret_file(Path(str(secret_file))) if secret_file is not None else b""
     addresses = [peer.strip() for peer in str(address).split(",")]
+    if secret_file is None:
+        secret = read_default_secret(cluster, addresses)
+    else:
+        secret = read_secret_file(Path(str(secret_file))) if secret_file else b""
     for peer in addresses:
         if not is_peer_address(peer):
             raise UserError(

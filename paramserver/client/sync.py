@@ -374,7 +374,8 @@ def connect_sync(
     Args:
         address: A peer's ``host:port``, or several separated by commas.
         cluster: The cluster's name (``cluster.name``).
-        secret_file: The file with the cluster's secret, if it has one.
+        secret_file: The file with the cluster's secret, or "" for none. Beyond loopback it defaults
+            to the file that ``paramserver serve`` wrote, if it is in the home directory.
         timeout: Seconds that a call may go without progress before it fails.
 
     Returns:

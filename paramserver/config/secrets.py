@@ -1,10 +1,16 @@
-"""Reads the cluster secret and other credential files."""
+"""Finds, creates and reads the cluster secret, and reads other credential files."""
 
 from __future__ import annotations
 
+import os
+import secrets
+import tempfile
+from collections.abc import Iterable
 from pathlib import Path
 
 from paramserver.base.files import open_file
+from paramserver.base.identity import secret_file_name
+from paramserver.config.address import is_loopback, parse_address
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import ConfigurationError
 
@@ -12,16 +18,70 @@ MIN_SECRET_BYTES = 16
 MAX_PRIVATE_FILE_BYTES = 64 << 10
 
 
-def read_secret(config: PeerConfig) -> bytes:
-    """Return the cluster secret from ``cluster.secret_file``, or empty bytes if none is configured.
+def default_secret_file(cluster: str) -> Path | None:
+    """Return where the secret of a cluster is if no file is given; None without a home directory."""
+    path = Path(os.path.expanduser(secret_file_name(cluster)))
+    return path if path.is_absolute() else None
+
+
+def create_secret_file(path: Path) -> bool:
+    """Write a random secret to a file of mode 0600; return False if the file already exists.
+
+    Raises:
+        ConfigurationError: The file cannot be written.
+    """
+    if os.path.lexists(path):
+        return False
+    try:
+        with tempfile.NamedTemporaryFile("w", dir=path.parent, prefix=f"{path.name}.") as file:
+            file.write(f"{secrets.token_hex(32)}\n")
+            file.flush()
+            os.fsync(file.fileno())
+            os.link(file.name, path)  # complete at once, and never over another peer's file
+    except FileExistsError:
+        return False
+    except OSError as error:
+        raise ConfigurationError(
+            f"cannot write a secret to {path}: {error.strerror}; generate one elsewhere with "
+            "`openssl rand -hex 32`, and pass --secret-file FILE"
+        ) from error
+    return True
+
+
+def read_default_secret(cluster: str, addresses: Iterable[str]) -> bytes:
+    """Return the secret in `default_secret_file`, or empty bytes if there is none.
+
+    Args:
+        cluster: The cluster's name.
+        addresses: Where the cluster is, as ``host:port``. The file is not for a cluster on loopback.
+
+    Raises:
+        ConfigurationError: The file is too short, or accessible to other users.
+    """
+    local = all(one.startswith("unix:") or is_loopback(one.rpartition(":")[0]) for one in addresses)
+    path = default_secret_file(cluster)
+    return b"" if local or path is None or not os.path.exists(path) else read_secret_file(path)
+
+
+def read_secret(config: PeerConfig, join: str | None) -> bytes:
+    """Return the secret from ``cluster.secret_file``, or else as `read_default_secret` does.
+
+    Args:
+        config: The configuration. With ``cluster.insecure``, there is no default.
+        join: The coordinator's address; None for the configured ZooKeeper, if any.
 
     Raises:
         ConfigurationError: The file is missing, too short, or accessible to other users.
     """
-    path = config.cluster.secret_file
-    if path is None:
-        return b""
-    return read_secret_file(path)
+    cluster = config.cluster
+    if cluster.secret_file is not None:
+        return read_secret_file(cluster.secret_file)
+    addresses = [join] if join is not None else []
+    if join is None and cluster.zookeeper.address is not None:
+        addresses = [
+            f"{host}:{port}" for host, port in parse_address(cluster.zookeeper.address).hosts
+        ]
+    return b"" if cluster.insecure else read_default_secret(cluster.name, addresses)
 
 
 def read_secret_file(path: Path) -> bytes:

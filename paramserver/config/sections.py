@@ -23,6 +23,7 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError
 
+from paramserver.base.identity import secret_file_name
 from paramserver.base.timing import MIN_TIMEOUT, SESSION_TIMEOUT, SESSION_TIMEOUT_FRACTION
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.spec.rates import MAX_SAFE_INTEGER
@@ -163,11 +164,14 @@ class ClusterConfig(Section):
         recovery_timeout: How long a run survives without workers, or while it is unreachable.
         session_timeout: How long the coordinator keeps a silent peer's session. Defaults to 4, or to
             0.4 times ``timeout`` if that is less.
-        host: The address to listen on. Anything but loopback requires ``secret_file`` or ``insecure``.
+        host: The address to listen on. Anything but loopback requires a secret or ``insecure``.
         port: The port to listen on; 0 picks a free port.
         advertise: The host name to announce to other peers instead of ``host``.
         secret_file: A private file with the shared secret that authenticates peers and clients.
-        insecure: Whether to allow connections from other machines without a secret.
+            Beyond loopback it defaults to ``~/.paramserver-NAME.secret``, which ``serve`` creates
+            when it starts the cluster NAME.
+        insecure: Whether to allow connections from other machines without a secret, and to ignore
+            the default ``secret_file``.
         shared_cache: A directory or an object store URL that the driver and the workers can reach.
             `train` copies its prepared data there, and workers then fetch it from there instead of
             from the driver. A worker's own setting overrides the run's.
@@ -219,7 +223,8 @@ class ClusterConfig(Section):
         if not self.insecure and self.secret_file is None and not is_loopback(self.host):
             raise field_error(
                 "host",
-                f"{self.host} is reachable from other machines and there is no secret: set "
+                f"{self.host} is reachable from other machines and there is no secret: copy "
+                f"{secret_file_name(self.name)} from the machine that started the cluster, or set "
                 "cluster.secret_file, or cluster.insecure = true to serve without one",
             )
         return self

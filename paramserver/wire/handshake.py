@@ -22,6 +22,7 @@ import hmac
 import os
 from dataclasses import dataclass
 
+from paramserver.base.identity import secret_file_name
 from paramserver.base.timing import MIN_IDLE_TIMEOUT
 from paramserver.errors import AuthenticationFailed, BadMessage
 from paramserver.wire.codec import pack
@@ -190,19 +191,20 @@ def _secret_mismatch(
 ) -> AuthenticationFailed:
     """Return the error for mismatched secrets, including the case that one end has none."""
     # Name both ends: the message is also sent to the remote end and appears in both logs.
+    default = secret_file_name(server.cluster)
     if client_has and server_has:
         return AuthenticationFailed(
             f"{client} and {server} hold different secrets: give both the same cluster.secret_file "
-            "(--secret-file FILE, or --set cluster.secret_file=FILE)"
+            f"(--secret-file FILE), or copy {default} from the machine that started the cluster"
         )
     if server_has:
         return AuthenticationFailed(
-            f"{server} has a secret, and {client} was given none: give it the same file with "
-            "--secret-file FILE (cluster.secret_file)"
+            f"{server} has a secret, and {client} was given none: give it the same file: copy "
+            f"{default} from the machine that started the cluster, or pass --secret-file FILE"
         )
     return AuthenticationFailed(
         f"{server} has no secret, and {client} was given one: leave out --secret-file "
-        "(cluster.secret_file), or give it to both"
+        f"(cluster.secret_file), set cluster.insecure = true to ignore {default}, or give it to both"
     )
 
 

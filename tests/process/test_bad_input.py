@@ -233,6 +233,8 @@ def test_status_page_connections_do_not_exhaust_file_descriptors(tmp_path: Path)
 
 
 def test_non_loopback_address_requires_a_secret(tmp_path: Path) -> None:
-    done = run("paramserver", "start", "--embedded", "--listen", "0.0.0.0:0", cwd=tmp_path)
+    options = ("--join", "127.0.0.1:9", "--listen", "0.0.0.0:0")
+    done = run("paramserver", "start", *options, cwd=tmp_path, HOME=str(tmp_path))
     assert done.returncode == 2
-    assert "secret" in done.stderr
+    assert "no secret: copy ~/.paramserver-local.secret from the machine" in done.stderr
+    assert not list(tmp_path.glob(".paramserver*"))

@@ -143,8 +143,8 @@ def test_batch_script_trains_on_both_nodes_of_its_allocation(slurm: Slurm, tmp_p
         ("--peers=5", "partition main has room for 4 peers with 1 CPU each, and the run needs 5"),
         (setting("partition", "nowhere"), "invalid partition"),
         pytest.param("--cpus=3", "--cpus-per-task=3", marks=pytest.mark.long),
-        pytest.param("--memory=1T", "Memory specification", marks=pytest.mark.long),
-        pytest.param(setting("time", 90), "time limit", marks=pytest.mark.long),
+        pytest.param("--memory=1T", "--mem=1048576M", marks=pytest.mark.long),
+        pytest.param(setting("time", 90), "PartitionTimeLimit", marks=pytest.mark.long),
         pytest.param(setting("options", ["--nonsense"]), "unrecognized", marks=pytest.mark.long),
         pytest.param(setting("setup", ["false"]), "setup failed at: false", marks=pytest.mark.long),
     ],
@@ -226,6 +226,17 @@ def test_preemption_and_the_time_limit_drain_a_peer(slurm: Slurm, tmp_path: Path
 
 
 @pytest.mark.long
+def test_run_is_saved_when_all_jobs_end_together(slurm: Slurm, tmp_path: Path) -> None:
+    with submit(slurm, tmp_path, *ENDLESS) as running:
+        wait_for_training(running)
+        slurm.call("scancel", "--me")
+        _, result = running.finish(START_TIMEOUT)
+    assert result["status"] == "stopped", running.stderr
+    assert result["checkpoint"] is not None
+    assert "--on slurm" in result["resume"]
+
+
+@pytest.mark.long
 def test_allocation_that_cannot_run_the_peers_is_one_line(slurm: Slurm, tmp_path: Path) -> None:
     inside = slurm.allocate("--nodes=1", "--ntasks=2")
     assert "has room for 2 peers" in failure(inside, tmp_path, "--peers=3")
@@ -262,7 +273,7 @@ def test_steps_wait_visibly_grow_and_leave_a_failed_node(slurm: Slurm, tmp_path:
 
 @pytest.mark.long
 @pytest.mark.parametrize("launch", ["exec", "exec srun --nodes=1 --ntasks=1 --cpus-per-task=2"])
-def test_signal_before_the_time_limit_saves_a_run_in_an_allocation(
+def test_signal_to_the_driver_saves_a_run_in_an_allocation(
     slurm: Slurm, tmp_path: Path, launch: str
 ) -> None:
     words = [sys.executable, "-m", "paramserver", "train", *ENDLESS, *COMMON, *slurm.options]
@@ -270,9 +281,11 @@ def test_signal_before_the_time_limit_saves_a_run_in_an_allocation(
     script = f"{launch} {shlex.join([*words, '--output=out'])}"
     job = slurm.submit(script, f"--chdir={tmp_path}", "--output=log", *WHOLE_CLUSTER)
     wait_for(lambda: "epoch 1/" in log.read_text(), log.read_text, START_TIMEOUT)
-    # What --signal=B:TERM@120 sends; with srun, the driver is step 0.
-    target = ["--batch", job] if launch == "exec" else [f"{job}.0"]
-    slurm.call("scancel", "--signal=TERM", *target)
+    if launch == "exec":
+        slurm.call("scancel", "--signal=TERM", "--batch", job)  # as --signal=B:TERM@120 does
+    else:  # the driver is in a step, as under `srun --pty bash`
+        commands = slurm.sandbox.processes().items()
+        next(process for process, own in commands if own[:4] == words[:4]).terminate()
     wait_for(lambda: slurm.state(job) in ("COMPLETED", "FAILED"), log.read_text, START_TIMEOUT)
     assert json.loads((tmp_path / "out/result.json").read_text())["status"] == "stopped"
     assert (tmp_path / "out/model.safetensors").exists()

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.config.secrets import read_secret_file
+from paramserver.config.secrets import create_secret_file, read_secret, read_secret_file
+from paramserver.config.sections import PeerConfig
 from paramserver.errors import ConfigurationError
 
 
@@ -51,3 +52,42 @@ def test_pipe_is_rejected_as_secret(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe", 0o600)
     with pytest.raises(ConfigurationError, match="it is a pipe, not a file"):
         read_secret_file(tmp_path / "pipe")
+
+
+def test_created_secret_is_private_random_and_never_overwritten(tmp_path: Path) -> None:
+    one, other = tmp_path / "one", tmp_path / "other"
+    assert create_secret_file(one)
+    assert create_secret_file(other)
+    secret = read_secret_file(one)
+    assert not create_secret_file(one)
+    assert secret == read_secret_file(one) != read_secret_file(other)
+    assert one.stat().st_mode & 0o777 == 0o600
+    assert sorted(tmp_path.iterdir()) == [one, other]
+    with pytest.raises(ConfigurationError, match="pass --secret-file"):
+        create_secret_file(tmp_path / "missing/secret")
+
+
+@pytest.mark.parametrize(
+    ("cluster", "join", "used"),
+    [
+        ({}, "a:7000", True),
+        ({"zookeeper": {"address": "zk1,zk2/lab"}}, None, True),
+        ({}, "127.0.0.1:7000", False),
+        ({}, "[::1]:7000", False),
+        ({"zookeeper": {"address": "localhost"}}, None, False),
+        ({}, None, False),
+        ({"insecure": True}, "a:7000", False),
+        ({"name": "other"}, "a:7000", False),
+    ],
+)
+def test_default_secret_is_for_its_cluster_beyond_loopback(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    cluster: dict[str, object],
+    join: str | None,
+    used: bool,
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    create_secret_file(path := tmp_path / ".paramserver-local.secret")
+    secret = read_secret(PeerConfig.model_validate({"cluster": cluster}), join)
+    assert secret == (read_secret_file(path) if used else b"")

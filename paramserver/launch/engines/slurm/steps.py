@@ -166,19 +166,20 @@ class JobSteps:
         return {name: self._status(name, step) for name, step in list(self._steps.items())}
 
     def _status(self, name: str, step: _Step) -> PeerStatus:
-        code, output = step.process.poll(), ""
+        code = step.process.poll()
         if step.host is None:
             with contextlib.suppress(OSError), step.output.open(errors="replace") as file:
-                output = file.read(1 << 20)
-            started = re.search(rf"(?m)^{STARTED}(.*)\n", output)
-            step.host = started[1] if started else None
+                started = re.search(rf"(?m)^{STARTED}(.*)\n", file.read(1 << 20))
+                step.host = started[1] if started else None
         if step.host is not None:
             if code is None:
                 return PeerStatus("running", host=step.host)
+            if code == 0:  # no peer ends like that, but srun does when the node fails
+                return PeerStatus("exited", "its job step ended", host=step.host)
             code = SIGNAL_BASE - code if code > SIGNAL_BASE else code
             return PeerStatus("exited", exit_code=code, host=step.host)
         if code is None:
-            busy = "step creation" in output
+            busy = step.node is None  # srun itself says so only after a minute or more
             return PeerStatus("pending", "other job steps occupy the allocation" if busy else "")
         if step.node is not None:  # that node is busy or down
             with contextlib.suppress(OSError):
