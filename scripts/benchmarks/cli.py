@@ -21,6 +21,7 @@ from scripts.benchmarks.suites import (
     checkpoint,
     conv,
     data,
+    engines,
     faults,
     gemm,
     latency,
@@ -55,6 +56,7 @@ SUITES: dict[str, Suite] = {
         start.SUITE,
         tables.SUITE,
         data.SUITE,
+        engines.SUITE,
     )
 }
 ALL = "all"

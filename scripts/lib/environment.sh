@@ -221,6 +221,15 @@ ensure_slurm() {
   done >/dev/null 2>&1
 }
 
+# Install the system packages that the engine $1 and its sandbox need, or fail.
+ensure_engine() {
+  PATH=$PATH:/usr/sbin command -v ip >/dev/null || apt_install iproute2 || return 1
+  case $1 in
+  spark) command -v java >/dev/null || apt_install default-jre-headless ;;
+  slurm) ensure_slurm ;;
+  esac
+}
+
 # Replace the shell with `python -m` of a module in the checkout that is not part of the package.
 exec_module() {
   # PYTHONSAFEPATH keeps the current directory off sys.path, also in child processes.

@@ -15,11 +15,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import numpy as np
 import psutil
 
-from nodes.data import load_dataset
-from nodes.data.config import DataConfig
 from paramserver.base.wording import pluralize
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness.environments import for_baseline
@@ -41,6 +38,7 @@ from scripts.benchmarks.suites.training_run import (
     no_faults,
     prepare_data,
     read_events,
+    save_arrays,
     terminate,
 )
 
@@ -191,11 +189,8 @@ class TorchrunRun:
         self._cores = tuple(dict.fromkeys(cores))
         self._killer = killer
         self._checkpoint = directory / "checkpoint.pt"
-        dataset = load_dataset(DataConfig.model_validate(data))
-        inputs, labels = directory / "x.npy", directory / "y.npy"
-        np.save(inputs, dataset.train_x.astype(np.float32) * np.float32(dataset.scale))
-        np.save(labels, dataset.train_y.astype(np.int64))
-        self._steps = len(dataset.train_x) // BATCH * epochs
+        inputs, labels, rows = save_arrays(directory, data)
+        self._steps = rows // BATCH * epochs
         self._options = {
             "x": str(inputs),
             "y": str(labels),

@@ -28,7 +28,8 @@ from scripts.benchmarks.suites.training_run import (
     prepare_text,
     read_events,
     set_options,
-    start_training,
+    start_module,
+    train_arguments,
 )
 
 EPOCHS = 100_000
@@ -121,12 +122,17 @@ class SteadyRun:
     description = ""
 
     def __init__(
-        self, directory: Path, settings: Settings, cores: tuple[int, ...], job: Job
+        self,
+        directory: Path,
+        settings: Settings,
+        cores: tuple[int, ...],
+        job: Job,
+        periods: Periods = PERIODS,
     ) -> None:
         self._directory = directory
         self._cores = cores
         self._job = job.with_keys({"train.epochs": EPOCHS, "device.select": settings.device})
-        self._periods = PERIODS.under(settings)
+        self._periods = periods.under(settings)
 
     async def prepare(self, case: Case) -> Prepared:
         """Do nothing: every round starts a new process, whose startup is not timed."""
@@ -141,7 +147,8 @@ class SteadyRun:
         scratch = Path(mkdtemp(dir=self._directory))
         output, log = scratch / "run", scratch / "log"
         recipe, options = self._job.recipe, set_options(self._job.overrides)
-        process = await start_training(recipe, options, self._cores, output, log)
+        command = self._command(train_arguments(recipe, options, output))
+        process = await start_module(command, self._cores, log)
         try:
             async with asyncio.timeout(RUN_TIMEOUT):
                 while (seconds := seconds_per_example(read_events(output), self._periods)) is None:
@@ -154,12 +161,19 @@ class SteadyRun:
         except TimeoutError:
             raise NotReady(f"paramserver train {recipe} timed out: {log_tail(log)}") from None
         finally:
-            await kill_run(process)
+            await self._stop(process)
             shutil.rmtree(scratch, ignore_errors=True)
         return {"seconds": seconds}
 
     async def wait_idle(self) -> None:
         """Do nothing: the command has already exited."""
+
+    def _command(self, arguments: Sequence[str]) -> list[str]:
+        """Return the module that trains, followed by its arguments."""
+        return ["nodes", *arguments]
+
+    async def _stop(self, process: asyncio.subprocess.Process) -> None:
+        await kill_run(process)
 
 
 async def kill_run(launcher: asyncio.subprocess.Process) -> None:

@@ -13,6 +13,8 @@ from typing import Any
 
 import numpy as np
 
+from nodes.data import load_dataset
+from nodes.data.config import DataConfig
 from nodes.data.text.shakespeare import DIRECTORY, FILE
 from paramserver.errors import NotReady
 from paramserver.training.events.event_log import EVENTS_FILE
@@ -70,6 +72,15 @@ def prepare_data(directory: Path, *, quick: bool) -> tuple[dict[str, Any], str]:
         "classes": CLASSES,
         "rescale_pixels": True,
     }, f"{rows:,} synthetic MNIST-shaped examples ({reason})"
+
+
+def save_arrays(directory: Path, data: Mapping[str, Any]) -> tuple[Path, Path, int]:
+    """Save the training set for PyTorch; return the files of inputs and labels, and their rows."""
+    dataset = load_dataset(DataConfig.model_validate(data))
+    inputs, labels = directory / "x.npy", directory / "y.npy"
+    np.save(inputs, dataset.train_x.astype(np.float32) * np.float32(dataset.scale))
+    np.save(labels, dataset.train_y.astype(np.int64))
+    return inputs, labels, len(dataset.train_x)
 
 
 def prepare_text(directory: Path) -> tuple[dict[str, Any], str]:
@@ -175,18 +186,30 @@ def set_options(values: Mapping[str, Any]) -> list[str]:
     ]
 
 
+def train_arguments(recipe: str, options: Sequence[str], output: Path) -> list[str]:
+    """Return the arguments for `paramserver train --json`, with each of ``options`` as a ``--set``."""
+    return ["train", recipe, "--json", f"--output={output}", *(f"--set={text}" for text in options)]
+
+
 async def start_training(
     recipe: str, options: Sequence[str], cores: tuple[int, ...], output: Path, log: Path
 ) -> asyncio.subprocess.Process:
-    """Start `paramserver train --json` on ``cores``, with each of ``options`` as a ``--set``."""
-    arguments = ["train", recipe, "--json", f"--output={output}"]
+    """Start `paramserver train` on ``cores``; see `train_arguments`."""
+    return await start_module(["nodes", *train_arguments(recipe, options, output)], cores, log)
+
+
+async def start_module(
+    command: Sequence[str], cores: tuple[int, ...], log: Path, env: Mapping[str, str] | None = None
+) -> asyncio.subprocess.Process:
+    """Start a Python module with its arguments on ``cores``; its stderr goes to ``log``."""
     with log.open("wb") as errors:
         return await asyncio.create_subprocess_exec(
-            *pinned_command(cores, "nodes", *arguments, *(f"--set={text}" for text in options)),
+            *pinned_command(cores, *command),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=errors,
             start_new_session=True,
+            env=env,
         )
 
 
