@@ -29,7 +29,7 @@ async def test_exits_after_recovery_timeout_without_a_run() -> None:
         with pytest.raises(
             TryAgain, match=f"{host.address} was unreachable for 0.5 s and no run is"
         ) as got:
-            await asyncio.wait_for(watching, 5.0)
+            await asyncio.wait_for(watching, 30.0)
         assert got.value.exit_code == 75
     finally:
         await spare_runs.__aexit__(None, None, None)

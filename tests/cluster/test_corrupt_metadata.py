@@ -144,7 +144,7 @@ async def test_training_continues_while_the_map_is_corrupt(
             write(store, f"{BASE}/map", with_value(older)),
         ):
             await corrupt
-            async with asyncio.timeout(5.0):
+            async with asyncio.timeout(30.0):
                 while await value_of(store, "map") != value:
                     await asyncio.sleep(0.01)
             await until(lambda: not any(faults(one) for one in peers))
@@ -176,7 +176,7 @@ async def test_training_continues_while_invalid_documents_are_written(
             await store.set(f"{BASE}/members/{name}", b"junk", ANY)
         for name in await store.children(f"{BASE}/election"):
             await store.set(f"{BASE}/election/{name}", b"junk", ANY)
-        async with asyncio.timeout(5.0):
+        async with asyncio.timeout(30.0):
             while (outcome := await value_of(store, "outcomes/config-2")) is None:
                 await asyncio.sleep(0.01)
         assert outcome["error"] == (

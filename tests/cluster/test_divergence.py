@@ -45,7 +45,12 @@ async def test_quarantined_table_fails_the_run(
 
 @pytest.mark.parametrize(
     ("consistency", "mode", "local_steps"),
-    [("bsp", "gradient", 1), ("ssp", "gradient", 1), ("asp", "delta", 4), ("bsp", "average", 4)],
+    [
+        ("bsp", "gradient", 1),
+        pytest.param("ssp", "gradient", 1, marks=pytest.mark.long),
+        ("asp", "delta", 4),
+        pytest.param("bsp", "average", 4, marks=pytest.mark.long),
+    ],
 )
 async def test_exploding_loss_fails_the_run_and_keeps_the_best_model(
     tmp_path: Path, consistency: str, mode: str, local_steps: int

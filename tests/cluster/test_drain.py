@@ -43,7 +43,7 @@ async def training(directory: Path, **topology: int) -> AsyncIterator[tuple[Clus
         yield running, task
 
 
-@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("replicas", [1, pytest.param(2, marks=pytest.mark.long)])
 async def test_drain_does_not_wait_for_an_unreachable_coordinator(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, replicas: int
 ) -> None:
@@ -166,7 +166,7 @@ async def test_drain_does_not_wait_for_a_dead_driver(
         async with driver.running():
             orphan = spec.model_copy(update={"driver": tuple(driver.me)})
             await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
-            assert await view.changes.until(lambda: view.map.default_run is not None, 5.0)
+            assert await view.changes.until(lambda: view.map.default_run is not None, 30.0)
         async with asyncio.timeout(DRAIN_LIMIT):
             await running.peers[0].drain()
     assert "its driver driver is unreachable" in caplog.text

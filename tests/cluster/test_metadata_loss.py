@@ -54,6 +54,7 @@ async def test_run_and_table_creation_survive_metadata_loss(
             await wipe(store)
             table = await client.create_table("after-wipe", TWO)
             assert (await table.pull() == 2).all()
+        await until(lambda: "after-wipe" in running.host.view.map.tables)
         placed = running.host.view.map
         assert placed.runs == known.runs
         assert placed.tables.keys() == {*known.tables, "after-wipe"}

@@ -152,9 +152,9 @@ async def test_catch_up_of_a_joining_replica() -> None:
     "keys",
     [
         {"consistency": "bsp"},
-        {"consistency": "ssp"},
+        pytest.param({"consistency": "ssp"}, marks=pytest.mark.long),
         {"consistency": "asp"},
-        {"mode": "delta", "train__local_steps": 2},
+        pytest.param({"mode": "delta", "train__local_steps": 2}, marks=pytest.mark.long),
     ],
     ids=str,
 )

@@ -24,7 +24,7 @@ async def test_run_spec_with_unknown_keys_is_rejected_immediately(tmp_path: Path
     async with cluster(both=1) as running:
         plan = plan_of(recipe_of(train__epochs=1))
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
-        async with asyncio.timeout(3.0):
+        async with asyncio.timeout(spec.recovery_timeout / 2):
             with pytest.raises(UserError) as caught:
                 await running.train(plan, Newer(**spec.model_dump()), tmp_path, lambda _: None)
         assert str(caught.value).startswith(
@@ -144,12 +144,12 @@ async def test_outcome_of_an_earlier_attempt_is_ignored(tmp_path: Path) -> None:
         documents = running.host.coordinator.documents
         waiting = asyncio.create_task(running.train(plan, spec, tmp_path, lambda _: None))
         path = f"/local/1/outcomes/{plan.run}"
-        async with asyncio.timeout(5.0):
+        async with asyncio.timeout(30.0):
             while await documents.get(f"/local/1/config/{plan.run}") is None:
                 await asyncio.sleep(0.01)
         outcome = {"status": "failed", "error": "lost shard-9", "attempt": 2}
         await documents.put(path, outcome)
-        async with asyncio.timeout(5.0):
+        async with asyncio.timeout(30.0):
             while await documents.get(path) is not None:  # the leader deletes it
                 await asyncio.sleep(0.01)
         assert not waiting.done()

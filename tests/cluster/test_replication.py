@@ -45,9 +45,10 @@ async def start_shard(running: Cluster, name: str) -> AsyncExitStack:
     return life
 
 
-def is_fully_replicated(running: Cluster) -> bool:
-    """Return True if every slice has two replicas."""
-    return all(len(chain.members) == 2 for chain in running.host.view.map.chains)
+def is_fully_replicated(running: Cluster, dead: str | None = None) -> bool:
+    """Return True if every slice has two replicas, neither of them on the shard ``dead``."""
+    names = ({one.name for one in chain.members} for chain in running.host.view.map.chains)
+    return all(len(holders) == 2 and dead not in holders for holders in names)
 
 
 def cut_link(source: Peer, target: Peer, kind: type = object) -> None:
@@ -89,7 +90,7 @@ async def test_pushes_apply_exactly_once_while_all_shards_are_replaced() -> None
             await shards.pop(0).aclose()
             await pushing
             shards.append(await start_shard(running, f"shard-{SHARDS + life}"))
-            await until(lambda: is_fully_replicated(running), 30.0)
+            await until(partial(is_fully_replicated, running, f"shard-{life}"))
         assert (await table.pull() == -SHARDS * PUSHES).all()
         while shards:
             await shards.pop().aclose()

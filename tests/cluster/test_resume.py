@@ -73,7 +73,7 @@ async def train_with_checkpoints(
         pytest.param(
             {"mode": "average", "train__local_steps": 3}, id="average", marks=pytest.mark.long
         ),
-        pytest.param(PERSISTENT, id="pretraining"),
+        pytest.param(PERSISTENT, id="pretraining", marks=pytest.mark.long),
     ],
 )
 async def test_resumed_bsp_run_is_bit_identical(tmp_path: Path, changes: dict[str, Any]) -> None:
@@ -115,6 +115,7 @@ async def test_resumed_bsp_run_is_bit_identical(tmp_path: Path, changes: dict[st
                 "train__batch_size": 32,
             },
             id="asp-delta",
+            marks=pytest.mark.long,
         ),
     ],
 )
@@ -166,7 +167,7 @@ async def test_resume_supersedes_an_attempt_that_died_before_its_first_checkpoin
         dead = spec.model_copy(update={"driver": ("dead", 1)})
         host = running.host
         await host.coordinator.records.put_config(dead.name, dead.model_dump(mode="json"))
-        assert await host.view.changes.until(lambda: host.view.map.default_run is not None, 5.0)
+        assert await host.view.changes.until(lambda: host.view.map.default_run is not None, 30.0)
         client = CaptureClient(
             host.pool, host.maps, dead.table_name, dead.attempt, host.me, timeout=5.0
         )

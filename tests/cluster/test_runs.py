@@ -34,7 +34,7 @@ async def test_cluster_executes_consecutive_runs(tmp_path: Path) -> None:
             assert (result.status, result.examples) == ("done", 1438)
             assert len(weights) == plan.task.model.size
         for peer in running.peers:
-            await peer.view.changes.until(lambda peer=peer: not peer.view.map.tables, 5.0)
+            await peer.view.changes.until(lambda peer=peer: not peer.view.map.tables, 30.0)
             assert not peer.store.tables, "slices of finished runs must be freed"
         await until(lambda: all(peer.runs.last_document() for peer in running.peers))
         seen = [peer._status.document() for peer in running.peers]
@@ -58,7 +58,7 @@ async def test_orphaned_run_does_not_block_the_next(tmp_path: Path) -> None:
             orphan = spec.model_copy(update={"driver": tuple(driver.me)})
             await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
             view = running.host.view
-            assert await view.changes.until(lambda: view.map.default_run is not None, 5.0)
+            assert await view.changes.until(lambda: view.map.default_run is not None, 30.0)
         plan = plan_of(recipe_of(train__epochs=1))
         spec = plan.spec(workers=2, min_workers=2, min_shards=2)
         result, _ = await running.train(plan, spec, tmp_path, lambda _: None)
@@ -141,8 +141,8 @@ async def test_orphaned_run_is_withdrawn_after_recovery_timeout() -> None:
         async with driver.running():
             orphan = spec.model_copy(update={"driver": tuple(driver.me), "recovery_timeout": 0.5})
             await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
-            assert await view.changes.until(lambda: view.map.default_run is not None, 5.0)
-        assert await view.changes.until(lambda: view.map.default_run is None, 10.0)
+            assert await view.changes.until(lambda: view.map.default_run is not None, 30.0)
+        assert await view.changes.until(lambda: view.map.default_run is None, 30.0)
         assert await running.host.coordinator.records.configs() == {}
 
 
@@ -151,7 +151,7 @@ async def test_worker_survives_withdrawal_of_the_run_it_is_preparing(tmp_path: P
 
     def wait(compute: Compute) -> Compute:
         preparing.set()
-        assert withdrawn.wait(10.0)
+        assert withdrawn.wait(60.0)
         return compute
 
     async with cluster(both=1, wrap={"peer-0": wait}) as running:
@@ -160,11 +160,11 @@ async def test_worker_survives_withdrawal_of_the_run_it_is_preparing(tmp_path: P
         coordinator = running.host.coordinator
         early = spec.model_copy(update={"name": "early", "driver": tuple(running.host.me)})
         await coordinator.records.put_config(early.name, early.model_dump(mode="json"))
-        assert await asyncio.to_thread(preparing.wait, 10.0)
+        assert await asyncio.to_thread(preparing.wait, 60.0)
         await coordinator.records.delete_config(early.name)
         for peer in (running.host, *running.peers):
             seen = peer.view
-            assert await seen.changes.until(lambda seen=seen: seen.map.default_run is None, 5.0)
+            assert await seen.changes.until(lambda seen=seen: seen.map.default_run is None, 30.0)
         withdrawn.set()
         result, _ = await running.train(plan, spec, tmp_path, lambda _: None)
         assert (result.status, result.examples) == ("done", 1438)

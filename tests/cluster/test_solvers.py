@@ -50,7 +50,12 @@ async def solve(
 
 
 @pytest.mark.parametrize(
-    "solver", ["lbfgs", "cg", pytest.param("line_gradient_descent", marks=pytest.mark.long)]
+    "solver",
+    [
+        "lbfgs",
+        pytest.param("cg", marks=pytest.mark.long),
+        pytest.param("line_gradient_descent", marks=pytest.mark.long),
+    ],
 )
 async def test_solver_is_bit_identical_on_any_topology(tmp_path: Path, solver: str) -> None:
     alone, weights = await solve(tmp_path / "1", 1, 1, solver=solver, epochs=20)
@@ -71,7 +76,11 @@ async def test_solver_iterates_over_minibatches(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "minibatches", [{"batch_size": 1438}, {"batch_size": 500, "local_steps": 7}]
+    "minibatches",
+    [
+        pytest.param({"batch_size": 1438}, marks=pytest.mark.long),
+        {"batch_size": 500, "local_steps": 7},
+    ],
 )
 async def test_stopped_run_resumes_bit_identically(
     tmp_path: Path, minibatches: dict[str, int]
@@ -134,15 +143,17 @@ async def test_resuming_a_finished_run_only_evaluates(
     [
         # The line search accepts no step in the second pass.
         ({"train__epochs": 2}, {"train__epochs": 9}, {"batch_size": 1438}),
-        (
+        pytest.param(
             {"train__epochs": 7, "early_stopping__patience": 1},
             {"train__epochs": 14, "early_stopping__patience": 1},
             {"batch_size": 500, "local_steps": 7},
+            marks=pytest.mark.long,
         ),
-        (
+        pytest.param(
             {"train__epochs": 500, "early_stopping__max_seconds": 0.05},
             {"train__epochs": 30, "early_stopping__max_seconds": 60.0},
             {"batch_size": 1438},
+            marks=pytest.mark.long,
         ),
     ],
     ids=["no accepted step", "minibatch boundary", "time limit"],
@@ -179,7 +190,7 @@ async def test_resume_with_higher_limits_matches_an_uninterrupted_run(
     )
 
 
-@pytest.mark.parametrize("stopped", [True, False])
+@pytest.mark.parametrize("stopped", [True, pytest.param(False, marks=pytest.mark.long)])
 async def test_run_ending_without_workers_keeps_the_best_iterate(
     tmp_path: Path, stopped: bool
 ) -> None:

@@ -31,9 +31,9 @@ class Steps:
             self.done[name] = self.done.get(name, 0) + 1
             self._changed.notify_all()
 
-    def wait_for(self, name: str, number: int) -> None:
+    def wait_for(self, name: str, number: int, seconds: float = MAX_WAIT) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: self.done.get(name, 0) >= number, MAX_WAIT)
+            self._changed.wait_for(lambda: self.done.get(name, 0) >= number, seconds)
 
 
 def slowed(lead: int) -> dict[str, Callable[[Compute], Compute]]:
@@ -83,7 +83,7 @@ async def test_next_pull_overlaps_computation(tmp_path: Path, consistency: str) 
         def before() -> None:
             # This step's weights are already pulled, so one more pull is the prefetch.
             wanted = len(seen) + 2
-            pulls.wait_for("pull", wanted)
+            pulls.wait_for("pull", wanted, 30.0)
             seen.append(pulls.done.get("pull", 0) >= wanted)
 
         return Wrapped(inner, before, lambda: None)

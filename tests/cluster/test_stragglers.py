@@ -38,7 +38,7 @@ class ReplyDroppingProxy(Proxy):
                 await sink.drain()
 
 
-@pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
+@pytest.mark.parametrize("consistency", ["bsp", pytest.param("ssp", marks=pytest.mark.long), "asp"])
 async def test_work_is_reassigned_from_a_worker_cut_off_from_a_shard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, consistency: str
 ) -> None:

@@ -200,7 +200,7 @@ async def test_a_dropped_table_frees_its_memory_and_is_unknown_to_all() -> None:
                 UnknownTable, match="no table 't' in the cluster; existing tables: none"
             ):
                 await call()
-        async with asyncio.timeout(5.0):
+        async with asyncio.timeout(30.0):
             while any(ref() is not None for ref in held):
                 await asyncio.sleep(0.01)
         again = await client.create_table(

@@ -13,7 +13,7 @@ from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from tests.harness.cluster import recipe_of, train
 
 
-@pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
+@pytest.mark.parametrize("consistency", ["bsp", pytest.param("ssp", marks=pytest.mark.long), "asp"])
 async def test_early_stopping(tmp_path: Path, consistency: str) -> None:
     recipe = recipe_of(
         consistency=consistency,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -112,7 +113,7 @@ async def test_vectors_survive_failover_with_exactly_once_requests() -> None:
                         drop=[previous_sum(total)],
                     )
                 shards.append(await start_shard(running, f"shard-{3 + generation}"))
-                await until(lambda: is_fully_replicated(running), 30.0)
+                await until(partial(is_fully_replicated, running, f"shard-{generation}"))
             assert (await vectors.get(f"sum {total}") == total).all()
             assert (await table.pull() == total).all()
         while shards:
@@ -182,7 +183,7 @@ def quadratic_grad(x: Doubles) -> Doubles:
     ("function", "grad", "method", "size"),
     [
         # Conjugate gradient only reaches 1e-4 here: it needs more precision than float32.
-        (rosen, rosen_der, Lbfgs(), 10),
+        pytest.param(rosen, rosen_der, Lbfgs(), 10, marks=pytest.mark.long),
         (quadratic, quadratic_grad, Lbfgs(), 20),
         (quadratic, quadratic_grad, ConjugateGradient(20), 20),
     ],

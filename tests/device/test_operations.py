@@ -31,7 +31,10 @@ PLANES = (19, 7, 13, 11)
 MANY_PLANES = (19, 31, 13, 11)
 
 
-@pytest.fixture(scope="module", params=["cpu", "cpu with the kernels for GPUs"])
+@pytest.fixture(
+    scope="module",
+    params=["cpu", pytest.param("cpu with the kernels for GPUs", marks=pytest.mark.long)],
+)
 def engines(request: pytest.FixtureRequest) -> Iterator[list[OpenCLEngine]]:
     results = next((info for info in devices() if info.type == "cpu"), None)
     if results is None:

@@ -74,7 +74,7 @@ def final_weights(output: Path) -> Floats:
     return read_model(model).weights if model.exists() else aligned(0)
 
 
-async def until(condition: Callable[[], bool], seconds: float = 8.0) -> None:
+async def until(condition: Callable[[], bool], seconds: float = 30.0) -> None:
     """Poll until ``condition()`` is true; raise `TimeoutError` after ``seconds``."""
     async with asyncio.timeout(seconds):
         while not condition():

@@ -17,7 +17,9 @@ SLACK = 0.3
 def on_every_backend(
     scenario: Callable[[Cluster], Awaitable[None]],
 ) -> Callable[[str, pytest.FixtureRequest], None]:
-    @pytest.mark.parametrize("backend", [*RUNNERS, "zookeeper", "ensemble", "proxied"])
+    ensemble = pytest.param("ensemble", marks=pytest.mark.long)  # three more Java processes
+
+    @pytest.mark.parametrize("backend", [*RUNNERS, "zookeeper", ensemble, "proxied"])
     def test(backend: str, request: pytest.FixtureRequest) -> None:
         if backend in RUNNERS:
             RUNNERS[backend](scenario)

@@ -28,6 +28,8 @@ LONG_TIMEOUT = 900.0
 # A main thread stuck inside a C call cannot run signal handlers; exit after these extra seconds.
 HARD_TIMEOUT_MARGIN = 30.0
 MAX_WORKERS = 5
+# Seconds for a process to exit after its test. A peer that is still importing notices nothing.
+EXIT_TIMEOUT = 20.0
 # Inherited by every process that the tests start, so that reparented orphans can be found.
 SESSION_VARIABLE = "PARAMSERVER_TEST_SESSION"
 # These legitimately live as long as the test process.
@@ -60,6 +62,22 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_xdist_auto_num_workers() -> int:
     """Return the worker count for ``-n auto``: cores plus one, because many tests mostly wait."""
     return min(len(os.sched_getaffinity(0)) + 1, MAX_WORKERS)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide the imported modules and the collected tests from the garbage collector.
+
+    They live until exit. Scanning them would stall each full collection for a third of a second,
+    and for longer under load, which is enough to miss the heartbeats of an in-process cluster.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -257,9 +275,9 @@ def _command(pid: int) -> str:
 
 
 def _fail_on_leaks(pids: set[int]) -> None:
-    """Give the processes two seconds to exit; kill the remaining ones and fail, listing them."""
+    """Give the processes `EXIT_TIMEOUT` to exit; kill the remaining ones and fail, listing them."""
     leaked = []
-    deadline = time.monotonic() + 2.0
+    deadline = time.monotonic() + EXIT_TIMEOUT
     for pid in sorted(pids):
         try:
             command = _command(pid)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import select
@@ -9,7 +10,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,26 @@ ROOT = Path(__file__).resolve().parents[2]
 THROTTLE_PATH = str(ROOT / "tests/harness/throttled")
 """A PYTHONPATH entry that makes workers sleep after each gradient."""
 SLOW_WORKERS = {"PYTHONPATH": os.pathsep.join([THROTTLE_PATH, str(ROOT)])}
-"""Environment for a run that must not end before a test has disturbed it, on any device."""
+"""Environment that throttles a run on any device."""
 THROTTLED_ENV = {**SLOW_WORKERS, "PARAMSERVER_DEVICE__SELECT": "numpy"}
 """Environment for a long run that a test only observes; it keeps CPU usage low."""
+
+
+class Hold:
+    """Keeps a throttled run from ending before a test has disturbed it.
+
+    Start the run with `env` as well as `SLOW_WORKERS` or `THROTTLED_ENV`. After ``gradients``
+    gradients, each worker slows to a crawl. After `release`, it runs at full speed.
+    """
+
+    def __init__(self, directory: Path, gradients: int) -> None:
+        self._file = directory / "hold"
+        self._file.touch()
+        self.env = {"HOLD_FILE": str(self._file), "HOLD_AFTER": str(gradients)}
+
+    def release(self) -> None:
+        """Let the run finish."""
+        self._file.unlink()
 
 
 def environment(**changes: str) -> dict[str, str]:
@@ -78,14 +96,7 @@ class Running:
 
     def children(self) -> dict[str, int]:
         """Return the PIDs of the peers that this command started, by name."""
-        found = {}
-        directory = Path(f"/proc/{self.process.pid}/task")
-        for children in directory.glob("*/children"):
-            for pid in children.read_text().split():
-                words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-                if b"--name" in words:
-                    found[words[words.index(b"--name") + 1].decode()] = int(pid)
-        return found
+        return peers_of(self.process.pid)
 
     def wait_until(self, condition: Callable[[], bool], seconds: float = 60.0) -> None:
         """Wait until ``condition()`` is true; fail if the command exits first or time runs out."""
@@ -94,7 +105,7 @@ class Running:
         try:
             while not condition():
                 ended, _, _ = select.select([handle], [], [], 0.05)
-                assert not ended, f"the command exited early: {self.stderr}"
+                assert not ended or condition(), f"the command exited early: {self.stderr}"
                 assert time.monotonic() < end, f"timed out after {seconds} s: {self.stderr}"
         finally:
             os.close(handle)
@@ -108,6 +119,36 @@ class Running:
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the command, but not to its children."""
         self.process.send_signal(number)
+
+
+def children_of(pid: int) -> dict[int, list[str]]:
+    """Return the command line of each child of a process, by PID, except of those that just exit."""
+    children = []
+    for listed in Path(f"/proc/{pid}/task").glob("*/children"):
+        with contextlib.suppress(OSError):
+            children += listed.read_text().split()
+    found = {}
+    for child in children:
+        with contextlib.suppress(OSError):
+            words = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
+            found[int(child)] = [os.fsdecode(word) for word in words]
+    return found
+
+
+def peers_of(pid: int) -> dict[str, int]:
+    """Return the peers that a process started, by name."""
+    return {
+        words[words.index("--name") + 1]: child
+        for child, words in children_of(pid).items()
+        if "--name" in words
+    }
+
+
+def signal_all(pids: Iterable[int], number: signal.Signals) -> None:
+    """Signal the processes that still exist; peers die with their launcher."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 def wait_for_exit(pids: list[int], seconds: float) -> list[int]:

@@ -33,7 +33,7 @@ from paramserver.wire.registry import RequestMessage, decode, encode, message
 SECRET = b"a secret for tests"
 ME = Identity("north", "shard-1", 1)
 YOU = Identity("north", "worker-1", 2, "client")
-SECONDS = 10.0
+SECONDS = 30.0
 
 
 def _loops() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
@@ -50,7 +50,20 @@ LOOPS = _loops()
 
 def both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Run an async test on asyncio and on uvloop; fail on leaked tasks or unhandled errors."""
+    return _on_loops(test, list(LOOPS))
 
+
+def both_loops_slow(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Like `both_loops`, for a test that takes seconds: it is `long` except on the peers' loop."""
+    *others, preferred = LOOPS
+    return _on_loops(
+        test, [*(pytest.param(name, marks=pytest.mark.long) for name in others), preferred]
+    )
+
+
+def _on_loops(
+    test: Callable[..., Coroutine[Any, Any, None]], names: list[Any]
+) -> Callable[..., None]:
     @functools.wraps(test)
     def run(loop_name: str, **fixtures: Any) -> None:
         left: list[dict[str, Any]] = []
@@ -58,7 +71,7 @@ def both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., 
         async def guarded() -> None:
             loop = asyncio.get_running_loop()
             loop.set_exception_handler(lambda _, context: left.append(context))
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(3 * SECONDS):
                 await test(**fixtures)
             me = asyncio.current_task()
             await until(lambda: asyncio.all_tasks() == {me})
@@ -73,7 +86,7 @@ def both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., 
         parameters=[*signature.parameters.values(), name]
     )
     del run.__wrapped__  # type: ignore[attr-defined]
-    return pytest.mark.parametrize("loop_name", list(LOOPS))(run)
+    return pytest.mark.parametrize("loop_name", names)(run)
 
 
 async def until(condition: Callable[[], bool], seconds: float = SECONDS) -> None:
@@ -206,22 +219,22 @@ def framed(
 
 def signed(mac: FrameMac, data: bytes) -> bytes:
     """Sign each frame in ``data``, preserving deliberate corruption and trailing garbage."""
-    found = b""
-    while len(data) >= HEADER_SIZE:
+    found, rest = bytearray(), memoryview(data)
+    while len(rest) >= HEADER_SIZE:
         try:
-            header = parse_header(data[:HEADER_SIZE], Limits())
+            header = parse_header(bytes(rest[:HEADER_SIZE]), Limits())
         except (ProtocolError, VersionMismatch):
             break
         begin = HEADER_SIZE + header.meta
         end = begin + header.body
-        meta = data[HEADER_SIZE:begin]
-        body = [memoryview(data)[begin:end]] if header.flags & Flags.CHECKED_BODY else []
+        meta = bytes(rest[HEADER_SIZE:begin])
+        body = [rest[begin:end]] if header.flags & Flags.CHECKED_BODY else []
         damage = header.checksum ^ compute_checksum(meta, body)
         whole = parse_header(mac.serialize(*header[:4], meta, header.body, body), Limits())
         header = header._replace(checksum=whole.checksum ^ damage)
-        found += header.serialize() + data[HEADER_SIZE:end]
-        data = data[end:]
-    return found + data
+        found += header.serialize() + rest[HEADER_SIZE:end]
+        rest = rest[end:]
+    return bytes(found + rest)
 
 
 class Raw:

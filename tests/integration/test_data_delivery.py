@@ -16,7 +16,7 @@ import pytest
 
 from tests.harness.machines import NEAR_ADDRESS, two_machines
 from tests.harness.minio import BUCKET, Minio
-from tests.harness.process import THROTTLED_ENV, Running, run, wait_for_exit
+from tests.harness.process import THROTTLED_ENV, Running, run, signal_all, wait_for_exit
 
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(400)]
 
@@ -117,8 +117,7 @@ def test_run_from_s3_survives_kills_and_the_loss_of_its_cache(
         with Running("nodes", *arguments, *often, cwd=tmp_path, **THROTTLED_ENV) as running:
             running.wait_until(lambda: bool(checkpoints() - before), 200)
             pids = [running.process.pid, *running.children().values()]
-            for pid in pids:
-                os.kill(pid, signal.SIGKILL)
+            signal_all(pids, signal.SIGKILL)
             assert wait_for_exit(pids, 10.0) == []
         assert not (tmp_path / "run/model.safetensors").exists()
 

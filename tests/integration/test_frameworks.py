@@ -49,7 +49,7 @@ def cluster(tmp_path: Path) -> Iterator[tuple[str, dict[str, Running]]]:
         (address,) = re.findall(r"--join ([\d.:]+)", coordinator.stderr)
         shards = {name: start(name, "--join", address) for name in ("shard-1", "shard-2")}
         for shard in shards.values():
-            shard.wait_until(lambda shard=shard: "127.0.0.1:" in shard.stderr)
+            shard.wait_until(lambda shard=shard: "listening on" in shard.stderr)
         yield address, shards
 
 

@@ -31,7 +31,7 @@ def test_local_run_needs_no_ipv4(tmp_path: Path) -> None:
     with Running(
         *("nodes", *arguments, "--set", "cluster.host=::1"), cwd=tmp_path, prefix=ipv6_machine()
     ) as training:
-        code, result = training.finish(60)
+        code, result = training.finish()
         assert (code, result["status"]) == (0, "done"), training.stderr
         assert "status page: http://[::1]:" in training.stderr
 

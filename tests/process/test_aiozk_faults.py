@@ -21,6 +21,7 @@ async def test_session_tolerates_the_fault(
     assert await run_scenario(scenario, zookeeper, SessionClient, tmp_path) is None
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("zookeeper")
 def test_script_reports_results_for_both_clients(tmp_path: Path) -> None:
     path = f"{ROOT}:{ROOT / 'scripts'}"

@@ -38,6 +38,6 @@ def test_one_worker_per_device_runs_until_the_command_is_stopped(tmp_path: Path)
             os.kill(children["box-cpu0"], signal.SIGTERM)
             workers.wait_until(lambda: "still running: box-cpu1" in workers.stderr)
             workers.signal(signal.SIGTERM)
-            assert workers.process.wait(30) == -signal.SIGTERM
+            assert workers.process.wait(60) == -signal.SIGTERM
             assert workers.stderr.count("shutting down gracefully: SIGTERM") == 2
-            assert not wait_for_exit([*children.values()], 5)
+            assert not wait_for_exit([*children.values()], 30.0)

@@ -40,10 +40,18 @@ def fails(code: int, *arguments: str, cwd: Path, **env: str) -> str:
     ("arguments", "expected"),
     [
         (["digitz"], "digits"),
-        (["digits", "--set", "train.learning_rate=-1"], "train.learning_rate"),
+        pytest.param(
+            ["digits", "--set", "train.learning_rate=-1"],
+            "train.learning_rate",
+            marks=pytest.mark.long,
+        ),
         (["digits", "--device", "abacus"], "abacus"),
-        (["nowhere.toml"], "nowhere.toml: no such file"),
-        (["digits", "--join", "nowhere"], "--join nowhere: write it as host:port"),
+        pytest.param(["nowhere.toml"], "nowhere.toml: no such file", marks=pytest.mark.long),
+        pytest.param(
+            ["digits", "--join", "nowhere"],
+            "--join nowhere: write it as host:port",
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_invalid_argument_is_reported(tmp_path: Path, arguments: list[str], expected: str) -> None:
@@ -99,7 +107,7 @@ def test_missing_mnist_error_names_both_remedies(tmp_path: Path) -> None:
     empty.mkdir()
     line = fails(
         2,
-        *("train", "mnist", "--json"),
+        *("train", "mnist", "--json", "--device", "numpy"),
         cwd=tmp_path,
         PARAMSERVER_DATA=str(empty),
         XDG_CACHE_HOME=str(tmp_path / "cache"),
@@ -109,6 +117,7 @@ def test_missing_mnist_error_names_both_remedies(tmp_path: Path) -> None:
     assert not (tmp_path / "runs").exists(), "a run that never started must leave no files"
 
 
+@pytest.mark.long
 def test_truncated_file_is_reported(tmp_path: Path, data_dir: Path) -> None:
     directory = tmp_path / "mnist"
     shutil.copytree(data_dir / "mnist", directory)
@@ -120,19 +129,28 @@ def test_truncated_file_is_reported(tmp_path: Path, data_dir: Path) -> None:
     assert "t10k-images-idx3-ubyte" in line
 
 
-def test_invalid_csv_cell_is_reported_with_its_line(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "output",
+    [
+        pytest.param("new/directory", marks=pytest.mark.long),
+        pytest.param("kept", marks=pytest.mark.long),
+        "not/../kept",
+    ],
+)
+def test_invalid_csv_cell_is_reported_with_its_line(tmp_path: Path, output: str) -> None:
     (tmp_path / "mine.csv").write_text("a,b,label\n1,2,0\n3,inf,1\n")
     (tmp_path / "mine.toml").write_text(
         '[model]\nlayers = [{units = 4}, {}]\n[data]\npath = "mine.csv"\n'
     )
     (tmp_path / "kept").mkdir()
     (tmp_path / "kept" / "notes.txt").touch()
-    for output in ("new/directory", "kept", "not/../kept"):
-        line = fails(2, "train", "mine.toml", "--json", "--output", output, cwd=tmp_path)
-        assert "mine.csv" in line
-        assert "3" in line
-        assert {path.name for path in tmp_path.iterdir()} == {"kept", "mine.csv", "mine.toml"}
-        assert [path.name for path in (tmp_path / "kept").iterdir()] == ["notes.txt"]
+    line = fails(
+        2, "train", "mine.toml", "--json", "--device=numpy", "--output", output, cwd=tmp_path
+    )
+    assert "mine.csv" in line
+    assert "3" in line
+    assert {path.name for path in tmp_path.iterdir()} == {"kept", "mine.csv", "mine.toml"}
+    assert [path.name for path in (tmp_path / "kept").iterdir()] == ["notes.txt"]
 
 
 def test_port_in_use_is_reported(tmp_path: Path) -> None:
@@ -150,12 +168,14 @@ def test_port_in_use_is_reported(tmp_path: Path) -> None:
         assert "choose another port for --listen" in done.stderr
 
 
+@pytest.mark.long  # test_devices.py checks the same error
 def test_no_device_says_what_to_install(tmp_path: Path) -> None:
     line = fails(3, "train", "digits", "--json", cwd=tmp_path, POCL_DEVICES="none")
     assert "pyopencl[pocl]" in line
     assert "numpy" in line
 
 
+@pytest.mark.long
 def test_worker_with_an_unknown_device_exits_with_code_3(tmp_path: Path) -> None:
     done = run("nodes", "start", "--join", "127.0.0.1:1", "--device", "abacus", cwd=tmp_path)
     assert done.returncode == 3
@@ -187,30 +207,30 @@ def test_peer_survives_a_wrong_secret_and_garbage(tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / name).write_text(name * 20)
         (tmp_path / name).chmod(0o600)
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
-    arguments = ["start", "--embedded", "--listen", address, "--secret-file", "one"]
+    arguments = ["start", "--embedded", "--listen", "127.0.0.1:0", "--secret-file", "one"]
     with Running(
         "paramserver", *arguments, "--set", "device.select=numpy", cwd=tmp_path
     ) as running:
         running.wait_until(lambda: "others join" in running.stderr)
+        (address,) = re.findall(r"--join (\S+);", running.stderr)
         join = ["start", "--join", address, "--device", "numpy", "--secret-file"]
         assert "secret" in fails(3, *join, "two", cwd=tmp_path)
         host, port = address.split(":")
         for garbage in (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", os.urandom(4096), b"PS\x01" * 1000):
-            with socket.create_connection((host, int(port)), 5) as raw:
-                raw.settimeout(10)
+            with (
+                socket.create_connection((host, int(port)), 30) as raw,
+                contextlib.suppress(ConnectionResetError),  # if it closes with input unread
+            ):
                 raw.sendall(garbage)
                 while raw.recv(4096):
                     pass
         with Running("nodes", *join, "one", cwd=tmp_path) as worker:
             worker.wait_until(lambda: "listening on" in worker.stderr)
             worker.process.terminate()
-            worker.process.wait(10)
+            worker.process.wait(60)
         assert running.process.poll() is None
         running.process.terminate()
-        running.process.wait(10)
+        running.process.wait(60)
 
 
 def test_status_page_connections_do_not_exhaust_file_descriptors(tmp_path: Path) -> None:
@@ -222,14 +242,14 @@ def test_status_page_connections_do_not_exhaust_file_descriptors(tmp_path: Path)
         address = re.findall(r"--join (\S+);", running.stderr)[0]
         with contextlib.ExitStack() as connections:
             for _ in range(400):
-                connections.enter_context(socket.create_connection((host, int(page)), 5))
+                connections.enter_context(socket.create_connection((host, int(page)), 30))
             done = run("paramserver", "config", "get", "--join", address, cwd=tmp_path)
             assert done.returncode == 0, done.stderr + running.stderr
             assert "has no runs" in done.stderr
-            with urllib.request.urlopen(f"http://{host}:{page}/livez", timeout=5) as answer:
+            with urllib.request.urlopen(f"http://{host}:{page}/livez", timeout=30) as answer:
                 assert answer.read() == b"ok\n"
         running.process.terminate()
-        running.process.wait(10)
+        running.process.wait(60)
 
 
 def test_non_loopback_address_requires_a_secret(tmp_path: Path) -> None:

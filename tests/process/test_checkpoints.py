@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,7 +17,15 @@ from nodes.models.file import read_model
 from nodes.recipe.loading import load_recipe
 from paramserver.checkpoint.files import load_latest
 from tests.harness.cluster import train_reference
-from tests.harness.process import SLOW_WORKERS, THROTTLED_ENV, Running, run, wait_for_exit
+from tests.harness.process import (
+    SLOW_WORKERS,
+    THROTTLED_ENV,
+    Hold,
+    Running,
+    run,
+    signal_all,
+    wait_for_exit,
+)
 
 DIGITS = ["train", "digits", "--json", "--set", "train.microbatches=4"]
 TOPOLOGIES = (
@@ -30,10 +39,9 @@ TOPOLOGIES = (
 def kill_all(running: Running) -> None:
     """Kill the launcher and its peers, all by SIGKILL."""
     pids = [running.process.pid, *running.children().values()]
-    for pid in pids:
-        os.kill(pid, signal.SIGKILL)
+    signal_all(pids, signal.SIGKILL)
     running.process.wait()
-    assert wait_for_exit(pids[1:], 3.0) == []
+    assert wait_for_exit(pids[1:], 30.0) == []
 
 
 def kill_and_resume(tmp_path: Path, seed: int, kills: int, epochs: int, max_delay: float) -> None:
@@ -64,14 +72,31 @@ def kill_and_resume(tmp_path: Path, seed: int, kills: int, epochs: int, max_dela
                 )
         if made.is_dir() and any(made.glob("[!.]*")):
             command = ["train", "--json", "--resume", "killed", *frequent]
+    check_undisturbed(tmp_path, result, epochs)
+
+
+def check_undisturbed(tmp_path: Path, result: dict[str, Any], epochs: int) -> None:
+    """Check that the run in ``killed`` ended as one that was never killed does."""
+    assert result["status"] == "done"
     assert (result["epochs"], result["examples"]) == (epochs, epochs * 1438)
     weights = read_model(tmp_path / "killed" / "model.safetensors").weights
     alone = train_reference(load_recipe("digits", flags={"train.epochs": epochs}).config, 4)
     assert weights.tobytes() == alone.tobytes()
 
 
-def test_killed_run_resumes_bit_identically_on_another_topology(tmp_path: Path, seed: int) -> None:
-    kill_and_resume(tmp_path, seed, kills=1, epochs=8, max_delay=0.1)
+def test_killed_run_resumes_bit_identically_on_another_topology(tmp_path: Path) -> None:
+    hold, epochs = Hold(tmp_path, gradients=100), 4
+    first = (*DIGITS, "--epochs", str(epochs), "--output", "killed", "--peers", "2")
+    often, saved = ("--set", "checkpoint.every=0.2"), "killed/checkpoints/[!.]*"
+    with Running("nodes", *first, *often, cwd=tmp_path, **SLOW_WORKERS, **hold.env) as running:
+        running.wait_until(lambda: "step" in running.stderr)
+        early = {*tmp_path.glob(saved)}
+        running.wait_until(lambda: bool({*tmp_path.glob(saved)} - early))
+        kill_all(running)
+    assert 0 < load_latest(tmp_path / "killed", print).step < epochs * 45
+    done = run("nodes", "train", "--json", "--resume", "killed", "--peers", "1", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    check_undisturbed(tmp_path, json.loads(done.stdout), epochs)
 
 
 @pytest.mark.long
@@ -85,7 +110,7 @@ def test_sigterm_to_the_last_replica_checkpoints_the_run(tmp_path: Path) -> None
     with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "step" in running.stderr)
         os.kill(running.children()["peer-0"], signal.SIGTERM)
-        code, result = running.finish(20)
+        code, result = running.finish()
         said = running.stderr
     assert (code, result["status"]) == (75, "stopped"), said
     assert "peer-0, which holds slices, is leaving" in result["stopped_because"]
@@ -102,7 +127,7 @@ def test_sigterm_hands_off_slices(tmp_path: Path) -> None:
         running.wait_until(lambda: "3 workers" in running.stderr)
         leaver = running.children()["peer-0"]  # holds the first slices and the scheduler
         os.kill(leaver, signal.SIGTERM)
-        assert wait_for_exit([leaver], 20.0) == []
+        assert wait_for_exit([leaver], 30.0) == []
         code, result = running.finish()
     assert (code, result["status"]) == (0, "done"), running.stderr
     assert (result["examples"], result["repeated_examples"]) == (8 * 1438, 0)
@@ -126,19 +151,22 @@ def test_copied_checkpoint_includes_its_best_model(tmp_path: Path) -> None:
     assert f"continue with --resume {directory}" in twice.stderr
 
 
+@pytest.mark.long  # tests/cluster/test_drain.py covers the drain
 def test_sigterm_shuts_a_worker_down_gracefully(tmp_path: Path) -> None:
     arguments = [
-        *("train", "digits", "--json", "--consistency", "asp", "--epochs", "30"),
-        *("--shards", "1", "--workers", "2", "--device", "numpy"),
+        *("train", "digits", "--json", "--consistency", "asp", "--epochs", "10"),
+        *("--shards", "1", "--workers", "2"),
     ]
-    with Running("nodes", *arguments, cwd=tmp_path) as running:
+    hold = Hold(tmp_path, gradients=50)
+    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
         running.wait_until(lambda: "2 workers" in running.stderr)
         leaver = running.children()["worker-1"]
         os.kill(leaver, signal.SIGTERM)
-        assert wait_for_exit([leaver], 10.0) == []
+        assert wait_for_exit([leaver], 30.0) == []
+        hold.release()
         code, result = running.finish()
     assert (code, result["status"]) == (0, "done")
-    assert result["examples"] == 30 * 1438
+    assert result["examples"] == 10 * 1438
     assert result["repeated_examples"] == 0
 
 
@@ -148,7 +176,8 @@ def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
     assert none.returncode == 3
     assert "no local run in progress" in none.stderr
     arguments = ["train", "digits", "--epochs", "100000", "--json", "--peers", "1"]
-    with Running("nodes", *arguments, cwd=tmp_path, **env, **THROTTLED_ENV) as running:
+    idle = {**THROTTLED_ENV, **Hold(tmp_path, gradients=50).env}  # leaves the CPU to the commands
+    with Running("nodes", *arguments, cwd=tmp_path, **env, **idle) as running:
         running.wait_until(lambda: "step" in running.stderr)
         seen = json.loads(run("paramserver", "status", "--json", cwd=tmp_path, **env).stdout)
         roles = {peer["name"]: len(peer["roles"]) for peer in seen["peers"]}
@@ -172,7 +201,8 @@ def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
             assert done.returncode == code, done.stderr
             assert done.stderr.count("\n") == 1
         running.signal(signal.SIGTERM)
-        running.finish(20)
+        code, result = running.finish()
+    assert (code, result["status"]) == (-signal.SIGTERM, "stopped")
     done = run(
         *("nodes", "train", "--resume", str(directory), "--set", "train.optimizer=adam", "--json"),
         cwd=tmp_path,

@@ -43,6 +43,7 @@ def test_run_on_a_cpu_unknown_to_the_compiler(tmp_path: Path) -> None:
     assert f"for {HOST_LEVEL}" in result["device"]
 
 
+@pytest.mark.long
 @needs_pip_pocl
 def test_native_target_failure_shows_the_compiler_error(tmp_path: Path) -> None:
     done = run(
@@ -169,16 +170,26 @@ def test_driver_crash_during_discovery_is_reported(
     probe.check_drivers(pytest.fail)  # cached
 
 
+def test_probe_of_a_hanging_driver_times_out(
+    cpu: DeviceInfo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(probe, "PROBE_TIMEOUT", 0.5)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))  # affects only the child process
+    (tmp_path / "pyopencl.py").write_text("import threading\nthreading.Event().wait()\n")
+    assert probe.probe_device(cpu, lambda _: None).reason.startswith("timed out after ")
+
+
+@pytest.mark.long  # the timeout must be long enough for a loaded machine to reach the linker
 def test_hanging_driver_is_killed_at_the_timeout(
     cpu: DeviceInfo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(probe, "PROBE_TIMEOUT", 8.0)
+    monkeypatch.setattr(probe, "PROBE_TIMEOUT", 30.0)
     monkeypatch.setattr(probe, "PROGRESS_DELAY", 0.5)
     fake_linker(tmp_path, f"echo $$ >{tmp_path}/pid; exec sleep 600")
     messages: list[str] = []
     found = probe.probe_device(cpu, messages.append)
-    assert found.reason == "timed out after 8 s"
-    assert messages == [f"probing device {cpu} (first use only, up to 8 s)"]
+    assert found.reason == "timed out after 30 s"
+    assert messages == [f"probing device {cpu} (first use only, up to 30 s)"]
     pid = int((tmp_path / "pid").read_text())
     assert not Path(f"/proc/{pid}/cmdline").exists() or "sleep" not in Path(
         f"/proc/{pid}/cmdline"

@@ -15,7 +15,7 @@ from paramserver.doctor.findings import Findings
 from paramserver.doctor.probe_process import start_probe
 from paramserver.errors import NotReady
 from paramserver_kernels.device.discovery import devices, pocl_wheel_unavailable
-from tests.harness.process import ROOT, Running, run, wait_for_exit
+from tests.harness.process import ROOT, Running, children_of, run, wait_for_exit
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -70,6 +70,7 @@ async def test_one_device_can_be_chosen() -> None:
     assert [line for line in printed if "ok       numpy " in line]
 
 
+@pytest.mark.long
 @pytest.mark.skipif(pocl_wheel_unavailable(), reason="pip has no PoCL for this platform")
 def test_missing_device_and_linker_are_reported(tmp_path: Path) -> None:
     done = run("paramserver", "doctor", "--device", "abacus", cwd=tmp_path, PATH=str(tmp_path))
@@ -100,18 +101,26 @@ def test_missing_device_suggests_an_install_command(tmp_path: Path) -> None:
     assert f"OCL_ICD_VENDORS is '{tmp_path}'" in fix
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize(
+    "number",
+    [
+        signal.SIGKILL,
+        pytest.param(signal.SIGTERM, marks=pytest.mark.long),
+        pytest.param(signal.SIGINT, marks=pytest.mark.long),
+    ],
+)
 def test_probes_exit_with_the_doctor(tmp_path: Path, number: signal.Signals) -> None:
-    def children() -> list[int]:
-        tasks = Path(f"/proc/{doctor.process.pid}/task")
-        return [int(pid) for file in tasks.glob("*/children") for pid in file.read_text().split()]
+    pids: list[int] = []
+
+    def has_probes() -> bool:
+        pids.extend(children_of(doctor.process.pid))
+        return bool(pids)
 
     with Running("paramserver", "doctor", cwd=tmp_path) as doctor:
-        doctor.wait_until(lambda: bool(children()))
-        pids = children()
+        doctor.wait_until(has_probes)
         doctor.signal(number)
-        doctor.process.wait(10.0)
-        assert wait_for_exit(pids, 10.0) == []
+        doctor.process.wait(60)
+        assert wait_for_exit(pids, 30.0) == []
         assert "Traceback" not in doctor.stderr
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -45,6 +44,7 @@ def start_python(code: str, cwd: Path) -> subprocess.Popen[str]:
         ),
     ],
 )
+@pytest.mark.timeout(300)
 def test_shell_examples(tmp_path: Path, document: str) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -55,7 +55,7 @@ def test_shell_examples(tmp_path: Path, document: str) -> None:
         env=environment(PATH=path, PARAMSERVER_TRAIN__EPOCHS="8"),  # faster than the default
         capture_output=True,
         text=True,
-        timeout=110,
+        timeout=290,
         check=False,
     )
     assert done.returncode == 0, done.stderr
@@ -76,21 +76,22 @@ def test_readme_training_example(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("document", "instances"), [("README.md", 2), ("docs/how-to/custom-task.md", 1)]
+    ("document", "instances"),
+    [("README.md", 2), pytest.param("docs/how-to/custom-task.md", 1, marks=pytest.mark.long)],
 )
 def test_linear_regression_example(tmp_path: Path, document: str, instances: int) -> None:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
-    code = code_blocks(document, "python")[-1].replace("127.0.0.1:7000", address)
-    with Running("paramserver", "start", "--embedded", "--listen", address, cwd=tmp_path) as peer:
-        peer.wait_until(lambda: f"--join {address}" in peer.stderr)
+    with Running(
+        "paramserver", "start", "--embedded", "--listen", "127.0.0.1:0", cwd=tmp_path
+    ) as peer:
+        peer.wait_until(lambda: "others join" in peer.stderr)
+        (address,) = re.findall(r"--join (\S+);", peer.stderr)
+        code = code_blocks(document, "python")[-1].replace("127.0.0.1:7000", address)
         for script in [start_python(code, tmp_path) for _ in range(instances)]:
             out, _ = script.communicate(timeout=60)
             assert script.returncode == 0
             assert out.splitlines()[-1] == "weights [3.0, -2.0, 1.0]"
         peer.process.terminate()
-        assert peer.process.wait(10) != 0
+        assert peer.process.wait(60) != 0
 
 
 @pytest.mark.usefixtures("zookeeper")

@@ -23,7 +23,8 @@ def chaos(*arguments: str, directory: Path) -> list[dict[str, Any]]:
 @pytest.mark.parametrize(
     ("fault", "pushes", "times"),
     [
-        ("kill", 2_000, 5),
+        ("kill", 800, 2),
+        pytest.param("kill", 2_000, 5, marks=pytest.mark.long),
         pytest.param("kill", 20_000, 20, marks=[pytest.mark.long, pytest.mark.timeout(900)]),
         pytest.param("freeze", 2_000, 10, marks=[pytest.mark.long, pytest.mark.timeout(300)]),
         pytest.param("cut", 2_000, 10, marks=[pytest.mark.long, pytest.mark.timeout(300)]),

@@ -103,6 +103,6 @@ def test_training_continues_while_the_disk_is_full(tmp_path: Path) -> None:
         filler.unlink()
         running.wait_until(lambda: {path.name for path in made.glob("[!.]*")} - before != set())
         running.signal(signal.SIGTERM)
-        _, result = running.finish(20)
+        _, result = running.finish()
     assert result["status"] == "stopped"
     assert result["checkpoint"] is not None

@@ -128,7 +128,7 @@ def test_signal_stops_the_run_gracefully_and_then_the_script(
         running.wait_until(lambda: "step" in running.stderr)
         children = list(running.children().values())
         running.signal(number)
-        assert running.process.wait(20) == -number
+        assert running.process.wait(60) == -number
         assert wait_for_exit(children, 0.5) == [], "the peers must exit before the call returns"
         said = running.stderr
     assert "stopping gracefully" in said

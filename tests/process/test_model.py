@@ -90,9 +90,17 @@ def test_evaluate_matches_the_run_result(
     ("arguments", "expected"),
     [
         (["predict", "rows.csv", "MODEL"], "the model comes first, as in `paramserver predict "),
-        (["evaluate", "rows.csv"], "rows.csv: this is a data file, not a model: pass a run"),
+        pytest.param(
+            ["evaluate", "rows.csv"],
+            "rows.csv: this is a data file, not a model: pass a run",
+            marks=pytest.mark.long,
+        ),
         (["predict", "MODEL", "rows.csv"], "rows.csv: has 3 columns, but the model expects 64"),
-        (["predict", "MODEL", "rows.csv", "-o", "x.txt"], "must end in .csv or .npy"),
+        pytest.param(
+            ["predict", "MODEL", "rows.csv", "-o", "x.txt"],
+            "must end in .csv or .npy",
+            marks=pytest.mark.long,
+        ),
         (["evaluate", "OTHER"], "changed since training"),
     ],
 )
@@ -116,7 +124,11 @@ def test_invalid_argument_is_a_one_line_error(
 
 @pytest.mark.parametrize(
     ("redirection", "code", "expected"),
-    [("| head -n 1", 1, None), (">&-", 0, None), (">/dev/full", 1, "No space left on device")],
+    [
+        ("| head -n 1", 1, None),
+        pytest.param(">&-", 0, None, marks=pytest.mark.long),
+        pytest.param(">/dev/full", 1, "No space left on device", marks=pytest.mark.long),
+    ],
 )
 def test_closed_or_full_stdout_leaves_no_traceback(
     tmp_path: Path,
@@ -142,6 +154,7 @@ def test_closed_or_full_stdout_leaves_no_traceback(
     assert expected is None or expected in done.stderr
 
 
+@pytest.mark.long  # test_user_csv.py takes the same path for classes
 def test_regression_from_csv_to_predictions(tmp_path: Path) -> None:
     rng = np.random.default_rng(1)
     points = rng.uniform(-3, 3, (400, 2))

@@ -19,7 +19,7 @@ TIME = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
 def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Path) -> None:
     quick = ("--set", "cluster.recovery_timeout=3", "--set", "device.select=numpy")
     with Running("paramserver", "start", "--embedded", *quick, cwd=tmp_path) as host:
-        host.wait_until(lambda: "listening on" in host.stderr)
+        host.wait_until(lambda: "others join" in host.stderr)
         named = re.search(
             r"peer (\S+-shard-[0-9a-f]{6}) of cluster local .*\n.*--join (\S+);", host.stderr
         )
@@ -37,7 +37,7 @@ def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Pa
             os.kill(other.process.pid, signal.SIGKILL)
             worker.wait_until(lambda: "worker b disconnected (2 peers)" in worker.stderr)
             os.kill(host.process.pid, signal.SIGKILL)
-            assert worker.process.wait(20) == 75
+            assert worker.process.wait(60) == 75
             lines = worker.stderr.splitlines()
     assert re.fullmatch(r"peer \S+-worker-[0-9a-f]{6} of cluster local listening on .*", lines[0])
     logged = [TIME.sub("", line, count=1) for line in lines[1:]]
@@ -55,7 +55,7 @@ def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Pa
 def test_peer_reports_waiting_for_the_coordinator(tmp_path: Path) -> None:
     join = ("--join", "127.0.0.1:1", "--set", "cluster.timeout=1", "--roles", "none")
     with Running("paramserver", "start", *join, cwd=tmp_path) as peer:
-        assert peer.process.wait(20) == 3
+        assert peer.process.wait(60) == 3
         first, last = peer.stderr.splitlines()
     assert first == "waiting for the coordinator at 127.0.0.1:1, 1 s at most"
     assert last.startswith("paramserver: cannot reach the coordinator at 127.0.0.1:1 after 1 s")

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.process import THROTTLED_ENV, Running, environment, wait_for_exit
+from tests.harness.process import THROTTLED_ENV, Running, environment, signal_all, wait_for_exit
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -153,7 +153,7 @@ class InTerminal(Running):
             os.close(self.terminal)
             self.terminal = -1
 
-    def end(self, seconds: float = 20.0) -> int:
+    def end(self, seconds: float = 60.0) -> int:
         """Wait for the command to exit while reading its output; return the exit code."""
         handle = os.pidfd_open(self.process.pid)
         try:
@@ -212,13 +212,14 @@ def test_terminal_shows_progress_until_the_run_ends(tmp_path: Path) -> None:
     assert (events[-1]["kind"], events[-1]["status"]) == ("end", "stopped")
 
 
+@pytest.mark.long
 def test_typed_line_closes_the_status_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PARAMSERVER_STATUS__LINGER", "60")
+    monkeypatch.setenv("PARAMSERVER_STATUS__LINGER", "600")
     command = ("nodes", "train", "iris", "--epochs", "1", "--output", "out")
     with InTerminal(*command, cwd=tmp_path, columns=100) as running:
-        running.wait_until(lambda: "status page open for 60 s" in running.stderr)
+        running.wait_until(lambda: "status page open for 600 s" in running.stderr)
         running.type("ls\n")
-        assert running.end(5.0) == 0
+        assert running.end() == 0
 
 
 def test_second_ctrl_c_leaves_the_cursor_on_a_new_line(tmp_path: Path) -> None:
@@ -229,11 +230,11 @@ def test_second_ctrl_c_leaves_the_cursor_on_a_new_line(tmp_path: Path) -> None:
         running.type("\x03")
         running.wait_until(lambda: "stopping gracefully" in running.stderr)
         running.type("\x03")
-        assert running.end(5) == -signal.SIGINT
+        assert running.end() == -signal.SIGINT
         assert running.stderr.splitlines()[-1] == "exiting immediately"
         assert running.screen.column == 0
-        os.kill(children[0], signal.SIGCONT)
-        assert wait_for_exit(children, 2.0) == []
+        signal_all(children, signal.SIGCONT)
+        assert wait_for_exit(children, 30.0) == []
 
 
 def test_terminal_hangup_stops_the_run_gracefully(tmp_path: Path) -> None:

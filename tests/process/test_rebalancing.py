@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.base.identity import PeerId
 from paramserver.cli.tables import describe
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from tests.harness.process import Running, run
@@ -46,6 +47,10 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
             peers = describe(client.call(client._client.cluster_map()))["t"]["peers"]
             return {peer["name"]: (peer["slices"], peer["backups"]) for peer in peers}
 
+        def holders() -> set[PeerId]:
+            chains = client.call(client._client.cluster_map()).chains
+            return {member.id for chain in chains for member in chain.members}
+
         client = paramserver.connect_sync(address, secret_file=tmp_path / "secret", timeout=30)
         table = stack.enter_context(client).create_table(
             "t",
@@ -72,9 +77,11 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
         stack.callback(stop.set)
         second, third = serve("b", *join), serve("c", *join)
         first.wait_until(lambda: shares() == dict.fromkeys("abc", (4, 4)))
+        (killed,) = (peer for peer in holders() if peer.name == "c")
         third.signal(signal.SIGKILL)
         serve("c", *join)
         first.wait_until(lambda: "c restarted" in first.stderr or "c disconnected" in first.stderr)
+        first.wait_until(lambda: killed not in holders())  # or the shares could be the old ones
         first.wait_until(lambda: shares() == dict.fromkeys("abc", (4, 4)))
 
         assert drain("b")[0] == 3, "without the secret"

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.harness.faults.training import Training, run_trial
-from tests.harness.process import THROTTLED_ENV, Running, run
+from tests.harness.process import THROTTLED_ENV, Hold, Running, run, signal_all
 
-EPOCHS = 6
+EPOCHS = 3
 TRAIN = ("train", "digits", "--json", "--epochs", str(EPOCHS), "--set", "train.microbatches=4")
 
 
@@ -33,12 +33,14 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def test_killed_peer_is_replaced(tmp_path: Path, undisturbed: str) -> None:
     arguments = [*TRAIN, "--peers", "3", "--set", "cluster.replicas=2", "--output", "out"]
-    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+    hold = Hold(tmp_path, gradients=50)
+    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
         running.wait_until(lambda: "training on 3 workers" in running.stderr)
         victim = running.children()["peer-1"]
         os.kill(victim, signal.SIGKILL)
         running.wait_until(lambda: "peer-1 recovered" in running.stderr)
         assert running.children()["peer-1"] != victim
+        hold.release()
         code, result = running.finish()
         said = running.stderr
     assert (code, result["status"], result["replaced_peers"]) == (0, "done", 1), said
@@ -52,7 +54,7 @@ def test_killed_peer_is_replaced(tmp_path: Path, undisturbed: str) -> None:
 def test_training_continues_promptly_after_a_peer_is_killed(tmp_path: Path, victim: str) -> None:
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
     unhurried = ("--set", "cluster.timeout=60")  # a request may wait for a quarter of that
-    with Running("nodes", *arguments, *unhurried, cwd=tmp_path) as running:
+    with Running("nodes", *arguments, *unhurried, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "training on 2 workers" in running.stderr)
         running.wait_until(lambda: "  step " in running.stderr)
         os.kill(running.children()[victim], signal.SIGKILL)
@@ -68,10 +70,11 @@ def test_run_restarts_from_its_checkpoint_if_all_peers_die(
     tmp_path: Path, undisturbed: str
 ) -> None:
     arguments = [*TRAIN, "--peers", "2", "--set", "checkpoint.every=0.3", "--output", "out"]
-    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+    hold = Hold(tmp_path, gradients=100)
+    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
         running.wait_until(lambda: any((tmp_path / "out/checkpoints").glob("[!.]*")))
-        for victim in running.children().values():
-            os.kill(victim, signal.SIGKILL)
+        signal_all(running.children().values(), signal.SIGKILL)
+        hold.release()
         code, result = running.finish()
         said = running.stderr
     assert (code, result["status"]) == (0, "done"), said

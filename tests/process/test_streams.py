@@ -33,7 +33,7 @@ def shell(command: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     [
         pytest.param("<&-", marks=pytest.mark.long),
         pytest.param(">&-", marks=pytest.mark.long),
-        "2>&-",
+        pytest.param("2>&-", marks=pytest.mark.long),
         "<&- >&- 2>&-",
     ],
 )

@@ -36,7 +36,10 @@ def test_digits_reaches_its_accuracy_and_writes_model_and_logs(tmp_path: Path) -
 
 @pytest.mark.parametrize(
     ("consistency", "peers"),
-    [("bsp", "--shards 2 --workers 1"), ("asp", "--workers 2 --device numpy")],
+    [
+        pytest.param("bsp", "--shards 2 --workers 1", marks=pytest.mark.long),
+        ("asp", "--workers 2 --device numpy"),
+    ],
 )
 def test_dedicated_shards_and_workers(tmp_path: Path, consistency: str, peers: str) -> None:
     arguments = [*peers.split(), "--consistency", consistency]
@@ -100,7 +103,7 @@ def test_work_of_a_dead_or_frozen_worker_is_reassigned(
         assert result["steps"] == 15 * 45
     else:
         assert 0 <= result["repeated_examples"] <= 128
-    assert wait_for_exit([victim], 3.0) == []
+    assert wait_for_exit([victim], 30.0) == []
 
 
 def test_peers_exit_within_two_seconds_when_the_launcher_is_killed(tmp_path: Path) -> None:
@@ -121,32 +124,35 @@ def test_peers_exit_if_the_launcher_dies_before_bootstrap(tmp_path: Path) -> Non
         running.wait_until(lambda: len(running.children()) == 2)
         children = list(running.children().values())
         running.signal(signal.SIGKILL)
-        assert wait_for_exit(children, 5.0) == [], "peers check the launcher after their imports"
+        assert wait_for_exit(children, 30.0) == [], "peers check the launcher after their imports"
 
 
+@pytest.mark.long  # test_checkpoints.py also ends a run with SIGTERM
 def test_signal_stops_the_run_gracefully(tmp_path: Path) -> None:
     # test_progress.py sends SIGINT and SIGHUP, through a terminal.
     arguments = ["train", "digits", "--epochs", "10000", "--json"]
     with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "step" in running.stderr)
         running.signal(signal.SIGTERM)
-        code, result = running.finish(20)
+        code, result = running.finish()
     assert code == -signal.SIGTERM, "the exit status must report the signal"
     assert result["status"] == "stopped"
     assert result["steps"] > 0
     assert (tmp_path / result["output"] / "model.safetensors").exists()
 
 
-@pytest.mark.parametrize("late", [False, True])
+@pytest.mark.parametrize("late", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_signal_before_the_run_starts_reports_stopped(tmp_path: Path, late: bool) -> None:
-    with Running("nodes", "train", "digits", "--json", cwd=tmp_path) as running:
+    with Running(
+        "nodes", "train", "digits", "--epochs", "10000", "--json", cwd=tmp_path
+    ) as running:
         running.wait_until(lambda: len(running.children()) == 2)
         children = list(running.children().values())
         if late:
             running.wait_until(lambda: "status page" in running.stderr)
         running.signal(signal.SIGINT)
-        code, result = running.finish(20)
-        assert wait_for_exit(children, 2.0) == []
+        code, result = running.finish()
+        assert wait_for_exit(children, 30.0) == []
     assert code == -signal.SIGINT
     assert result["status"] == "stopped"
     assert (tmp_path / "runs").exists() == (result["output"] is not None)
@@ -165,7 +171,7 @@ def test_losing_the_last_replica_names_the_peer(tmp_path: Path) -> None:
     with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "step" in running.stderr)
         os.kill(running.children()["peer-1"], signal.SIGKILL)
-        code, result = running.finish(15)
+        code, result = running.finish()
     assert code == 75
     assert result["status"] == "failed"
     assert "lost peer-1 at 127.0.0.1:" in result["error"]

@@ -101,6 +101,7 @@ def test_wheel_trains_in_an_empty_environment(wheel: Path, tmp_path: Path) -> No
     environment.assert_trains(environment.program("python"), "-m", "nodes", cwd=tmp_path)
 
 
+@pytest.mark.long
 def test_editable_install_does_not_shadow_a_kernels_package(tmp_path: Path) -> None:
     """The checkout's kernels/ has no __init__.py, so an installed `kernels` takes precedence."""
     code = f"import hatchling.build; hatchling.build.build_editable({str(tmp_path)!r})"
@@ -136,7 +137,8 @@ CONFLICT = (
 )
 
 
-@pytest.mark.parametrize("last", ["ours", pytest.param("foreign", marks=pytest.mark.long)])
+@pytest.mark.long  # the next test reports the same conflict
+@pytest.mark.parametrize("last", ["ours", "foreign"])
 def test_overwritten_nodes_package_is_reported(wheel: Path, tmp_path: Path, last: str) -> None:
     environment = Environment(tmp_path / "venv", share_dependencies=True)
     foreign = build_foreign_wheel(tmp_path, "nodes")

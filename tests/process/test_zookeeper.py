@@ -17,7 +17,7 @@ from kazoo.exceptions import NoNodeError
 
 from nodes.recipe.loading import load_recipe
 from tests.harness.cluster import final_weights, train_reference
-from tests.harness.process import ROOT, SLOW_WORKERS, THROTTLED_ENV, Running, run
+from tests.harness.process import ROOT, SLOW_WORKERS, THROTTLED_ENV, Hold, Running, run
 from tests.harness.standalone import DEVICE, SESSION, leader, members, peer, peers, status, train
 from tests.harness.zookeeper.server import LocalEnsemble
 
@@ -85,11 +85,12 @@ def test_training_continues_during_a_zookeeper_outage(
         back = steps_of(training)
         training.wait_until(lambda: steps_of(training) > back + 100)
         training.signal(signal.SIGTERM)
-        _, result = training.finish(30)
+        _, result = training.finish()
     assert result["status"] == "stopped"
     assert result["repeated_examples"] == 0
 
 
+@pytest.mark.long  # test_train.py and test_checkpoints.py do this without ZooKeeper
 def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
     tmp_path: Path, zookeeper: str
 ) -> None:
@@ -97,7 +98,8 @@ def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
     length = ("--epochs", "8", "--set", "train.microbatches=2")
     folder, often = tmp_path / "run", ("--set", "checkpoint.every=0.1")
     names = ("shard-1", "shard-2", "worker-1", "worker-2")
-    one_copy = {**DEVICE, **SLOW_WORKERS, "PARAMSERVER_CLUSTER__REPLICAS": "1"}
+    hold = Hold(tmp_path, gradients=50)
+    one_copy = {**DEVICE, **SLOW_WORKERS, **hold.env, "PARAMSERVER_CLUSTER__REPLICAS": "1"}
     with peers(tmp_path, address, *names, **one_copy) as started:
         where = ("--output", str(folder), *often)
         with train(address, *length, *where, cwd=tmp_path) as training:
@@ -110,6 +112,7 @@ def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
         )
         assert (code, result["status"]) == (75, "failed")
         assert re.search(r"lost shard-2 at [\d.:]+ \(\d of \d slices", result["error"])
+        hold.release()
         with peer(tmp_path, address, "shard-2", **DEVICE) as again:
             again.wait_until(lambda: "listening on" in again.stderr)
             resume = ("--resume", str(folder), "--zookeeper", address)
@@ -198,7 +201,7 @@ def test_operator_commands_work_through_zookeeper(tmp_path: Path, zookeeper: str
             assert Path(made.stdout.strip()).parent == tmp_path / "out" / "checkpoints"
             assert ask("set", "train.batch_size=64").returncode == 0
             training.signal(signal.SIGTERM)
-            _, result = training.finish(30)
+            _, result = training.finish()
     assert result["status"] == "stopped"
 
 
@@ -214,13 +217,15 @@ def steps_of(training: Running) -> int:
     return int(re.findall(r"step ([\d,]+)", training.stderr)[-1].replace(",", ""))
 
 
-@pytest.mark.parametrize("command", [("paramserver", "start"), ("nodes", "start")])
+@pytest.mark.parametrize(
+    "command", [("paramserver", "start"), pytest.param(("nodes", "start"), marks=pytest.mark.long)]
+)
 def test_unreachable_zookeeper_gives_a_one_line_error(
     tmp_path: Path, command: tuple[str, str]
 ) -> None:
     arguments = ("--zookeeper", "127.0.0.1:1", "--set", "cluster.timeout=1")
     numpy = ("--set", "device.select=numpy")
-    done = run(*command, *arguments, *numpy, cwd=tmp_path, seconds=20)
+    done = run(*command, *arguments, *numpy, cwd=tmp_path)
     assert done.returncode == 3
     assert "ZooKeeper 127.0.0.1:1" in done.stderr.splitlines()[-1]
 
@@ -234,7 +239,7 @@ def secret(folder: Path, name: str) -> tuple[str, str]:
 
 def test_peer_with_a_different_secret_is_not_a_member(tmp_path: Path, zookeeper: str) -> None:
     address = f"{zookeeper}/{tmp_path.name}"
-    there = ("--zookeeper", address, "--set", "cluster.timeout=10")
+    there = ("--zookeeper", address, "--set", "cluster.timeout=50")
     with peer(tmp_path, address, "shard", *secret(tmp_path, "right")) as shard:
         shard.wait_until(lambda: "listening on" in shard.stderr)
         flag, wrong = secret(tmp_path, "wrong")
@@ -247,7 +252,7 @@ def test_peer_with_a_different_secret_is_not_a_member(tmp_path: Path, zookeeper:
             done = run(*command, *there, cwd=tmp_path)
             assert done.returncode == 3, (command, done.stderr)
             assert "hold different secrets" in done.stderr.splitlines()[-1]
-            assert time.monotonic() - began < 8
+            assert time.monotonic() - began < 40, "it must not wait for the timeout"
         assert members(shard) == ["shard"]
         assert shard.process.poll() is None
 
@@ -291,7 +296,7 @@ def test_peers_survive_deletion_of_the_cluster_znodes(tmp_path: Path, zookeeper:
         steps = steps_of(training)
         training.wait_until(lambda: steps_of(training) > steps + 100)
         training.signal(signal.SIGTERM)
-        _, result = training.finish(30)
+        _, result = training.finish()
         assert result["status"] == "stopped"
         assert {one.process.poll() for one in started.values()} == {None}
 
@@ -304,6 +309,7 @@ def test_local_server_rejects_a_port_in_use(tmp_path: Path, zookeeper: str) -> N
     assert done.stderr == f"zookeeper: port {taken} of 127.0.0.1: Address already in use\n"
 
 
+@pytest.mark.long
 def test_local_server_survives_a_pause(tmp_path: Path) -> None:
     path = f"{ROOT}:{ROOT / 'scripts'}"
     with Running("tests.harness.zookeeper", "--port", "0", cwd=tmp_path, PYTHONPATH=path) as trial:
@@ -316,4 +322,4 @@ def test_local_server_survives_a_pause(tmp_path: Path) -> None:
         os.kill(int(java), signal.SIGCONT)
         assert trial.process.poll() is None
         trial.process.terminate()
-        assert trial.process.wait(10) == 0
+        assert trial.process.wait(60) == 0

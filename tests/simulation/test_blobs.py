@@ -50,7 +50,9 @@ async def client_of(cluster: Cluster, run: SimulatedRun, driver: str | None) -> 
     return BlobClient(run.spec, peer.blob_pool, lambda: driver, lambda: peer.runs.address("r"))
 
 
-@pytest.mark.parametrize(("consistency", "relayed"), [("bsp", False), ("asp", True)])
+@pytest.mark.parametrize(
+    ("consistency", "relayed"), [("bsp", False), pytest.param("asp", True, marks=pytest.mark.long)]
+)
 def test_slow_download_is_not_a_failure(
     tmp_path: Path, consistency: Consistency, relayed: bool
 ) -> None:

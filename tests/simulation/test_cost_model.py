@@ -15,7 +15,10 @@ LONG = (pytest.mark.long, pytest.mark.timeout(2400))  # starting 512 peers takes
 
 @pytest.mark.parametrize(
     "setup",
-    [*SMALL_SETUPS, *(pytest.param(setup, marks=LONG) for setup in LARGE_SETUPS)],
+    [
+        *SMALL_SETUPS[:2],
+        *(pytest.param(setup, marks=LONG) for setup in (*SMALL_SETUPS[2:], *LARGE_SETUPS)),
+    ],
     ids=str,
 )
 def test_traffic_matches_the_cost_model(setup: Setup) -> None:

@@ -103,7 +103,12 @@ def train(
 
 @pytest.mark.parametrize(
     ("slowdowns", "microbatches", "expected"),
-    [((1,) * 8, 8, 8.0), ((1, 1, 5), 32, 32 / 15), ((1, 5), 2, 1.0), ((5, 1, 1), 2, 2.0)],
+    [
+        pytest.param((1,) * 8, 8, 8.0, marks=pytest.mark.long),
+        ((1, 1, 5), 32, 32 / 15),
+        pytest.param((1, 5), 2, 1.0, marks=pytest.mark.long),
+        ((5, 1, 1), 2, 2.0),
+    ],
     ids=["equal", "proportional", "slow worker is left out", "the fastest are chosen"],
 )
 def test_throughput_is_the_best_that_the_microbatches_allow(

@@ -13,6 +13,7 @@ from tests.harness.simulation.runner import simulate
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS_PER_TEST = 10
+DEFAULT_SEEDS = 40
 
 
 def failures_of(seeds: range) -> str:
@@ -24,13 +25,13 @@ def failures_of(seeds: range) -> str:
     )
 
 
-@pytest.mark.parametrize("first", range(0, 150, SEEDS_PER_TEST))
+@pytest.mark.parametrize("first", range(0, DEFAULT_SEEDS, SEEDS_PER_TEST))
 def test_invariants_hold_under_random_faults(first: int) -> None:
     assert failures_of(range(first, first + SEEDS_PER_TEST)) == ""
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(150, 2000, 50))
+@pytest.mark.parametrize("first", range(DEFAULT_SEEDS, 2000, 50))
 def test_invariants_hold_for_many_more_seeds(first: int) -> None:
     assert failures_of(range(first, first + 50)) == ""
 

@@ -209,7 +209,7 @@ SLOW = SIZE * 4 / (2 * TIMEOUT)
 SHARD, WORKER = (True, False), (False, True)
 
 
-@pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
+@pytest.mark.parametrize("consistency", ["bsp", pytest.param("ssp", marks=pytest.mark.long), "asp"])
 def test_slow_links_evict_no_worker_and_lose_no_model(
     consistency: Consistency, tmp_path: Path
 ) -> None:

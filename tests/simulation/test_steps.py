@@ -379,7 +379,10 @@ def test_silent_primary_fails_a_push_although_the_others_keep_replying() -> None
 
 
 @EACH_OPTIMIZER
-def test_result_is_bit_identical_under_random_failovers(optimizer: Optimizer) -> None:
+@pytest.mark.parametrize("first_seed", [0, pytest.param(2, marks=pytest.mark.long)])
+def test_result_is_bit_identical_under_random_failovers(
+    optimizer: Optimizer, first_seed: int
+) -> None:
     steps, expected = 24, undisturbed(optimizer, 24)
 
     async def train(rig: Rig) -> bytes:
@@ -399,6 +402,6 @@ def test_result_is_bit_identical_under_random_failovers(optimizer: Optimizer) ->
             await asyncio.sleep(8.0)  # until every chain is complete again
         return await rig.result(steps)
 
-    for seed in range(4):
+    for seed in (first_seed, first_seed + 1):
         replicas = 2 + seed % 2
         assert simulate(train, optimizer, replicas=replicas, seed=seed) == expected, seed

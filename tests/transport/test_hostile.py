@@ -27,12 +27,14 @@ from paramserver.wire.handshake import ClientHandshake, Identity
 from paramserver.wire.messages.handshake import Failure, Hello, Pong, Progress, Proof, Welcome
 from paramserver.wire.registry import encode
 from tests.harness.wire import (
+    SECONDS,
     SECRET,
     YOU,
     Query,
     Raw,
     Reply,
     both_loops,
+    both_loops_slow,
     connected,
     frame,
     framed,
@@ -55,6 +57,7 @@ def of_version(data: bytes, version: int) -> bytes:
 
 async def still_serves(server: Server) -> None:
     """Check that the server still serves a request and has no leftover connections."""
+    server._handshake_timeout = SECONDS  # a loaded machine may miss a shortened one
     async with connected(server.address) as connection:
         assert (await connection.request(Query("x"), [b"abc"], timeout=5)) == Reply("x", 3)
     await until(lambda: server.connections == [])
@@ -142,10 +145,10 @@ async def test_silent_client_gets_handshake_timeout_error() -> None:
         await still_serves(server)
 
 
-@both_loops
+@both_loops_slow
 async def test_a_connected_peer_outlives_the_timeout_of_the_handshake() -> None:
     async with (
-        serving(reply_with_size, handshake_timeout=0.05) as server,
+        serving(reply_with_size, handshake_timeout=1.0) as server,
         connected(server.address) as connection,
         raw_client(server.address) as raw,
     ):
@@ -432,7 +435,7 @@ async def test_connection_limit_sheds_unauthenticated_clients_first() -> None:
 
 @both_loops
 async def test_unauthenticated_connections_use_little_memory() -> None:
-    async with serving(reply_with_size, handshake_timeout=5) as server:
+    async with serving(reply_with_size, handshake_timeout=SECONDS) as server:
         async with contextlib.AsyncExitStack() as stack:
             for _ in range(200):
                 await stack.enter_async_context(raw_client(server.address, handshake_first=False))

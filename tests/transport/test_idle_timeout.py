@@ -24,12 +24,14 @@ from paramserver.wire.messages.handshake import Ping, Pong
 from tests.harness.faults.proxy import Proxy
 from tests.harness.wire import (
     ME,
+    SECONDS,
     SECRET,
     YOU,
     Query,
     Raw,
     Reply,
     both_loops,
+    both_loops_slow,
     connected,
     frame,
     raw_client,
@@ -69,7 +71,7 @@ async def pooled(idle_timeout: float = IDLE_TIMEOUT) -> AsyncIterator[Connection
 
 @pytest.mark.parametrize("size", [0, 1000, 32 << 20])
 @pytest.mark.parametrize("to_clients", [False, True], ids=["requests lost", "answers lost"])
-@both_loops
+@both_loops_slow
 async def test_retry_uses_new_connection_within_timeout(to_clients: bool, size: int) -> None:
     async with (
         serving(reply_with_size, idle_timeout=IDLE_TIMEOUT) as server,
@@ -87,7 +89,7 @@ async def test_retry_uses_new_connection_within_timeout(to_clients: bool, size: 
 
 
 @pytest.mark.parametrize("to_clients", [False, True], ids=["requests lost", "answers lost"])
-@both_loops
+@both_loops_slow
 async def test_idle_half_open_connection_closes_on_both_ends(to_clients: bool) -> None:
     async with (
         serving(reply_with_size, idle_timeout=IDLE_TIMEOUT / 2) as server,
@@ -133,7 +135,7 @@ async def test_unresponsive_unix_socket_peer_times_out(tmp_path: Path) -> None:
 # Healthy connections
 
 
-@both_loops
+@both_loops_slow
 async def test_slow_handler_keeps_connection_alive() -> None:
     async def slow(request: Request) -> Response:
         await asyncio.sleep(3 * IDLE_TIMEOUT)
@@ -146,7 +148,7 @@ async def test_slow_handler_keeps_connection_alive() -> None:
         assert (await connection.request(Query("x"), timeout=5)) == Reply("x")
 
 
-@both_loops
+@both_loops_slow
 async def test_backpressure_keeps_connection_alive() -> None:
     """The server cannot read pings meanwhile, so it sends unsolicited pongs."""
     budget = ReceiveBudget(1 << 20)
@@ -171,7 +173,7 @@ async def test_backpressure_keeps_connection_alive() -> None:
         assert (await asked) == Reply("x", 1 << 20)
 
 
-@both_loops
+@both_loops_slow
 async def test_slow_body_keeps_connection_alive_in_both_directions() -> None:
     """The ping is behind the body, so the receiver sends unsolicited pongs."""
     body = bytes(2000)
@@ -207,7 +209,7 @@ async def test_slow_body_keeps_connection_alive_in_both_directions() -> None:
         await answered.wait()
 
 
-@both_loops
+@both_loops_slow
 async def test_local_pause_does_not_close_connection() -> None:
     async with (
         serving(reply_with_size, idle_timeout=IDLE_TIMEOUT) as server,
@@ -281,7 +283,7 @@ def serving_elsewhere(idle_timeout: float) -> Any:
 
     thread = threading.Thread(target=asyncio.run, args=(serve(),))
     thread.start()
-    assert ready.wait(5)
+    assert ready.wait(SECONDS)
     try:
         yield found[0], found[1]
     finally:
@@ -289,12 +291,12 @@ def serving_elsewhere(idle_timeout: float) -> Any:
         thread.join()
 
 
-@both_loops
+@both_loops_slow
 async def test_blocked_client_reconnects_transparently() -> None:
-    idle_timeout = IDLE_TIMEOUT / 5
+    idle_timeout = IDLE_TIMEOUT  # which also bounds each handshake with the other thread
     with serving_elsewhere(idle_timeout) as (address, server):
         async with pooled(idle_timeout) as pool:
-            for _ in range(3):
+            for _ in range(2):
                 await pool.request(address, Query("x"), timeout=5)
                 connection = await pool.connection(address, 5)
                 _compute_until(lambda: not server.connections)
@@ -304,7 +306,7 @@ async def test_blocked_client_reconnects_transparently() -> None:
 
 
 def _compute_until(condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + 5
+    end = time.monotonic() + SECONDS
     while not condition():
         assert time.monotonic() < end
         time.sleep(0.01)

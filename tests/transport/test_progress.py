@@ -15,6 +15,7 @@ from tests.harness.wire import (
     Raw,
     Reply,
     both_loops,
+    both_loops_slow,
     connected,
     frame,
     raw_server,
@@ -34,7 +35,7 @@ def download(request: Request[Query]) -> Response:
 
 
 @pytest.mark.parametrize("direction", ["put", "get"])
-@both_loops
+@both_loops_slow
 async def test_slow_transfer_and_the_one_behind_it_outlast_the_timeout(direction: str) -> None:
     async with (
         serving(download, idle_timeout=TIMEOUT) as server,
@@ -85,7 +86,7 @@ async def test_trickling_reply_times_out() -> None:
 
 
 @pytest.mark.parametrize("direction", ["put", "get"])
-@both_loops
+@both_loops_slow
 async def test_later_transfers_do_not_keep_a_stuck_request_alive(direction: str) -> None:
     async def handler(request: Request[Query]) -> Response:
         if request.message.word == "stuck":

@@ -22,6 +22,7 @@ from tests.harness.wire import (
     Raw,
     Reply,
     both_loops,
+    both_loops_slow,
     connected,
     frame,
     raw_client,
@@ -200,7 +201,7 @@ async def test_cancel_keeps_connection_if_body_flushes_in_time(
 
 
 @pytest.mark.parametrize(("word", "count"), [("large", 1000), ("small", 20_000)])
-@both_loops
+@both_loops_slow
 async def test_slow_reader_has_bounded_memory_and_blocks_no_one(word: str, count: int) -> None:
     piece = bytes(1 << 20)
     small = bytes(60_000)
@@ -233,7 +234,7 @@ def _waiting(connection: Connection) -> int:
     return connection._sender.buffered
 
 
-@both_loops
+@both_loops_slow
 async def test_large_transfers_in_both_directions_do_not_deadlock() -> None:
     body = bytes(48 << 20)
 
@@ -311,7 +312,7 @@ async def test_server_stalled_mid_reply_is_disconnected() -> None:
 
 
 @pytest.mark.parametrize("brings", [b"", b"x"], ids=["nothing", "a byte now and then"])
-@both_loops
+@both_loops_slow
 async def test_stalled_uploads_are_closed_to_free_memory(brings: bytes) -> None:
     size = 1 << 20
     budget = ReceiveBudget(4 * size)
@@ -365,7 +366,7 @@ async def test_only_as_many_stalled_uploads_as_needed_are_closed() -> None:
             assert (await raw.read())[1] == Reply("x", size)
 
 
-@both_loops
+@both_loops_slow
 async def test_server_pause_closes_no_uploads() -> None:
     size = 1 << 20
     budget = ReceiveBudget(2 * size)

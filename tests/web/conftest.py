@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from playwright.async_api import Browser, async_playwright
+from playwright.async_api import Browser, async_playwright, expect
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 
@@ -22,6 +22,7 @@ async def browser() -> AsyncIterator[Browser]:
         pytest.skip(
             f"NO BROWSER: none of {', '.join(BROWSERS)} is installed, the page goes untested"
         )
+    expect.set_options(timeout=30_000)
     # Chromium's sandbox refuses to run as root.
     flags = ["--no-sandbox"] if os.geteuid() == 0 else []
     async with async_playwright() as playwright:

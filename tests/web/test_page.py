@@ -36,7 +36,7 @@ class Tab:
         await self.expect_text("#connection", state)
 
     async def expect_text(self, selector: str, text: str | re.Pattern[str]) -> None:
-        await expect(self.page.locator(selector)).to_have_text(text, timeout=15_000)
+        await expect(self.page.locator(selector)).to_have_text(text)
 
     async def rows(self, table: str) -> list[list[str]]:
         """Return the cell texts of a table's body."""
@@ -290,7 +290,7 @@ async def test_time_is_a_stacked_bar_per_worker(tab: Tab) -> None:
     assert [width / sum(widths) for width in widths] == pytest.approx([0.3, 0.2, 0.5], abs=0.01)
     assert tab.errors == []
     tab.document["run"] = None
-    await expect(tab.page.locator("#time-section")).to_be_hidden(timeout=15_000)
+    await expect(tab.page.locator("#time-section")).to_be_hidden()
 
 
 async def test_html_in_values_is_escaped(tab: Tab) -> None:
@@ -406,8 +406,19 @@ async def test_no_third_party_requests(tab: Tab) -> None:
     assert all(url.startswith(f"http://{tab.address}/") for url in tab.requests)
 
 
-@pytest.mark.parametrize("width", [320, 390, 768, 1400])
-@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize(
+    ("width", "scheme"),
+    [
+        (320, "light"),
+        (1400, "dark"),
+        pytest.param(320, "dark", marks=pytest.mark.long),
+        pytest.param(390, "light", marks=pytest.mark.long),
+        pytest.param(390, "dark", marks=pytest.mark.long),
+        pytest.param(768, "light", marks=pytest.mark.long),
+        pytest.param(768, "dark", marks=pytest.mark.long),
+        pytest.param(1400, "light", marks=pytest.mark.long),
+    ],
+)
 async def test_layout_fits_the_viewport(tab: Tab, width: int, scheme: Any) -> None:
     await tab.page.set_viewport_size({"width": width, "height": 800})
     await tab.page.emulate_media(color_scheme=scheme)

@@ -9,18 +9,22 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, expect
 
+from tests.harness.process import Hold
 from tests.process.test_progress import BOTTLENECK, InTerminal
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-TRAIN = ("nodes", "train", "digits", "--epochs", "20", "--output", "out")
+TRAIN = ("nodes", "train", "digits", "--epochs", "10", "--output", "out")
 VALIDATED = ("--set", "data.validation=0.1")
 
 
 async def test_page_follows_the_run_and_lingers(
     browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, no_orphans: None
 ) -> None:
-    monkeypatch.setenv("PARAMSERVER_STATUS__LINGER", "30")
+    monkeypatch.setenv("PARAMSERVER_STATUS__LINGER", "600")
+    hold = Hold(tmp_path, gradients=200)
+    for name, value in hold.env.items():
+        monkeypatch.setenv(name, value)
     errors: list[str] = []
     requests: list[str] = []
     context = await browser.new_context()
@@ -33,17 +37,19 @@ async def test_page_follows_the_run_and_lingers(
         assert match is not None
         await page.goto(match[1])
         phase, rows = page.locator("#run-phase"), page.locator("#workers tbody tr")
-        await expect(phase).to_have_text(re.compile("training|validating"), timeout=20_000)
+        await expect(phase).to_have_text(re.compile("training|validating"))
         await expect(rows).to_have_count(2)
         curves = page.locator("#chart-loss polyline")
-        await expect(curves).to_have_count(2, timeout=20_000)
+        await expect(curves).to_have_count(2)
+        await expect(curves.first).to_have_attribute("points", re.compile(r"(\S+ ){30}\S"))
         await page.reload()
-        await expect(curves).to_have_count(2, timeout=20_000)
+        await expect(curves).to_have_count(2)
         points = str(await curves.first.get_attribute("points"))
         assert len(points.split()) > 30, "a reloaded page has the whole curve"
+        hold.release()
 
         await expect(phase).to_have_text("done", timeout=60_000)
-        running.wait_until(lambda: "status page open for 30 s" in running.stderr)
+        running.wait_until(lambda: "status page open for 600 s" in running.stderr)
         lines = running.stderr.rstrip().splitlines()
         advice = lines[lines.index("model: out/model.safetensors") + 1 : -1]
         assert re.fullmatch(BOTTLENECK, "\n".join(advice)), "output ends before the page lingers"
@@ -52,11 +58,11 @@ async def test_page_follows_the_run_and_lingers(
         await page.reload()
         await expect(phase).to_have_text("done")
         await expect(page.locator("#run-numbers dt").first).to_have_text("Test accuracy")
-        await expect(page.locator("#run-note")).to_contain_text("after 20 epochs")
+        await expect(page.locator("#run-note")).to_contain_text("after 10 epochs")
         await expect(rows.first).to_contain_text("done")
         running.type("\x03")
-        assert running.end(3.0) == 0, "the run's own exit code"
-    await expect(page.locator("#connection")).to_have_text(re.compile("^final"), timeout=10_000)
+        assert running.end() == 0, "the run's own exit code"
+    await expect(page.locator("#connection")).to_have_text(re.compile("^final"))
     await expect(page.locator("#banner")).to_be_hidden()
     assert errors == []
     assert all(url.startswith(match[1]) for url in requests)

@@ -52,6 +52,7 @@ def test_json_rows_end_with_geometric_mean() -> None:
     assert "bench: processor: " in result.stderr
 
 
+@pytest.mark.long
 def test_table_is_aligned_and_fits_100_columns() -> None:
     lines = bench("latency", "--quick").stdout.splitlines()
     assert lines[0].startswith("latency: round-trip time of a 1 kB push and pull, ")
@@ -73,6 +74,7 @@ def test_unknown_suite_error_lists_suites() -> None:
     assert result.stderr == f"bench: unknown suite 'gemmm': use {SUITES} or all\n"
 
 
+@pytest.mark.long
 def test_usage_lists_suites() -> None:
     names = {line.split()[0] for line in bench(status=2).stdout.splitlines()}
     assert names >= {*SUITES.split(", "), "all"}
@@ -113,7 +115,9 @@ def test_framework_baselines_compute_the_same_convolutions() -> None:
     assert all(row.keys() >= {"torch", "jax"} for row in rows)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize(
+    "number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGKILL]
+)
 def test_children_exit_with_the_parent(number: signal.Signals) -> None:
     command = [*BENCH, "gemm", "--json", "--device=numpy"]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:

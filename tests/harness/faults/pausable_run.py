@@ -29,8 +29,8 @@ from safetensors.numpy import load_file
 from xxhash import xxh3_128_hexdigest
 
 from paramserver.spec.slicing import MIN_SLICE_BYTES
+from tests.harness.process import ROOT, peers_of, signal_all
 
-ROOT = Path(__file__).resolve().parents[3]
 START_TIMEOUT = 60.0
 FINISH_TIMEOUT = 120.0
 
@@ -85,7 +85,7 @@ class PausableRun:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._signal(self._pids("everything"), signal.SIGCONT)
+        signal_all(self._pids("everything"), signal.SIGCONT)
         for process in self._processes.values():
             process.kill()
             process.communicate()
@@ -94,11 +94,11 @@ class PausableRun:
 
     def freeze(self, target: FreezeTarget) -> None:
         """Send SIGSTOP to the selected processes."""
-        self._signal(self._pids(target), signal.SIGSTOP)
+        signal_all(self._pids(target), signal.SIGSTOP)
 
     def thaw(self) -> None:
         """Send SIGCONT to all processes."""
-        self._signal(self._pids("everything"), signal.SIGCONT)
+        signal_all(self._pids("everything"), signal.SIGCONT)
         self._thawed = time.monotonic()
 
     def seconds_until_recovered(self, within: float) -> float:
@@ -200,11 +200,6 @@ class PausableRun:
         }
         return [pids[name] for name in names[target]]
 
-    def _signal(self, pids: Sequence[int], number: signal.Signals) -> None:
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
-
     # Work
 
     def _workers(self) -> dict[str, tuple[int, int] | None]:
@@ -224,23 +219,3 @@ class PausableRun:
             else None
             for name in WORKERS
         }
-
-
-def peers_of(pid: int) -> dict[str, int]:
-    """Return the peers that a process started, by name."""
-    return {
-        words[words.index("--name") + 1]: child
-        for child, words in children_of(pid).items()
-        if "--name" in words
-    }
-
-
-def children_of(pid: int) -> dict[int, list[str]]:
-    """Return the command line of each child of a process, by PID."""
-    pids = {}
-    for listed in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):
-            for child in listed.read_text().split():
-                words = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
-                pids[int(child)] = [os.fsdecode(word) for word in words]
-    return pids

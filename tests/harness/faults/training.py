@@ -31,7 +31,7 @@ from paramserver.errors import ParamserverError
 from paramserver.launch.local_runs import find_local_run
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.training.events.event_log import EVENTS_FILE
-from tests.harness.faults.pausable_run import ROOT, peers_of
+from tests.harness.process import ROOT, peers_of
 
 REPLICAS = 2
 POLL_INTERVAL = 0.05

@@ -1,10 +1,13 @@
 """Makes workers sleep after each gradient, so that a run that a test only observes uses little CPU.
 
-Python imports this module at startup if its directory is in PYTHONPATH.
+Python imports this module at startup if its directory is in PYTHONPATH. `Hold`, in
+`tests.harness.process`, sets the environment variables that it reads.
 """
 
 import importlib.abc
 import importlib.machinery
+import itertools
+import os
 import sys
 import time
 from collections.abc import Sequence
@@ -13,6 +16,17 @@ from typing import Any
 
 TARGET_MODULE = "nodes.worker.compute"
 SLEEP_SECONDS = 0.005
+HELD_SLEEP_SECONDS = 0.25
+GRADIENTS = itertools.count()
+
+
+def sleep_seconds() -> float:
+    """Return how long to sleep after the gradient that has just been computed."""
+    if "HOLD_FILE" not in os.environ:
+        return SLEEP_SECONDS
+    if not os.path.exists(os.environ["HOLD_FILE"]):
+        return 0.0
+    return SLEEP_SECONDS if next(GRADIENTS) < int(os.environ["HOLD_AFTER"]) else HELD_SLEEP_SECONDS
 
 
 class ThrottleHook(importlib.abc.MetaPathFinder):
@@ -33,7 +47,7 @@ class ThrottleHook(importlib.abc.MetaPathFinder):
 
             def throttled(*arguments: Any) -> Any:
                 result = gradient(*arguments)
-                time.sleep(SLEEP_SECONDS)
+                time.sleep(sleep_seconds())
                 return result
 
             module.ModelCompute.gradient = throttled

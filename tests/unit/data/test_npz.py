@@ -271,7 +271,9 @@ def test_unsupported_compression_is_rejected(path: Path, method: int) -> None:
         load_dataset(DataConfig(path=path))
 
 
-@pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
+@pytest.mark.parametrize(
+    "save", [pytest.param(np.savez, marks=pytest.mark.long), np.savez_compressed]
+)
 def test_random_corruption_raises_only_data_error(
     path: Path, save: Any, rng: np.random.Generator
 ) -> None:
