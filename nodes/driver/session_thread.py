@@ -9,7 +9,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from pathlib import Path
 from types import FrameType
 
@@ -26,6 +26,7 @@ class SessionRun:
         self._session = session
         self._progress = progress
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._context: Context | None = None
         self._stop_requests = 0
         self._lock = threading.RLock()  # a signal's handler may run while its thread holds it
         self.outcome: Future[None] = Future()
@@ -40,7 +41,7 @@ class SessionRun:
 
     async def _main(self) -> None:
         with self._lock:
-            self._loop = asyncio.get_running_loop()
+            self._loop, self._context = asyncio.get_running_loop(), copy_context()
             if self._stop_requests:
                 self._loop.call_soon(self._handle_stop, "an early interrupt")
         try:
@@ -54,7 +55,8 @@ class SessionRun:
         with self._lock:
             self._stop_requests += 1
             if self._loop is not None:
-                self._loop.call_soon_threadsafe(self._handle_stop, reason)
+                # In the session's context, which says where its messages go.
+                self._loop.call_soon_threadsafe(self._handle_stop, reason, context=self._context)
 
     def _handle_stop(self, reason: str) -> None:
         if self._stop_requests > 1:

@@ -35,6 +35,7 @@ class SearchResult:
             and ``error``.
         best: The row of the best trial that is done, or None.
         test_metrics: The metrics of the best trial's model on the test data.
+        settings: The best trial's recipe with all defaults filled in, or None.
         output: The search's directory.
         recipe_file: Path of the best trial's recipe, or None.
         model_file: Path of its model, or None.
@@ -51,6 +52,7 @@ class SearchResult:
     trials: list[dict[str, Any]] = field(default_factory=list)
     best: dict[str, Any] | None = None
     test_metrics: dict[str, float] = field(default_factory=dict)
+    settings: dict[str, object] | None = None
     output: str | None = None
     recipe_file: str | None = None
     model_file: str | None = None

@@ -251,7 +251,8 @@ class SearchSession:
     def _write_best(self, best: Trial, variants: Variants) -> None:
         result, model = self.result, self.directory / BEST_FILE
         result.best, result.test_metrics = row_of(best), best.test
-        document = document_of(variants.build(best.params)[0])
+        recipe, _ = variants.build(best.params)
+        result.settings, document = recipe.dump(), document_of(recipe)
         document.pop("launch", None)  # the recipe gives the same model wherever it runs
         header = f"# Trial {best.number}: validation {result.metric} {format_score(best.score)}.\n"
         result.recipe_file = self._write(BEST_RECIPE_FILE, (header + to_toml(document)).encode())

@@ -31,6 +31,7 @@ def test_interrupted_grid_resumes_and_its_best_recipe_reproduces(tmp_path: Path)
         code, result = running.finish()
     assert (code, result["status"]) == (-signal.SIGINT, "stopped"), running.stderr
     assert "Traceback" not in running.stderr
+    assert running.stderr.count("stopping gracefully") == 1
 
     done = run(
         *shlex.split(result["resume"]), "--parallel", "2", "--json", cwd=tmp_path, seconds=120

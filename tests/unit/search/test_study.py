@@ -41,15 +41,23 @@ def test_a_resumed_random_search_draws_the_same_points() -> None:
     assert study_of(LINE, "random", 3, *trials[:2]).ask() == trials[2]
 
 
-def test_tpe_approaches_the_minimum_and_avoids_divergence() -> None:
-    study, points = study_of(LINE, "tpe", 30), []
-    for _ in range(30):
+def late_points(sampler: Sampler) -> list[float]:
+    """Return the second half of a search for the minimum at 0.2, which diverges from 0.5 on."""
+    study, points = study_of(LINE, sampler, 40), []
+    for _ in range(40):
         trial = study.ask()
         points.append(x := trial.params["x"])
         done = replace(trial, status="done", score=abs(x - 0.2))
         study.tell(done if x < 0.5 else replace(trial, status="failed"))
-    assert statistics.median(abs(x - 0.2) for x in points[-15:]) < 0.1
-    assert sum(x >= 0.5 for x in points[-15:]) <= 3
+    return points[20:]
+
+
+def test_tpe_beats_random_search_and_avoids_divergence() -> None:
+    both = late_points("tpe"), late_points("random")
+    tpe, random = (statistics.median(abs(x - 0.2) for x in points) for points in both)
+    assert tpe < random / 2
+    tpe, random = (sum(x >= 0.5 for x in points) for points in both)
+    assert tpe < random / 2
 
 
 def test_only_a_trial_below_the_median_is_pruned_and_neither_early_nor_last() -> None:
