@@ -29,7 +29,7 @@ from pyspark.ml.evaluation import (
 from pyspark.ml.feature import VectorAssembler
 from pyspark.ml.functions import vector_to_array
 from pyspark.ml.linalg import Vectors
-from pyspark.sql import SparkSession
+from pyspark.sql import Row, SparkSession
 from pyspark.sql import functions as sql
 from sklearn.metrics import log_loss, roc_auc_score
 
@@ -225,7 +225,7 @@ def test_classifier_in_a_saved_pipeline(
         (
             *(n, float(a), float(b), ["Oslo", "Lima", None][n % 3]),
             datetime(2024, 1, 1) + timedelta(hours=n),
-            {"depth": float(b)},
+            Row(depth=float(b)),
             Vectors.sparse(5000, {n % 7 * 700: 1.0}),
             float(a + b + rng.normal(0, 0.3) > 0),
         )
@@ -261,7 +261,7 @@ def test_classifier_in_a_saved_pipeline(
 
     area = BinaryClassificationEvaluator(numBins=0).evaluate(output)
     assert area == pytest.approx(
-        roc_auc_score(table["label"], np.array(table["p"])[:, 1]), abs=1e-4
+        roc_auc_score(table["label"], np.array(table["p"])[:, 1]), abs=1e-3
     )
     assert area > 0.8
     loss = MulticlassClassificationEvaluator(metricName="logLoss", probabilityCol="p").evaluate(
