@@ -99,8 +99,12 @@ def _draw_scores(
         labels = [textwrap.fill(format_value(value)[:80], width) for value in dimension]
         panel.set_xticks(range(len(labels)), labels, parse_math=False, fontsize="small")
         panel.set_xlim(-0.5, len(labels) - 0.5)
-    elif dimension.log:
-        panel.set_xscale("log")
+    else:
+        if dimension.log:
+            panel.set_xscale("log")
+            _plain_log_labels(panel.xaxis, dimension.high / dimension.low)
+        panel.update_datalim([(dimension.low, 1), (dimension.high, 1)], updatey=False)
+        panel.autoscale_view()
     _label(panel, key, metric, [one.score or 0.0 for group in groups.values() for one in group])
 
 
@@ -110,8 +114,12 @@ def _label(panel: Any, x: str, metric: str, scores: Sequence[float]) -> None:
     panel.grid(alpha=0.25)
     if metric == "loss" and scores and 0 < LOG_SCALE_RATIO * min(scores) < max(scores):
         panel.set_yscale("log")
-        panel.yaxis.set_major_formatter("{x:g}")
-        narrow = max(scores) < 100 * min(scores)
-        panel.yaxis.set_minor_formatter(
-            lambda value, _: f"{value:g}" if narrow and f"{value:e}"[0] in "25" else ""
-        )
+        _plain_log_labels(panel.yaxis, max(scores) / min(scores))
+
+
+def _plain_log_labels(axis: Any, ratio: float) -> None:
+    """Label a logarithmic axis with plain numbers; within two decades, also at 2 and 5."""
+    axis.set_major_formatter("{x:g}")
+    axis.set_minor_formatter(
+        lambda value, _: f"{value:g}" if ratio < 100 and f"{value:e}"[0] in "25" else ""
+    )
