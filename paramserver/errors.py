@@ -4,6 +4,7 @@
     ├── UserError                      exit 2   invalid user input
     │   ├── ConfigurationError
     │   ├── BadCheckpoint
+    │   ├── LockLost
     │   └── ClientClosed
     ├── NotReady                       exit 3   the machine or the cluster is not ready
     │   ├── AddressInUse
@@ -96,6 +97,10 @@ class ConfigurationError(UserError):
 
 class BadCheckpoint(UserError):
     """A checkpoint is corrupt, incomplete, or belongs to another run."""
+
+
+class LockLost(UserError):
+    """Another driver has taken over a run's prefix in an object store."""
 
 
 class ClientClosed(UserError):

@@ -61,6 +61,11 @@ COMMANDS = {
             "{0} recipes digits > mine.toml",
         ),
         "runs": LazyCommand("nodes.cli.runs:runs", "List runs and how to resume them."),
+        "upload": LazyCommand(
+            "nodes.cli.upload:upload",
+            "Copy a run to an object store.",
+            "{0} upload runs/NAME s3://bucket/NAME",
+        ),
     },
     "Run a cluster": {
         "serve": LazyCommand(

@@ -27,10 +27,12 @@ from paramserver.base.arrays import Floats
 from paramserver.base.files import open_atomic
 from paramserver.base.wording import echo, escape_controls, pluralize
 from paramserver.errors import UserError
+from paramserver.storage.urls import ObjectUrl
 from paramserver.training.events.progress_lines import RowProgress
 
 ModelArgument = Annotated[
-    Path, typer.Argument(metavar="MODEL", help="Run or checkpoint directory, or .safetensors file.")
+    Path,
+    typer.Argument(metavar="MODEL", help="Run, checkpoint or .safetensors file: a path or URL."),
 ]
 Label = Annotated[
     str | None, typer.Option(help="Label column, by name or index. Default: as in the recipe.")
@@ -159,6 +161,8 @@ def load_run(model: Path) -> TrainedModel:
         UserError: ``model`` names a recipe. The message suggests that recipe's latest run.
         ModelError: The model cannot be loaded.
     """
+    if isinstance(parse_path(model), ObjectUrl):
+        return load(model)
     name = recipe_name(model)
     if (name in bundled_recipes() and not model.exists()) or model.suffix.lower() in SUFFIXES:
         run = latest_run(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -32,10 +33,11 @@ def train(
     recipe: options.RecipeArgument = None,
     json_: options.Json = False,
     output: Annotated[
-        Path | None, typer.Option(help="Output directory. Default: a new one in runs/.")
+        Path | None,
+        typer.Option(help="Output directory or URL (s3://…). Default: a new one in runs/."),
     ] = None,
     resume: Annotated[
-        Path | None, typer.Option(help="Resume from this run or checkpoint directory.")
+        Path | None, typer.Option(help="Resume from this run or checkpoint: a directory or URL.")
     ] = None,
     seed: Annotated[int | None, typer.Option(help="Seed for initialization and shuffling.")] = None,
     consistency: Annotated[
@@ -68,7 +70,8 @@ def train(
     set_: Sets = None,
 ) -> None:
     """Train a model on peers that this command starts, or on a running cluster."""
-    from nodes.driver.resume import latest, recipe_of
+    from nodes.driver.remote_run import open_run
+    from nodes.driver.resume import recipe_of
     from nodes.driver.session import TrainingSession, record_outcome
     from paramserver.training.driver.plan import new_run_name
 
@@ -76,7 +79,11 @@ def train(
     result = Result(run=new_run_name(name), recipe=name)
     signals: list[Signals] = []
     try:
-        with record_outcome(result), suppress_echo(progress is ProgressMode.NONE):
+        with (
+            record_outcome(result),
+            suppress_echo(progress is ProgressMode.NONE),
+            contextlib.ExitStack() as stack,
+        ):
             flags = {
                 "seed": seed,
                 "consistency": consistency,
@@ -94,15 +101,15 @@ def train(
                 raise UserError("pass either --join or --zookeeper, not both")
             if (recipe is None) == (resume is None):
                 raise UserError("pass either a RECIPE or --resume with a run directory")
-            checkpoint = None
-            if resume is not None:
-                checkpoint = latest(resume)
+            with interruptible():
+                target, checkpoint = stack.enter_context(open_run(result, output, resume))
+            if checkpoint is not None:
                 config = recipe_of(checkpoint, set_ or (), flags)
                 result.run, result.recipe = checkpoint.spec.name, config.name
             else:
                 config = load_recipe(str(recipe), sets=set_ or (), flags=flags).config
             check_join(join)
-            session = TrainingSession(result, output=output, join=join, checkpoint=checkpoint)
+            session = TrainingSession(result, output=target, join=join, checkpoint=checkpoint)
             watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
             if config.status.linger and watched:
                 call_at_exit(lambda: session.linger(config.status.linger))

@@ -11,11 +11,11 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, Strict, model_validator
 
 from nodes.data.pipeline.config import Direction, Size, StepConfig
-from nodes.data.remote.urls import ObjectUrl, parse_location
 from nodes.data.table_paths import is_pattern, pattern_root, sample_parts
 from paramserver.config.fields import parse_text
 from paramserver.config.sections import FilePath, Fraction, Section, field_error
 from paramserver.spec.run import MAX_EXAMPLES
+from paramserver.storage.urls import ObjectUrl, parse_location
 
 Source = Literal[
     "digits", "iris", "mnist", "csv", "jsonl", "parquet", "npz", "images", "libsvm", "text"

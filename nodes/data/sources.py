@@ -21,12 +21,12 @@ from nodes.data.readers.idx import find_images_file, find_labels_file
 from nodes.data.readers.mnist import find_mnist, load_mnist
 from nodes.data.readers.npz import load_npz
 from nodes.data.remote.mirror import Mirror, local_sources
-from nodes.data.remote.urls import ObjectUrl
 from nodes.data.schema import Schema
 from nodes.data.table_paths import exists, pattern_root
 from nodes.data.text.reader import load_text
 from nodes.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
+from paramserver.storage.urls import ObjectUrl
 
 DIGITS_SCALE = 1.0 / 16.0
 

@@ -20,6 +20,7 @@ from nodes.data.readers.arrays import (
 )
 from nodes.data.schema import Schema
 from nodes.driver.peers import count_flags
+from nodes.driver.remote_run import open_run
 from nodes.driver.resume import TOPOLOGY
 from nodes.driver.session import TrainingSession, record_outcome
 from nodes.driver.session_thread import reraise_signal, run_in_thread
@@ -107,7 +108,8 @@ def train(
             batches or data frames is streamed to the run's directory, so it need not fit in memory.
             Replaces the recipe's data.
         model: A `paramserver.Sequential` or `paramserver.Graph` that replaces the recipe's model.
-        output: The run's directory; defaults to a new one under ``runs/``.
+        output: The run's directory, or a URL such as ``s3://bucket/run``; defaults to a new
+            directory under ``runs/``.
         progress: Show progress on stderr, or below the cell in a notebook.
         **overrides: Recipe keys, with ``__`` for the dot: ``train__learning_rate=0.1``, ``seed=1``.
             Keys of ``train`` need no prefix (``epochs=3``). ``label``, ``device``, ``on``, ``peers``,
@@ -120,6 +122,7 @@ def train(
     Raises:
         UserError: The recipe, the data or the output directory is invalid.
         NotReady: No usable device was found, or the output cannot be written.
+        TryAgain: The final upload to a URL failed; the message says how to finish it.
         ParamserverError: The run failed, for example because training diverged.
         KeyboardInterrupt: Ctrl-C stopped the run; the message names its directory.
 
@@ -132,11 +135,14 @@ def train(
     recipe, data = sort_sources("paramserver.train", recipe, data)
     name = source_name(recipe)
     result = TrainResult(run=new_run_name(name), recipe=name)
-    session = TrainingSession(result, output=parse_path(output) if output is not None else None)
     flags = keyword_flags(train, overrides)
     with echo_for_notebooks() if progress else suppress_echo():
         try:
-            with record_outcome(result), session:
+            with (
+                record_outcome(result),
+                open_run(result, output) as (target, _),
+                TrainingSession(result, output=target) as session,
+            ):
                 where = session.directory, session.track_file
                 with open_recipe("paramserver.train", recipe, data, model, flags, *where) as loaded:
                     session.prepare(*loaded)
@@ -147,7 +153,7 @@ def train(
         except KernelError as error:
             raise NotReady(str(error)) from error
     if got is not None:
-        reraise_signal(got, f"run {result.run}", session.directory)
+        reraise_signal(got, f"run {result.run}", parse_path(result.output or session.directory))
     result.raise_if_stopped()
     return result
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -12,7 +13,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from nodes.data.config import PATH_KEYS
+from nodes.data.config import PATH_KEYS, SOURCE_KEYS
+from nodes.data.readers.arrays import SAVED_DATA_FILES
 from nodes.driver.task import RecipeTask
 from nodes.models.file import read_model
 from nodes.recipe.config import Recipe
@@ -32,7 +34,8 @@ from paramserver.checkpoint.files import (
 from paramserver.config.loading import load
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
-from paramserver.training.driver.directory import is_locked
+from paramserver.storage.urls import ObjectUrl, parse_location
+from paramserver.training.driver.directory import is_locked, owning_directory
 from paramserver.training.driver.plan import Plan, Resume
 
 TOPOLOGY = ("peers", "shards", "workers")
@@ -140,7 +143,12 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     loaded = load(
         Recipe,
         # A checkpoint may come from someone else, and must not choose what runs where.
-        document={**stored, "cluster": cluster, "launch": {}},
+        document={
+            **stored,
+            "data": _with_moved_data(checkpoint, stored["data"]),
+            "cluster": cluster,
+            "launch": {},
+        },
         name=name,
         aliases=ENV_ALIASES,
         sets=sets,
@@ -166,6 +174,17 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     if faults:
         raise ConfigurationError("\n".join(faults))
     return with_absolute_paths(recipe)
+
+
+def _with_moved_data(checkpoint: Checkpoint, data: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the data section, with in-memory data found in a run directory that has moved."""
+    home, moved = owning_directory(checkpoint), dict(data)
+    for key in SOURCE_KEYS:
+        path = parse_location(data[key] or "")
+        lost = not isinstance(path, ObjectUrl) and not os.path.exists(path)
+        if lost and path.name in SAVED_DATA_FILES and home and (home / path.name).is_file():
+            moved[key] = str((home / path.name).absolute())
+    return moved
 
 
 def changes(checkpoint: Checkpoint, recipe: Recipe) -> str:

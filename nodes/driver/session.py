@@ -14,6 +14,7 @@ from nodes.data import Dataset, load_dataset
 from nodes.data.remote.shared_cache import SharedCache
 from nodes.data.schema import Schema
 from nodes.driver.peers import Peers, peer_config, plan_peers, with_peer_per_gpu
+from nodes.driver.remote_run import RemoteOutput
 from nodes.driver.resume import changes, resume_plan
 from nodes.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.driver.solving.checks import check_solver
@@ -95,6 +96,7 @@ class TrainingSession:
     Args:
         result: Updated as the run progresses.
         output: The run's directory; defaults to the checkpoint's, or a new one under ``runs/``.
+            For a URL, pass what `nodes.driver.remote_run.open_run` yields.
         join: Address of a running cluster's coordinator. Without it the run uses the recipe's
             ZooKeeper if there is one, and otherwise launches its own peers.
         checkpoint: The checkpoint to resume from.
@@ -104,11 +106,14 @@ class TrainingSession:
         self,
         result: Result,
         *,
-        output: Path | None = None,
+        output: Path | RemoteOutput | None = None,
         join: str | None = None,
         checkpoint: Checkpoint | None = None,
     ) -> None:
         self.result = result
+        self._remote: RemoteOutput | None = None
+        if isinstance(output, RemoteOutput):
+            self._remote, output = output, output.directory
         self.directory = output if output is not None else run_directory(result.run, checkpoint)
         self._join = join
         self._checkpoint = checkpoint
@@ -169,6 +174,9 @@ class TrainingSession:
             self._write_recipe(recipe)
         self._directory.keep()
         self.result.output = str(self.directory)
+        if self._remote is not None:
+            self._plan = replace(self._plan, url=str(self._remote.url))
+            self._remote.start(recipe, self._stop_from_thread)
 
     def track_file(self, path: Path) -> None:
         """Register a new file in the run's directory for removal if the run fails to start."""
@@ -342,6 +350,11 @@ class TrainingSession:
             self._driver.stop(reason)
         elif self._task is not None:
             self._task.cancel()
+
+    def _stop_from_thread(self, reason: str) -> None:
+        if self._task is not None and not self._task.done():
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                self._task.get_loop().call_soon_threadsafe(self.stop, reason)
 
     def cancel(self) -> None:
         """Abort the run immediately, together with its local peers."""

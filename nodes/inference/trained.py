@@ -27,6 +27,8 @@ from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import pluralize
 from paramserver.config.error_messages import format_first_error
 from paramserver.config.sections import expand_path
+from paramserver.errors import UserError
+from paramserver.storage.urls import ObjectUrl, parse_location
 
 Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | Mapping[str, Any] | DataFrame | str | Path
 """The inputs that `TrainedModel.predict` accepts."""
@@ -39,13 +41,15 @@ def load(path: str | Path) -> TrainedModel:
     """Load a trained model for prediction. This needs neither a cluster nor OpenCL.
 
     Args:
-        path: A run directory, a checkpoint directory or a `.safetensors` model file.
+        path: A run directory, a checkpoint directory or a `.safetensors` model file, or the URL of
+            one in an object store.
 
     Returns:
         The model, including the preprocessing fitted in training.
 
     Raises:
         ModelError: The file is missing or corrupt, or is not a paramserver model.
+        NotReady: The object store is unreachable.
 
     Examples:
         ```python
@@ -54,9 +58,11 @@ def load(path: str | Path) -> TrainedModel:
         ```
     """
     try:
-        file = expand_path(path)
+        file = parse_location(expand_path(path))
     except ValueError as error:
         raise ModelError(str(error)) from None
+    if isinstance(file, ObjectUrl):
+        return _download(file if file.key.endswith(".safetensors") else file / MODEL_FILE)
     if file.is_dir():
         if not (file / MODEL_FILE).is_file():
             raise ModelError(
@@ -69,6 +75,19 @@ def load(path: str | Path) -> TrainedModel:
             f"{file}: this is a data file, not a model: pass a run directory or a .safetensors file"
         )
     return TrainedModel(file, read_model(file))
+
+
+def _download(url: ObjectUrl) -> TrainedModel:
+    from nodes.data.remote.run_files import local_run_file  # slow to import
+
+    try:
+        with local_run_file(url) as file:
+            try:
+                return TrainedModel(url, read_model(file))
+            except ModelError as error:
+                raise ModelError(str(error).replace(str(file), str(url))) from None
+    except UserError as error:
+        raise ModelError(str(error)) from None
 
 
 class TrainedModel:

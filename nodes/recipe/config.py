@@ -89,10 +89,13 @@ class CheckpointConfig(Section):
     Attributes:
         every: The interval between checkpoints, in seconds.
         keep: The number of most recent checkpoints to retain.
+        upload_timeout: With an output in an object store, the seconds without progress after which
+            the final upload is given up. The files then stay on the driver's disk.
     """
 
     every: Seconds = 60.0
     keep: PositiveInt = 3
+    upload_timeout: Seconds = 300.0
 
 
 def _class_weights(value: object) -> object:

@@ -18,7 +18,6 @@ from nodes.data.config import (
     dataset_name,
     infer_source,
 )
-from nodes.data.remote.urls import ObjectUrl, parse_location
 from nodes.data.table_paths import exists, is_pattern, pattern_root
 from nodes.models.config import ModelConfig
 from nodes.recipe.config import Recipe
@@ -30,6 +29,7 @@ from paramserver.config.loading import LoadedConfig, load
 from paramserver.config.sections import Section, expand_path
 from paramserver.errors import ConfigurationError
 from paramserver.spec.table import MOMENTUM_OPTIMIZERS
+from paramserver.storage.urls import ObjectUrl, parse_location
 
 ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}
 SUFFIXES = (".toml", ".json")

@@ -9,13 +9,13 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from pydantic import ValidationError
 
 from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.data.config import PATH_KEYS
-from nodes.data.readers.arrays import ARRAYS_FILE, DataFrame, is_frame
+from nodes.data.readers.arrays import ARRAYS_FILE, SAVED_DATA_FILES, DataFrame, is_frame
 from nodes.errors import DataError
 from nodes.inference.baseline import find_warnings
 from nodes.inference.inputs import InputBatches, open_inputs
@@ -27,6 +27,9 @@ from paramserver.base.arrays import Floats
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.documents import MAX_DOCUMENT_BYTES
+from paramserver.errors import UserError
+from paramserver.storage.bucket import Bucket
+from paramserver.storage.urls import ObjectUrl
 from paramserver.training.events.progress_lines import RowProgress
 from paramserver.training.result import RESULT_FILE
 from paramserver_kernels.device.selection import select_device
@@ -191,11 +194,46 @@ def _data_paths(model: Path) -> dict[str, object]:
 
     for name, keys in ((RESULT_FILE, ("settings",)), (MANIFEST, ("spec", "recipe"))):
         try:
-            with open_file(model.with_name(name)) as file:
+            with _open_beside(model, name) as file:
                 document = json.loads(file.read(MAX_DOCUMENT_BYTES))
             for key in (*keys, "data"):
                 document = document[key]
-            return {key: document[key] for key in PATH_KEYS if document.get(key) is not None}
-        except (OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError):
+            paths = {key: document[key] for key in PATH_KEYS if document.get(key) is not None}
+            return {key: _uploaded_data(model, path) or path for key, path in paths.items()}
+        except (
+            UserError,
+            OSError,
+            ValueError,
+            RecursionError,
+            LookupError,
+            TypeError,
+            AttributeError,
+        ):
             continue
     return {}
+
+
+@contextlib.contextmanager
+def _open_beside(model: Path, name: str) -> Iterator[IO[bytes]]:
+    from nodes.data.remote.run_files import local_run_file  # slow to import
+
+    path = model.with_name(name)
+    with (
+        local_run_file(path)
+        if isinstance(path, ObjectUrl)
+        else contextlib.nullcontext(path) as local,
+        open_file(local) as file,
+    ):
+        yield file
+
+
+def _uploaded_data(model: Path, data: str) -> str | None:
+    """Return the URL of in-memory data that was uploaded with a model's run, if ``data`` is such."""
+    from paramserver.checkpoint.remote.index import read_index  # slow to import
+    from paramserver.checkpoint.remote.parts import run_url
+
+    if not isinstance(model, ObjectUrl) or (name := Path(data).name) not in SAVED_DATA_FILES:
+        return None
+    run = run_url(model.parent)
+    index = read_index(Bucket(run.bucket), run)
+    return str(run / name) if index is not None and name in index.files else None

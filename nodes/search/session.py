@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodes.data.remote.urls import ObjectUrl
 from nodes.driver.peers import launch_options, with_peer_per_gpu
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.config import Recipe
@@ -30,6 +29,7 @@ from paramserver.base.wording import echo, pluralize
 from paramserver.cli.signals import Interrupted
 from paramserver.config.documents import to_toml
 from paramserver.errors import NotReady, ParamserverError, UserError
+from paramserver.storage.urls import ObjectUrl
 from paramserver.training.driver.best_model import BEST_FILE, link
 from paramserver.training.driver.directory import RUNS, RunDirectory
 from paramserver.training.driver.plan import new_run_name

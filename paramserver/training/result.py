@@ -9,6 +9,7 @@ from typing import Any
 from paramserver.base.files import write_atomic
 from paramserver.errors import TryAgain
 from paramserver.status.document import encode_json
+from paramserver.storage.urls import ObjectUrl, parse_location
 from paramserver.wire.messages.run_document import RunDocument, TimeBreakdownDocument, Validations
 
 RESULT_FILE = "result.json"
@@ -45,7 +46,7 @@ class Result:
         replaced_peers: Local peers that died during the run and were restarted.
         restarts: Automatic restarts after the last replica of a slice was lost.
         device: Names of the workers' devices.
-        output: The run directory.
+        output: The run directory, or its URL in an object store.
         model_file: Path of the saved model, or None. The run directory may still contain the
             model of an earlier attempt.
         checkpoint: Directory of the final checkpoint, or None.
@@ -144,10 +145,14 @@ class Result:
         """Return the result as one line of JSON, with null in place of NaN and infinity."""
         return encode_json(self.dump()).decode()
 
-    def write(self) -> None:
-        """Write ``result.json`` to the run directory, if there is one.
+    def write(self, directory: Path | None = None) -> None:
+        """Write ``result.json`` to ``directory``; by default to the run's, if that is local.
 
         An existing file is kept: it belongs to an earlier attempt, and this attempt never started.
         """
-        if self.output is not None and not (Path(self.output) / RESULT_FILE).exists():
-            write_atomic(Path(self.output) / RESULT_FILE, self.to_json().encode() + b"\n")
+        if directory is None and self.output is not None:
+            directory = parse_location(self.output)
+        if directory is None or isinstance(directory, ObjectUrl):
+            return
+        if not (directory / RESULT_FILE).exists():
+            write_atomic(directory / RESULT_FILE, self.to_json().encode() + b"\n")

@@ -16,14 +16,14 @@ import paramserver
 from nodes.cli.model import predict
 from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.data.blocks.cache import Cache
-from nodes.data.remote.bucket import Bucket
 from nodes.data.remote.mirror import Mirror, local_path
 from nodes.data.remote.shared_cache import SharedCache
-from nodes.data.remote.urls import ObjectUrl
 from nodes.driver.task import RecipeTask
 from nodes.errors import DataError
 from nodes.recipe.loading import load_recipe
-from paramserver.errors import NotReady
+from paramserver.errors import NotReady, UserError
+from paramserver.storage.bucket import Bucket
+from paramserver.storage.urls import ObjectUrl
 from tests.harness.minio import BUCKET, Minio
 
 
@@ -158,7 +158,7 @@ def test_object_that_changes_during_the_download_is_an_error(minio: Minio) -> No
 def test_errors_name_the_url_and_no_credentials(
     minio: Minio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def error_of(url: str, kind: type[Exception] = DataError) -> str:
+    def error_of(url: str, kind: type[Exception] = UserError) -> str:
         with pytest.raises(kind) as caught:
             task_of(url)
         return str(caught.value)
@@ -169,7 +169,7 @@ def test_errors_name_the_url_and_no_credentials(
     assert error_of("s3://absent/rows.csv") == "s3://absent: no such bucket"
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hush")
     assert error_of(url).startswith(f"{url}: access denied: check AWS_ACCESS_KEY_ID")
-    monkeypatch.setattr("nodes.data.remote.bucket.IDLE_TIMEOUT", timedelta(seconds=0.1))
+    monkeypatch.setattr("paramserver.storage.bucket.IDLE_TIMEOUT", timedelta(seconds=0.1))
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
         message = error_of(url, NotReady)

@@ -20,11 +20,11 @@ from pathlib import Path, PurePosixPath
 from nodes.data.blocks.cache import NESTED_SIZE_FILE, Cache
 from nodes.data.config import SOURCE_KEYS, DataConfig
 from nodes.data.progress import REDRAW_INTERVAL, Progress
-from nodes.data.remote.bucket import Bucket, ObjectInfo
-from nodes.data.remote.urls import ObjectUrl, parse_location
 from nodes.errors import DataError
 from paramserver.base.files import content_hash
 from paramserver.base.wording import replace_in_echo
+from paramserver.storage.bucket import Bucket, ObjectInfo
+from paramserver.storage.urls import ObjectUrl, parse_location
 
 MAX_DOWNLOADS = 8
 _WILDCARD = re.compile(r"[*?\[]")
@@ -37,7 +37,7 @@ class Mirror:
         identity: A hash that changes with any of them.
 
     Raises:
-        DataError: There are none, or access is denied.
+        UserError: There are none, or access is denied.
         NotReady: The store is unreachable, or obstore is not installed.
     """
 

@@ -20,11 +20,11 @@ from pathlib import Path
 
 from nodes.data.blocks.store import BlockStore
 from nodes.data.progress import Progress
-from nodes.data.remote.bucket import STREAM_BYTES, Bucket
-from nodes.data.remote.urls import ObjectUrl, parse_location
 from nodes.errors import DataError
 from paramserver.base.files import content_hash, write_atomic
 from paramserver.errors import NotReady, ParamserverError
+from paramserver.storage.bucket import STREAM_BYTES, Bucket
+from paramserver.storage.urls import ObjectUrl, parse_location
 from paramserver.wire.messages.blobs import MAX_BLOB_SIZE
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ class SharedCache:
         """Write the files of the dataset that are not there yet.
 
         Raises:
-            DataError: The location is invalid, or access is denied.
+            UserError: The location is invalid, or access is denied.
             NotReady: It is unreachable or full, or obstore is not installed.
         """
         try:

@@ -76,6 +76,7 @@ class Plan(Generic[T]):
         resume: The checkpoint to resume from, if any.
         weights: Initial weights of a new run, shape [table size]; None lets a worker create them.
         cluster_options: Command-line options that a resume command needs to reach the cluster.
+        url: Where the run's directory is uploaded to, if anywhere.
     """
 
     task: T
@@ -85,6 +86,7 @@ class Plan(Generic[T]):
     resume: Resume | None = None
     weights: Floats | None = None
     cluster_options: tuple[str, ...] = ()
+    url: str | None = None
 
     def spec(
         self, *, workers: int, min_workers: int, min_shards: int, microbatches: int | None = None
@@ -132,7 +134,12 @@ class Plan(Generic[T]):
                 source = resume.checkpoint.directory
         elif not saved:
             return None
-        command = ["paramserver", "train", "--resume", str(source), *self.cluster_options]
+        location = ["--resume", str(source)]
+        if self.url is not None:
+            location = (
+                ["--resume", self.url] if source == output else [*location, "--output", self.url]
+            )
+        command = ["paramserver", "train", *location, *self.cluster_options]
         given = {option.partition("=")[0] for option in options}
         for override in overrides:
             command += ["--set", override] if override.partition("=")[0] not in given else []

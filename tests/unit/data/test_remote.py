@@ -10,11 +10,11 @@ import pytest
 from nodes.data import DataConfig, load_dataset
 from nodes.data.blocks.serving import BlockFiles
 from nodes.data.remote.shared_cache import SharedCache
-from nodes.data.remote.urls import ObjectUrl
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import load_recipe, recipe_name
 from paramserver.base.files import content_hash
 from paramserver.errors import ConfigurationError, NotReady
+from paramserver.storage.urls import ObjectUrl
 
 
 @pytest.fixture(autouse=True)

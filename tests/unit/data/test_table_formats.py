@@ -9,6 +9,8 @@ import numpy as np
 import pytest
 
 from nodes.data import DataConfig, Dataset, load_dataset
+from nodes.data.readers.tabular.formats.parquet import ParquetFile
+from nodes.data.readers.tabular.parts import ReadOptions
 from nodes.errors import DataError
 from tests.harness.tables import read_inputs
 
@@ -119,3 +121,27 @@ def test_parquet_decompression_is_limited(arrow: Any, tmp_path: Path) -> None:
     path = tmp_path / "rows.parquet"
     write_parquet(arrow, path, repeated, compression="zstd", use_dictionary=False)
     assert load_error(path).startswith("exceeds the decompression limit")
+
+
+@pytest.mark.parametrize("shape", ["string", "binary", "struct", "list", "map", "numbers"])
+def test_parquet_bomb_is_rejected_before_it_is_expanded(
+    arrow: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shape: str
+) -> None:
+    def read(count: int) -> None:
+        value = b"x" * 1000 if shape == "binary" else "x" * 1000
+        strings = arrow.DictionaryArray.from_arrays(np.zeros(count, np.int32), [value])
+        column = {
+            "struct": arrow.StructArray.from_arrays([strings], ["field"]),
+            "list": arrow.ListArray.from_arrays([0, count], strings),
+            "map": arrow.MapArray.from_arrays([0, count], np.arange(count), strings),
+            "numbers": arrow.ListArray.from_arrays([0, 250 * count], np.zeros(250 * count, bool)),
+        }.get(shape, strings)
+        write_parquet(arrow, tmp_path / "rows.parquet", {"a": column}, store_schema=False)
+        list(ParquetFile(tmp_path / "rows.parquet", ReadOptions()).scan([], pytest.fail, []))
+
+    module = "nodes.data.readers.tabular"
+    monkeypatch.setattr(f"{module}.formats.parquet.max_decompressed_size", lambda size: 4 << 20)
+    read(1000)
+    monkeypatch.setattr(f"{module}.engine.stream", lambda *_: pytest.fail("it was expanded"))
+    with pytest.raises(DataError, match="exceeds the decompression limit"):
+        read(5000)

@@ -26,6 +26,11 @@ def connect() -> duckdb.DuckDBPyConnection:
     return connection.execute("SET enable_progress_bar = false; SET streaming_buffer_size = '32MB'")
 
 
+def connect_limited(memory: int) -> duckdb.DuckDBPyConnection:
+    """Connect to a shared database that has ``memory`` bytes, or up to twice as many, and no disk."""
+    return _limited(1 << memory.bit_length()).cursor().execute("SET enable_progress_bar = false")
+
+
 @contextlib.contextmanager
 def private_database(scratch: Path | None) -> Iterator[duckdb.DuckDBPyConnection]:
     """Open a database with one thread that spills to a directory under ``scratch``."""
@@ -40,6 +45,11 @@ def private_database(scratch: Path | None) -> Iterator[duckdb.DuckDBPyConnection
 def _parser() -> duckdb.DuckDBPyConnection:
     # No limit: a scan's memory does not grow with its rows, but is reserved for each column.
     return _open(MAX_THREADS, "-1", "")
+
+
+@functools.cache
+def _limited(memory: int) -> duckdb.DuckDBPyConnection:
+    return _open(1, f"{memory}B", "")
 
 
 def _open(threads: int, memory_limit: str, spill: str) -> duckdb.DuckDBPyConnection:

@@ -1,0 +1,201 @@
+"""``--output`` and ``--resume`` with a real S3 server, through kills and outages."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver
+from nodes.models.file import MODEL_FILE
+from paramserver.checkpoint.files import list_checkpoints
+from paramserver.checkpoint.remote.index import RunIndex
+from tests.harness.faults.proxy import Proxy
+from tests.harness.minio import BUCKET, Minio
+from tests.harness.process import THROTTLED_ENV, Running, environment, wait_for_exit
+
+pytestmark = pytest.mark.timeout(600)
+
+PATIENCE = 240.0
+DIGITS = ("train", "digits", "--json", "--peers", "1", "--set", "train.microbatches=2")
+ENDLESS = ("--epochs", "100000", "--set", "checkpoint.every=0.2", "--set", "checkpoint.keep=2")
+SHORT_LEASE = (
+    "import runpy; from paramserver.checkpoint.remote import index; index.LEASE = 3.0; "
+    "runpy.run_module('nodes', run_name='__main__')"
+)
+
+
+class StallingProxy(Proxy):
+    """Never delivers a request that matches ``pattern``, after the first ``allowed`` ones."""
+
+    pattern, allowed, stalled = b"(?!)", 0, False
+
+    async def _forward(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+        while chunk := await source.read(65536):
+            if re.search(self.pattern, chunk):
+                self.allowed -= 1
+                if self.allowed < 0:
+                    self.stalled = True
+                    await asyncio.Event().wait()
+            sink.write(chunk)
+            await sink.drain()
+
+
+@pytest.fixture
+async def proxy(minio: Minio) -> AsyncIterator[tuple[StallingProxy, dict[str, str]]]:
+    """A proxy of the server, and the environment of a slow run that uses it."""
+    proxy = StallingProxy(minio.environment["AWS_ENDPOINT_URL"].removeprefix("http://"))
+    try:
+        yield proxy, {**THROTTLED_ENV, "AWS_ENDPOINT_URL": f"http://{await proxy.start()}"}
+    finally:
+        await proxy.close()
+
+
+def command(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run a successful command as if on a new machine: in an empty directory, with its own cache."""
+    directory.mkdir()
+    done = subprocess.run(
+        [sys.executable, "-c", SHORT_LEASE, *arguments],
+        cwd=directory,
+        env=environment(
+            PARAMSERVER_DEVICE__SELECT="numpy", PARAMSERVER_CACHE_DIR=str(directory / "cache")
+        ),
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def get(minio: Minio, key: str) -> bytes:
+    return bytes(minio.store.get(key).bytes())
+
+
+def committed(minio: Minio, prefix: str) -> tuple[str, ...]:
+    try:
+        return RunIndex.model_validate_json(get(minio, f"{prefix}/run.json")).checkpoints
+    except FileNotFoundError:
+        return ()
+
+
+def folders(minio: Minio, prefix: str) -> set[str]:
+    listed = minio.store.list(f"{prefix}/checkpoints").collect()
+    return {item["path"].split("/")[2] for item in listed}
+
+
+def check_resume_is_bit_identical(minio: Minio, prefix: str, tmp_path: Path) -> None:
+    url, newest = f"s3://{BUCKET}/{prefix}", committed(minio, prefix)[0]
+    manifest = get(minio, f"{prefix}/checkpoints/{newest}/parts/manifest.json.{0:015d}")
+    epochs = ("--epochs", str(json.loads(manifest)["run"]["epochs_done"] + 2))
+    patient = ("--set", f"checkpoint.upload_timeout={PATIENCE}")
+    done = command(tmp_path / "other", "train", "--json", "--resume", url, *epochs, *patient)
+    assert f"downloaded {url}/checkpoints/{newest}" in done.stderr
+    command(tmp_path / "alone", *DIGITS, *epochs, "--output", "run")
+    expected = (tmp_path / "alone" / "run" / MODEL_FILE).read_bytes()
+    assert get(minio, f"{prefix}/{MODEL_FILE}") == expected
+    result, stored = json.loads(done.stdout), json.loads(get(minio, f"{prefix}/result.json"))
+    assert stored | {"total_seconds": 0} == result | {"total_seconds": 0}
+    assert (result["output"], result["model_file"]) == (url, f"{url}/{MODEL_FILE}")
+    assert result["checkpoint"] == f"{url}/checkpoints/{committed(minio, prefix)[0]}"
+    assert folders(minio, prefix) == set(committed(minio, prefix))
+    assert not any((tmp_path / "other" / "runs").iterdir())
+
+
+async def test_resume_after_a_kill_during_an_upload(
+    minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path
+) -> None:
+    link, env = proxy
+    link.pattern, link.allowed = rb"PUT \S+/parts/state\.safetensors", 1
+    output = ("--output", f"s3://{BUCKET}/killed")
+    with Running("nodes", *DIGITS, *ENDLESS, *output, cwd=tmp_path, **env) as running:
+
+        def is_half_uploaded() -> bool:
+            return link.stalled and len(folders(minio, "killed")) == 2
+
+        await asyncio.to_thread(running.wait_until, is_half_uploaded, PATIENCE)
+        peers = list(running.children().values())
+        running.signal(signal.SIGKILL)
+    assert wait_for_exit(peers, PATIENCE) == []
+    (incomplete,) = folders(minio, "killed") - set(committed(minio, "killed"))
+    check_resume_is_bit_identical(minio, "killed", tmp_path)
+    assert incomplete not in folders(minio, "killed")
+
+
+async def test_training_continues_through_an_outage(
+    minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path
+) -> None:
+    (link, env), url = proxy, f"s3://{BUCKET}/outage"
+    written: set[str] = set()
+
+    def has_written_more_than_it_keeps() -> bool:
+        (directory,) = (tmp_path / "runs").iterdir()
+        written.update(path.name for path in list_checkpoints(directory / "checkpoints"))
+        return len(written) > 5 and "uploads are failing" in running.stderr
+
+    with Running("nodes", *DIGITS, *ENDLESS, "--output", url, cwd=tmp_path, **env) as running:
+        await asyncio.to_thread(
+            running.wait_until, lambda: bool(committed(minio, "outage")), PATIENCE
+        )
+        link.cut(refuse=True)
+        await asyncio.to_thread(running.wait_until, has_written_more_than_it_keeps, PATIENCE)
+        link.refuses = False
+        await asyncio.to_thread(
+            running.wait_until, lambda: "work again" in running.stderr, PATIENCE
+        )
+        running.signal(signal.SIGTERM)
+        code, result = await asyncio.to_thread(running.finish, PATIENCE)
+    assert (code, result["resume"]) == (-signal.SIGTERM, f"paramserver train --resume {url}")
+    assert len(committed(minio, "outage")) == 2
+    assert result["checkpoint"].endswith(committed(minio, "outage")[0])
+    check_resume_is_bit_identical(minio, "outage", tmp_path)
+
+
+async def test_failed_final_upload_loses_nothing(
+    minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path
+) -> None:
+    (link, env), url = proxy, f"s3://{BUCKET}/unfinished"
+    link.pattern = rb"PUT \S+/checkpoints/"
+    options = ("--epochs", "1", "--output", url, "--set", "checkpoint.upload_timeout=1")
+    with Running("nodes", *DIGITS, *options, cwd=tmp_path, **env) as running:
+        code, result = await asyncio.to_thread(running.finish, PATIENCE)
+    assert (code, result["status"], committed(minio, "unfinished")) == (75, "failed", ())
+    assert f"the files are in {tmp_path / result['output']}" in running.stderr
+    await link.close()
+    command(tmp_path / "later", *shlex.split(result["error"].split("`")[1])[1:])
+    model = (tmp_path / result["model_file"]).read_bytes()
+    assert get(minio, f"unfinished/{MODEL_FILE}") == model
+    stored = json.loads(get(minio, "unfinished/result.json"))
+    assert stored["status"] == "done"
+    assert stored["checkpoint"] == f"{url}/checkpoints/{committed(minio, 'unfinished')[0]}"
+
+
+def test_run_on_in_memory_data_is_usable_elsewhere(
+    minio: Minio, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PARAMSERVER_CACHE_DIR", str(tmp_path / "cache"))
+    url, x = f"s3://{BUCKET}/arrays", rng.normal(size=(200, 4)).astype(np.float32)
+    data = x, (x[:, 0] > 0).astype(int)
+    result = paramserver.train(data=data, output=url, epochs=2, peers=1, device="numpy")
+    assert not any(Path("runs").iterdir())
+    assert result.checkpoint is not None
+    for location in (url, f"{url}/{MODEL_FILE}", result.checkpoint):
+        assert np.array_equal(paramserver.load(location).predict(x), result.model.predict(x))
+        assert paramserver.evaluate(location, device="numpy")["accuracy"] == result.accuracy
+    resume = ("train", "--json", "--resume", url, "--epochs", "3", "--output", "here")
+    resumed = json.loads(command(tmp_path / "other", *resume).stdout)
+    assert (resumed["history"]["epoch"], resumed["output"]) == ([1, 2, 3], "here")
+    np.save("x.npy", x)
+    predicted = command(tmp_path / "third", "predict", url, str(tmp_path / "x.npy"))
+    assert len(predicted.stdout.splitlines()) == 1 + len(x)
