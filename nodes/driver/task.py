@@ -18,7 +18,6 @@ from nodes.inference.baseline import find_warnings
 from nodes.inference.metric_state import deserialize_state, merge_states
 from nodes.inference.metrics import compute_metrics
 from nodes.models.file import DATA_KEY, read_model, write_model
-from nodes.models.layers.normalization import BatchNorm
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import AUTH_FILE
@@ -140,14 +139,14 @@ class RecipeTask:
         recipe = self.recipe
         return (
             (recipe.consistency, recipe.mode, recipe.train.solver) == ("bsp", "gradient", None)
-            and not any(isinstance(layer, BatchNorm) for layer in self.model.layers)
+            and not self.model.uses_batch_statistics
             and not any(stage.chains for stage in self.pretraining.stages)
         )
 
     def _check_microbatches(self, microbatches: int) -> None:
         """Raise `ConfigurationError` if a step cannot be split into this many microbatches."""
         batch_size = self.recipe.train.batch_size
-        if any(isinstance(layer, BatchNorm) for layer in self.model.layers):
+        if self.model.uses_batch_statistics:
             if self.recipe.consistency != "bsp":
                 raise ConfigurationError(
                     'model.layers: batch_norm needs consistency = "bsp", because stale updates '

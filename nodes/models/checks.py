@@ -12,9 +12,9 @@ from nodes.errors import ModelError
 from nodes.models.backward_plan import BackwardPlan
 from nodes.models.config import CLASSIFICATION_LOSSES, ModelConfig
 from nodes.models.graph import INPUT_VERTEX, Head, Vertex, feature_indices
-from nodes.models.layers.elementwise import Gelu
-from nodes.models.layers.normalization import BatchNorm
-from nodes.models.layers.sequences import Attention, Embedding, Lstm
+from nodes.models.layers.elementwise import Gelu, Nonlinear, Softmax
+from nodes.models.layers.sequences import Attention, Embedding, Lstm, Recurrent
+from nodes.models.layers.wrappers import unwrap
 
 
 def check_outputs(
@@ -36,7 +36,7 @@ def check_outputs(
         if index == INPUT_VERTEX:
             raise ModelError(f"{where} is the model's input: {hint}")
         if vertices[index].layer.activation != "identity" or isinstance(
-            vertices[index].layer, Gelu
+            unwrap(vertices[index].layer), Gelu | Nonlinear | Softmax
         ):
             raise ModelError(f"{where} has an activation, but the loss expects logits: {hint}")
     units = sum(head.source.shape[-1] for head in heads)
@@ -56,18 +56,12 @@ def check_outputs(
         used |= {source.vertex for source in vertex.sources}
 
 
-def check_trainable(vertices: Sequence[Vertex], heads: Sequence[Head], plan: BackwardPlan) -> None:
-    """Raise ModelError if an output cannot be trained, or a gradient crosses a frozen batch_norm."""
+def check_trainable(heads: Sequence[Head], plan: BackwardPlan) -> None:
+    """Raise ModelError if an output cannot be trained."""
     if not all(plan.requires_grad[head.source.vertex] for head in heads):
         raise ModelError(
             "model.layers: an output depends on no trainable layer: add or unfreeze one"
         )
-    for vertex, requires_grad in zip(vertices, plan.requires_grad, strict=True):
-        if vertex.frozen and isinstance(vertex.layer, BatchNorm) and requires_grad:
-            raise ModelError(
-                f"model.layers: layer {vertex.name} is a frozen batch_norm after a trainable layer: "
-                "freeze both or neither"
-            )
 
 
 def check_data(vertices: Sequence[Vertex], heads: Sequence[Head], dataset: Dataset) -> None:
@@ -88,10 +82,10 @@ def check_data(vertices: Sequence[Vertex], heads: Sequence[Head], dataset: Datas
         if low < 0 or high > 1:
             raise ModelError(f"{expects}, but found {low if low < 0 else high:g}")
     for vertex in vertices:
-        layer, where = vertex.layer, f"model.layers: layer {vertex.name}"
+        layer, where = unwrap(vertex.layer), f"model.layers: layer {vertex.name}"
         if isinstance(layer, Attention) and schema.positions > 1 and not layer.causal:
             raise ModelError(f"{where} attends to the tokens it must predict: set causal = true")
-        if isinstance(layer, Lstm | Attention) and len(vertex.sources) > 1:
+        if isinstance(layer, Lstm | Recurrent | Attention) and len(vertex.sources) > 1:
             mask = feature_indices(vertices, vertex.sources[1])
             if mask is not None and not schema.transform.is_unscaled(mask):
                 raise ModelError(

@@ -60,7 +60,7 @@ class ModelConfig(Section):
             by name and shape are loaded; the rest are initialized by `init`.
     """
 
-    layers: Annotated[tuple[LayerConfig, ...], Strict(False), Field(min_length=1, max_length=256)]
+    layers: Annotated[tuple[LayerConfig, ...], Strict(False), Field(min_length=1, max_length=2048)]
     input_shape: ShapeConfig | None = None
     inputs: dict[Name, ShapeConfig] | None = None
     outputs: (

@@ -19,6 +19,7 @@ from nodes.models.config import Loss
 from nodes.models.layer_config import LayerConfig
 from nodes.models.layers.interface import Layer, Shape
 from nodes.models.layers.merging import Slice
+from nodes.models.layers.wrappers import time_distributed
 from paramserver_kernels.errors import KernelError
 
 INPUT_VERTEX = -1
@@ -101,12 +102,15 @@ class GraphBuilder:
         output_units: The default `units` of an output layer: the number of classes or targets.
         vertices: The vertices so far, in topological order.
         layer_index: The number of configured layers built so far.
+        steps: Inside a time-distributed block, its number of time steps. Layers and sources there
+            have the shapes of one step.
     """
 
     build: Callable[[LayerScope, LayerConfig], Source]
     output_units: int
     vertices: list[Vertex] = field(default_factory=list)
     layer_index: int = 0
+    steps: int | None = None
 
     def add_layers(
         self,
@@ -211,11 +215,14 @@ class LayerScope:
     def add(self, layer: Layer, *sources: Source, suffix: str = "") -> Source:
         """Add a vertex and return its output; `suffix` distinguishes the vertices of one layer."""
         name = f"{self.name}.{suffix}" if suffix else self.name
-        vertices = self.builder.vertices
+        vertices, outputs = self.builder.vertices, layer.outputs
+        if (steps := self.builder.steps) is not None:
+            layer = time_distributed(layer, steps)
+            sources = tuple(Source(one.vertex, (steps, *one.shape)) for one in sources)
         vertices.append(
             Vertex(name, self.type, layer, sources, self.frozen, self.builder.layer_index)
         )
-        return Source(len(vertices) - 1, layer.outputs)
+        return Source(len(vertices) - 1, outputs)
 
     def error(self, text: str) -> ModelError:
         """Return a ModelError whose message starts with this layer's key."""

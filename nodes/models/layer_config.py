@@ -4,27 +4,41 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field, Strict, model_serializer, model_validator
+from pydantic import (
+    BeforeValidator,
+    Field,
+    PlainValidator,
+    Strict,
+    TypeAdapter,
+    ValidationError,
+    model_serializer,
+    model_validator,
+)
 
 from paramserver.config.sections import Section, field_error
+from paramserver_kernels.engine.activations import ACTIVATIONS
 from paramserver_kernels.engine.window import Pair, Window
 
 ActivationName = Literal[
-    "identity", "relu", "leaky_relu", "elu", "softplus", "tanh", "hardtanh", "sigmoid", "gelu"
-]
+    "identity", "relu", "leaky_relu", "elu", "softplus", "tanh", "hardtanh", "sigmoid", "gelu",
+    "gelu_tanh", "relu6", "selu", "silu", "mish", "softsign", "exponential", "hard_sigmoid",
+    "hard_swish", "softmax",
+]  # fmt: skip
 LayerType = Literal[
     "dense", "conv1d", "conv2d", "max_pool1d", "avg_pool1d", "max_pool2d", "avg_pool2d",
     "global_max_pool1d", "global_avg_pool1d", "global_max_pool2d", "global_avg_pool2d",
     "batch_norm", "layer_norm", "dropout", "embedding", "position_embedding", "lstm",
     "self_attention", "activation", "add", "multiply", "average", "max", "concatenate", "slice",
     "stack", "unstack", "scale", "shift", "flatten", "reshape", "transpose", "l2_norm", "distance",
-    "block",
+    "block", "gru", "rnn", "mask", "prelu", "pad", "upsample", "flip",
 ]  # fmt: skip
 
 _WINDOW = {"kernel_size", "stride", "padding"}
-_FILTERS = {"filters", *_WINDOW, "dilation", "activation"}
+_FILTERS = {"filters", *_WINDOW, "dilation", "groups", "activation", "bias"}
+_RECURRENT = {"units", "return_sequences", "activation", "reverse", "bidirectional", "bias"}
+_GATED = {*_RECURRENT, "recurrent_activation", "alpha"}
 ALLOWED_KEYS: dict[LayerType, set[str]] = {
-    "dense": {"units", "activation", "time_distributed", "max_norm"},
+    "dense": {"units", "activation", "time_distributed", "max_norm", "bias"},
     "conv1d": _FILTERS,
     "conv2d": _FILTERS,
     "max_pool1d": _WINDOW,
@@ -35,14 +49,18 @@ ALLOWED_KEYS: dict[LayerType, set[str]] = {
     "global_avg_pool1d": set(),
     "global_max_pool2d": set(),
     "global_avg_pool2d": set(),
-    "batch_norm": {"decay", "epsilon", "activation"},
-    "layer_norm": {"epsilon", "activation"},
-    "dropout": {"rate"},
+    "batch_norm": {"decay", "epsilon", "activation", "axis", "bias", "scale"},
+    "layer_norm": {"epsilon", "activation", "bias", "scale"},
+    "dropout": {"rate", "shared_axes"},
     "embedding": {"vocab_size", "units"},
     "position_embedding": set(),
-    "lstm": {"units", "return_sequences"},
+    "lstm": _GATED,
+    "gru": {*_GATED, "reset_after"},
+    "rnn": _RECURRENT,
+    "mask": {"value"},
     "self_attention": {"num_heads", "causal"},
-    "activation": {"activation"},
+    "activation": {"activation", "alpha", "max_value"},
+    "prelu": {"shared_axes"},
     "add": {"activation"},
     "multiply": {"activation"},
     "average": {"activation"},
@@ -55,10 +73,13 @@ ALLOWED_KEYS: dict[LayerType, set[str]] = {
     "shift": {"offset"},
     "flatten": set(),
     "reshape": {"shape"},
-    "transpose": set(),
+    "transpose": {"axes"},
+    "flip": {"axis"},
+    "pad": {"widths"},
+    "upsample": {"factors"},
     "l2_norm": set(),
     "distance": set(),
-    "block": {"layers", "repeat"},
+    "block": {"layers", "repeat", "time_distributed"},
 }
 """The keys that each layer type accepts in addition to `COMMON_KEYS`."""
 COMMON_KEYS = {"name", "inputs", "frozen"}
@@ -72,6 +93,10 @@ REQUIRED_KEYS: dict[LayerType, tuple[str, ...]] = {
     "dropout": ("rate",),
     "embedding": ("units",),
     "lstm": ("units",),
+    "gru": ("units",),
+    "rnn": ("units",),
+    "pad": ("widths",),
+    "upsample": ("factors",),
     "self_attention": ("num_heads",),
     "activation": ("activation",),
     "slice": ("start", "stop"),
@@ -92,15 +117,32 @@ def _pair(value: object) -> object:
     raise ValueError(f"must be an integer or a pair [height, width], not {value!r}")
 
 
+def _padding(value: object) -> Pair | Literal["same"] | None:
+    """Validate a padding; pydantic would report a union's errors once per alternative."""
+    if value is None:
+        return None
+    if value == "same":
+        return "same"
+    try:
+        return _PADDING.validate_python(value, strict=True)
+    except ValidationError:
+        raise ValueError(
+            f'must be 0 to 4096, a pair [height, width] of those, or "same", not {value!r}'
+        ) from None
+
+
 Dim = Annotated[int, Field(gt=0, le=1 << 20)]
 _WindowSize = Annotated[int, Field(gt=0, le=1 << 12)]
 _Padding = Annotated[int, Field(ge=0, le=1 << 12)]
 SizePair = Annotated[tuple[_WindowSize, _WindowSize], BeforeValidator(_pair)]
 PaddingPair = Annotated[tuple[_Padding, _Padding], BeforeValidator(_pair)]
+_Axis = Annotated[int, Field(ge=0, le=3)]
+_PER_AXIS = Field(min_length=1, max_length=4)
+_PADDING: TypeAdapter[Pair] = TypeAdapter(PaddingPair)
 _Width = Annotated[int, Field(gt=0, le=1 << 20)]
 _Count = Annotated[int, Field(gt=0, le=1 << 10)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]{1,64}$")]
-ShapeConfig = Annotated[tuple[Dim, ...], Strict(False), Field(min_length=1, max_length=3)]
+ShapeConfig = Annotated[tuple[Dim, ...], Strict(False), _PER_AXIS]
 
 
 class LayerConfig(Section):
@@ -111,21 +153,26 @@ class LayerConfig(Section):
 
     | `type` | Keys | Operation |
     |---|---|---|
-    | `dense` | **`units`**, `activation`, `time_distributed`, `max_norm` | Fully connected. |
+    | `dense` | **`units`**, `activation`, `time_distributed`, `max_norm`, `bias` | Fully connected. |
     | `conv2d` | **`filters`**, **`kernel_size`**, `stride`, `padding`, `dilation`, `activation` | |
+    | | `groups`, `bias` | With `groups`, grouped or depthwise. |
     | `max_pool2d`, `avg_pool2d` | **`kernel_size`**, `stride`, `padding` | Pooling. |
     | `global_max_pool2d`, `global_avg_pool2d` | | Pooling to one value per channel. |
     | `conv1d`, `max_pool1d`, `avg_pool1d` | As in 2-D. | |
     | `global_max_pool1d`, `global_avg_pool1d` | | Pooling to one value per channel. |
-    | `batch_norm` | `decay`, `epsilon`, `activation` | Ioffe and Szegedy 2015. |
-    | `layer_norm` | `epsilon`, `activation` | Ba et al. 2016, over the last axis. |
-    | `dropout` | **`rate`** | Srivastava et al. 2014. |
+    | `batch_norm` | `decay`, `epsilon`, `activation`, `axis`, `bias`, `scale` | Ioffe et al. 2015. |
+    | `layer_norm` | `epsilon`, `activation`, `bias`, `scale` | Ba et al. 2016, over the last axis. |
+    | `dropout` | **`rate`**, `shared_axes` | Srivastava et al. 2014. |
     | `embedding` | **`units`**, `vocab_size` | Integer ids `[steps]` to `[steps, units]`. |
     | `position_embedding` | | Adds a learned vector to each time step. |
-    | `lstm` | **`units`**, `return_sequences` | Hochreiter and Schmidhuber 1997. |
+    | `rnn` | **`units`**, `return_sequences`, `activation`, `reverse`, `bidirectional`, `bias` | |
+    | `lstm` | As `rnn`, and `recurrent_activation`, `alpha` | Hochreiter and Schmidhuber 1997. |
+    | `gru` | As `lstm`, and `reset_after` | Cho et al. 2014. |
+    | `mask` | `value` | `[steps, …]` to a mask `[steps]`: 0 where all features equal `value`. |
     | `self_attention` | **`num_heads`**, `causal` | Vaswani et al. 2017, with projections. |
-    | `activation` | **`activation`** | A standalone activation. |
-    | `add`, `multiply`, `average`, `max` | `activation` | Elementwise merge of equal shapes. |
+    | `activation` | **`activation`**, `alpha`, `max_value` | A standalone activation. |
+    | `prelu` | `shared_axes` | A ReLU with learned slopes: He et al. 2015. |
+    | `add`, `multiply`, `average`, `max` | `activation` | Elementwise; axes of size 1 broadcast. |
     | `concatenate` | `axis` | Joins the inputs along an axis. |
     | `slice` | **`start`**, **`stop`**, `axis` | Selects a range along an axis. |
     | `stack` | | Joins the inputs along a new first axis. |
@@ -134,31 +181,38 @@ class LayerConfig(Section):
     | `shift` | **`offset`** | Adds a constant. |
     | `flatten` | | Reshapes to one axis. |
     | `reshape` | **`shape`** | Changes the shape. |
-    | `transpose` | | Swaps the axes of a 2-D input. |
+    | `transpose` | `axes` | Permutes the axes. |
+    | `flip` | `axis` | Reverses an axis. |
+    | `pad` | **`widths`** | Pads with zeros. |
+    | `upsample` | **`factors`** | Repeats each element (nearest neighbor). |
     | `l2_norm` | | Scales each example to unit L2 norm. |
     | `distance` | | The Euclidean distance between two inputs. |
-    | `block` | **`layers`**, `repeat` | A group of layers, optionally repeated. |
+    | `block` | **`layers`**, `repeat`, `time_distributed` | A group of layers, optionally repeated. |
 
     Attributes:
         type: The layer type.
         name: The name used in later layers' `inputs` and in tensor names. Defaults to the layer's
             index.
         inputs: The names of the earlier layers to read; `"input"` is the input of the model or of
-            the enclosing block. Defaults to the previous layer. For `lstm` and `self_attention`, a
-            second input `[steps]` is a mask whose zeros mark time steps to skip.
-        frozen: If true, the layer's weights are not trained.
+            the enclosing block. Defaults to the previous layer. For recurrent layers and
+            `self_attention`, a second input `[steps]` is a mask whose zeros mark steps to skip.
+        frozen: If true, the layer's weights are not trained. A frozen `batch_norm` always uses its
+            running statistics.
         units: The number of output features. In a `dense` output layer it defaults to the number of
             classes or targets.
         filters: The number of output channels.
         kernel_size: The window size: an integer, or `[height, width]` in a 2-D layer.
         stride: The window's step, like `kernel_size`. Defaults to 1, and in pooling to `kernel_size`.
         padding: The padding on both sides, like `kernel_size`. Defaults to 0. In pooling it is at
-            most half of `kernel_size`.
+            most half of `kernel_size`. `"same"` gives an output of `ceil(input / stride)`, with an
+            odd row or column at the end, as in TensorFlow.
         dilation: The spacing between kernel elements, like `kernel_size`. Defaults to 1.
         activation: The activation function. Defaults to `"relu"` in hidden dense and convolution
-            layers, and to `"identity"` elsewhere.
+            layers, to `"tanh"` in recurrent ones, and to `"identity"` elsewhere. `"softmax"` is over
+            the last axis.
         time_distributed: If true, applies the dense layer to each time step of a sequence `[steps,
-            features]` instead of flattening the input.
+            features]` instead of flattening the input; or applies the block to each index of the
+            first axis, with shared weights.
         max_norm: The maximum L2 norm of each unit's weight vector.
         decay: The weight of the old value in the running mean and variance, as Keras's `momentum`.
             Defaults to 0.9.
@@ -179,6 +233,24 @@ class LayerConfig(Section):
         layers: The block's layers.
         repeat: The number of times the block is stacked, each time with its own weights. Defaults
             to 1.
+        groups: The number of independent groups of channels and filters. Equal to the input channels,
+            it gives a depthwise convolution; a 1 x 1 convolution after that makes it separable.
+        bias: If false, the layer has no bias.
+        scale: If false, a normalization layer has no learned gain.
+        alpha: The slope of `"relu"` (0) and `"leaky_relu"` (0.01) below zero, the slope of
+            `"hard_sigmoid"` (1/6), or the saturation value of `"elu"` (1). Defaults in parentheses.
+        max_value: The maximum of `"relu"` or `"leaky_relu"`.
+        recurrent_activation: The gates' activation. Defaults to `"sigmoid"`.
+        reset_after: If true (the default, as in PyTorch), a GRU applies its reset gate after the
+            recurrent weights.
+        reverse: If true, reads the sequence from its end. The output keeps the input's order.
+        bidirectional: If true, concatenates the outputs of a forward and a reverse layer.
+        value: The value that marks a time step as padding. Defaults to 0.
+        shared_axes: The axes along which the dropout mask or the slopes are shared. For spatial
+            dropout of `[channels, height, width]`, they are `[1, 2]`.
+        axes: The input axis that becomes each output axis. Defaults to `[1, 0]`.
+        widths: The padding of each axis: one integer, or `[before, after]`.
+        factors: The number of repetitions along each axis.
     """
 
     type: LayerType = "dense"
@@ -191,7 +263,7 @@ class LayerConfig(Section):
     filters: Annotated[int, Field(gt=0, le=1 << 16)] | None = None
     kernel_size: SizePair | None = None
     stride: SizePair | None = None
-    padding: PaddingPair | None = None
+    padding: Annotated[Pair | Literal["same"] | None, PlainValidator(_padding)] = None
     dilation: SizePair | None = None
     activation: ActivationName | None = None
     time_distributed: bool | None = None
@@ -203,7 +275,7 @@ class LayerConfig(Section):
     return_sequences: bool | None = None
     num_heads: _Count | None = None
     causal: bool | None = None
-    axis: Annotated[int, Field(ge=0, le=2)] | None = None
+    axis: _Axis | None = None
     start: Annotated[int, Field(ge=0)] | None = None
     stop: Annotated[int, Field(gt=0)] | None = None
     index: Annotated[int, Field(ge=0)] | None = None
@@ -215,6 +287,20 @@ class LayerConfig(Section):
         | None
     ) = None
     repeat: _Count | None = None
+    groups: Annotated[int, Field(gt=0, le=1 << 16)] | None = None
+    bias: bool | None = None
+    scale: bool | None = None
+    alpha: Annotated[float, Field(ge=0, le=1e3)] | None = None
+    max_value: Annotated[float, Field(gt=0)] | None = None
+    recurrent_activation: Literal["sigmoid", "hard_sigmoid"] | None = None
+    reset_after: bool | None = None
+    reverse: bool | None = None
+    bidirectional: bool | None = None
+    value: float | None = None
+    shared_axes: Annotated[tuple[_Axis, ...], Strict(False), _PER_AXIS] | None = None
+    axes: Annotated[tuple[_Axis, ...], Strict(False), _PER_AXIS] | None = None
+    widths: Annotated[tuple[PaddingPair, ...], Strict(False), _PER_AXIS] | None = None
+    factors: Annotated[tuple[_WindowSize, ...], Strict(False), _PER_AXIS] | None = None
 
     @model_validator(mode="after")
     def _check(self) -> LayerConfig:
@@ -231,15 +317,30 @@ class LayerConfig(Section):
                 raise field_error(key, f"missing: required by layer type {self.type}")
         for key in ("kernel_size", "stride", "padding", "dilation"):
             sizes = getattr(self, key)
-            if "1d" in self.type and sizes is not None and sizes[0] != sizes[1]:
+            if "1d" in self.type and isinstance(sizes, tuple) and sizes[0] != sizes[1]:
                 raise field_error(key, f"must be one integer for {self.type}, not {list(sizes)}")
-        if "pool" in self.type and self.kernel_size is not None:
+        if "pool" in self.type and self.kernel_size is not None and self.padding != "same":
             for size, padding in zip(self.kernel_size, self.padding or (0, 0), strict=True):
                 if 2 * padding > size:
                     raise field_error(
                         "padding", f"must be at most half of kernel_size, not {padding}"
                     )
+        self._check_parameters()
         return self
+
+    def _check_parameters(self) -> None:
+        """Reject the keys that the chosen activation or direction would ignore."""
+        function = self.activation if self.type == "activation" else self.recurrent_activation
+        if self.alpha is not None and function not in ("relu", "leaky_relu", "elu", "hard_sigmoid"):
+            raise field_error("alpha", "applies only to relu, leaky_relu, elu and hard_sigmoid")
+        if self.alpha == 0 and function == "hard_sigmoid":
+            raise field_error("alpha", "must be positive for hard_sigmoid")
+        if self.max_value is not None and function not in ("relu", "leaky_relu"):
+            raise field_error("max_value", "applies only to relu and leaky_relu")
+        if self.reverse and self.bidirectional:
+            raise field_error("reverse", "cannot be combined with bidirectional")
+        if self.type in ("lstm", "gru", "rnn") and self.activation not in (None, *ACTIVATIONS):
+            raise field_error("activation", f"in {self.type}, must be {', '.join(ACTIVATIONS)}")
 
     @model_serializer
     def _dump(self) -> dict[str, object]:
@@ -247,14 +348,16 @@ class LayerConfig(Section):
         values = {key: getattr(self, key) for key in type(self).model_fields}
         return {key: value for key, value in values.items() if value is not None}
 
-    def window(self, input_size: Pair) -> Window:
+    def window(self, input_size: Pair) -> tuple[Window, Pair]:
         """Return the convolution or pooling window for an input of (height, width).
+
+        The second result is the further padding at the bottom and on the right.
 
         Raises:
             KernelError: The window is larger than the padded input.
         """
         if self.kernel_size is None:
-            return Window(input_size, input_size)
+            return Window(input_size, input_size), (0, 0)
         pooling, is_1d = "pool" in self.type, "1d" in self.type
 
         def pair(value: Pair | None, default: Pair, height_1d: int) -> Pair:
@@ -265,8 +368,10 @@ class LayerConfig(Section):
         window = Window(
             size,
             pair(self.stride, size if pooling else (1, 1), 1),
-            pair(self.padding, (0, 0), 0),
+            pair(self.padding if self.padding != "same" else None, (0, 0), 0),
             pair(self.dilation, (1, 1), 1),
         )
+        if self.padding == "same":
+            return window.same(input_size)
         window.output_size(input_size)
-        return window
+        return window, (0, 0)

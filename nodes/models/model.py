@@ -21,7 +21,6 @@ from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, GraphBuilder, Head, Sou
 from nodes.models.initialization import initialize
 from nodes.models.layers.interface import Layer, Shape, Weight
 from nodes.models.layers.merging import Slice
-from nodes.models.layers.normalization import BatchNorm
 from paramserver.base.arrays import Floats
 from paramserver_kernels.engine.interface import Array
 
@@ -117,7 +116,7 @@ class Model:
         )
         check_outputs(config, self.vertices, self.heads, outputs, positions)
         self.backward_plan = BackwardPlan.build(self.vertices, self.output_vertices)
-        check_trainable(self.vertices, self.heads, self.backward_plan)
+        check_trainable(self.heads, self.backward_plan)
         self.vertex_tensors, self.size, self.state = _pack_tensors(self.vertices, self.extras)
 
     def __repr__(self) -> str:
@@ -163,9 +162,14 @@ class Model:
         return any(layer.is_stochastic for layer in self.layers)
 
     @property
+    def uses_batch_statistics(self) -> bool:
+        """True if training couples a minibatch's examples, as unfrozen batch normalization does."""
+        return any(v.layer.uses_batch_statistics and not v.frozen for v in self.vertices)
+
+    @property
     def min_batch_rows(self) -> int:
         """The fewest examples that a training pass needs: 2 with batch normalization, else 1."""
-        return 2 if any(isinstance(layer, BatchNorm) for layer in self.layers) else 1
+        return 2 if self.uses_batch_statistics else 1
 
     @property
     def is_sequential(self) -> bool:

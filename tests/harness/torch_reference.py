@@ -7,10 +7,10 @@ from torch.nn import functional
 
 from nodes.models import Model
 from nodes.models.graph import INPUT_VERTEX
-from nodes.models.layers import merging, sequences
-from nodes.models.layers.convolution import Conv2d
+from nodes.models.layers import merging, rearranging, sequences, wrappers
+from nodes.models.layers.convolution import Conv2d, GroupedConv2d
 from nodes.models.layers.dense import Dense
-from nodes.models.layers.elementwise import Activation, Affine, Gelu
+from nodes.models.layers.elementwise import Activation, Affine, Gelu, Nonlinear, Prelu, Softmax
 from nodes.models.layers.interface import Layer
 from nodes.models.layers.normalization import BatchNorm, LayerNorm
 from nodes.models.layers.pooling import Pool2d
@@ -43,6 +43,56 @@ def _forward(layer: Layer, params: list[torch.Tensor], inputs: list[torch.Tensor
             return x.reshape(len(x), *layer.outputs[:-1], layer.width) @ params[0] + params[1]
         case Conv2d(window=window):
             return functional.conv2d(x, *params, window.stride, window.padding, window.dilation)
+        case GroupedConv2d(window=window):
+            sizes = (window.stride, window.padding, window.dilation)
+            return functional.conv2d(x, *params, *sizes, layer.groups)
+        case Pool2d(kind=kind, window=window, extra=extra) if any(extra):
+            (top, left), (below, right) = window.padding, extra
+            widths, sizes2 = (left, left + right, top, top + below), (window.size, window.stride)
+            if kind == "max":
+                return functional.max_pool2d(functional.pad(x, widths, value=-torch.inf), *sizes2)
+            sums, counts = (
+                functional.avg_pool2d(functional.pad(one, widths), *sizes2)
+                for one in (x, torch.ones_like(x))
+            )
+            return sums / counts
+        case wrappers.TimeDistributed():
+            output = _forward(layer.layer, params, [one.flatten(0, 1) for one in inputs])
+            return output.reshape(len(x), *layer.outputs)
+        case wrappers.WithoutWeights():
+            given = iter(params)
+            full = [
+                x.new_full(w.shape, w.fill) if w.name in layer.omitted else next(given)
+                for w in layer.layer.weights
+            ]
+            return _forward(layer.layer, full, inputs)
+        case sequences.Recurrent() if len(inputs) == 1:
+            return _recurrent(layer, params, x)
+        case rearranging.Permute():
+            return x.permute(0, *(axis + 1 for axis in layer.axes))
+        case rearranging.Flip():
+            return x.flip(layer.axis + 1)
+        case rearranging.Repeat():
+            for axis, factor in enumerate(layer.factors):
+                x = x.repeat_interleave(factor, axis + 1)
+            return x
+        case rearranging.Pad():
+            return functional.pad(x, [width for pair in layer.widths[::-1] for width in pair])
+        case Nonlinear(function=function):
+            special = {
+                "relu": lambda x: functional.leaky_relu(x, function.alpha).clamp(
+                    max=function.limit
+                ),
+                "elu": lambda x: functional.elu(x, function.alpha),
+                "gelu_tanh": lambda x: functional.gelu(x, approximate="tanh"),
+                "exponential": torch.exp,
+            }
+            name = function.name
+            return (special.get(name) or getattr(functional, name.replace("_", "")))(x)
+        case Softmax():
+            return x.softmax(-1)
+        case Prelu():
+            return torch.where(x > 0, x, params[0] * x)
         case Pool2d(kind=kind, window=window):
             sizes = (window.size, window.stride, window.padding)
             if kind == "max":
@@ -87,3 +137,19 @@ def _forward(layer: Layer, params: list[torch.Tensor], inputs: list[torch.Tensor
         case merging.Distance():
             return torch.linalg.vector_norm((x - inputs[1]).reshape(len(x), -1), dim=1)[:, None]
     raise NotImplementedError(f"the PyTorch reference does not implement layer {layer}")
+
+
+def _recurrent(
+    layer: sequences.Recurrent, params: list[torch.Tensor], x: torch.Tensor
+) -> torch.Tensor:
+    """Run PyTorch's RNN or GRU, whose gates are in the order reset, update, candidate."""
+    weight, bias, recurrent, *rest = params
+    values = [weight.T, recurrent.T, bias, torch.zeros_like(bias)]
+    if layer.cell.kind == "gru":
+        values[1], values[3] = torch.cat([recurrent, rest[0]], 1).T, torch.cat(rest[1:])
+        values = [torch.cat([one.chunk(3)[index] for index in (1, 0, 2)]) for one in values]
+    module = getattr(torch.nn, layer.cell.kind.upper())(
+        layer.features, layer.units, batch_first=True
+    )
+    named = dict(zip(module.state_dict(), (one.contiguous() for one in values), strict=True))
+    return torch.func.functional_call(module, named, x)[0]

@@ -156,6 +156,18 @@ static inline float16 tanh_16(float16 x)
     if (activation == ACTIVATION_SOFTPLUS) return grad_output * -EXPM1_##SUFFIX(-y);               \
     if (activation == ACTIVATION_HARDTANH) return y <= -1 || y >= 1 ? (T)0 : grad_output;          \
     return grad_output;                                                                            \
+  }                                                                                                \
+  /* The gate of a recurrent cell: the sigmoid, or with a slope the hard sigmoid. */               \
+  static inline T gate_##SUFFIX(T x, float slope)                                                  \
+  {                                                                                                \
+    if (slope == 0) return (T)1 / ((T)1 + EXP_##SUFFIX(-x));                                       \
+    const T y = slope * x + 0.5f;                                                                  \
+    return y < 0 ? (T)0 : y > 1 ? (T)1 : y;                                                        \
+  }                                                                                                \
+  static inline T gate_backward_##SUFFIX(T grad_output, T y, float slope)                          \
+  {                                                                                                \
+    if (slope == 0) return grad_output * y * ((T)1 - y);                                           \
+    return y <= 0 || y >= 1 ? (T)0 : grad_output * slope;                                          \
   }
 
 DEFINE_ACTIVATIONS(1, float)

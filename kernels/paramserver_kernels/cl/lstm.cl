@@ -32,18 +32,16 @@
     start = stop;                                                                                  \
   }
 
-#define SIGMOID(SUFFIX, x) 1 / (1 + EXP_##SUFFIX(-(x)))
-
 #define GATE(T, LOAD, at) (LOAD(gates + g + at) + (step ? LOAD(recurrent + h + at) : (T)0))
 #define FORWARD(SUFFIX, T, LOAD, STORE)                                                            \
   const T old_state = step ? LOAD(cells + i - n) : (T)0;                                           \
   const T old_hidden = step ? LOAD(hidden + x) : (T)0;                                             \
-  const T input = SIGMOID(SUFFIX, GATE(T, LOAD, 0));                                               \
-  const T forget = SIGMOID(SUFFIX, GATE(T, LOAD, n));                                              \
-  const T candidate = TANH_##SUFFIX(GATE(T, LOAD, 2 * n));                                         \
-  const T output = SIGMOID(SUFFIX, GATE(T, LOAD, 3 * n));                                          \
+  const T input = gate_##SUFFIX(GATE(T, LOAD, 0), slope);                                          \
+  const T forget = gate_##SUFFIX(GATE(T, LOAD, n), slope);                                         \
+  const T candidate = activate_##SUFFIX(GATE(T, LOAD, 2 * n), activation);                         \
+  const T output = gate_##SUFFIX(GATE(T, LOAD, 3 * n), slope);                                     \
   const T state = is_masked ? old_state : forget * old_state + input * candidate;                  \
-  const T new_hidden = is_masked ? old_hidden : output * TANH_##SUFFIX(state);                     \
+  const T new_hidden = is_masked ? old_hidden : output * activate_##SUFFIX(state, activation);     \
   STORE(gates + g, input);                                                                         \
   STORE(gates + g + n, forget);                                                                    \
   STORE(gates + g + 2 * n, candidate);                                                             \
@@ -59,8 +57,8 @@ __kernel void lstm_step(
   __global float *gates, ulong gates_off, const __global float *recurrent, ulong recurrent_off,
   const __global float *mask, ulong mask_off, __global float *cells, ulong cells_off,
   __global float *previous, ulong previous_off, __global float *hidden, ulong hidden_off,
-  __global float *out, ulong out_off, ulong n, int steps, int step, int masked, ulong items,
-  int per_thread)
+  __global float *out, ulong out_off, ulong n, int steps, int step, int masked,
+  int activation, float slope, ulong items, int per_thread)
 {
   ELEMENT_RANGE
   gates += gates_off;
@@ -84,15 +82,15 @@ __kernel void lstm_step(
   const T input = LOAD(gates + g), forget = LOAD(gates + g + n);                                   \
   const T candidate = LOAD(gates + g + 2 * n), output = LOAD(gates + g + 3 * n);                   \
   const T old_state = step ? LOAD(cells + i - n) : (T)0;                                           \
-  const T state = TANH_##SUFFIX(LOAD(cells + i));                                                  \
+  const T state = activate_##SUFFIX(LOAD(cells + i), activation);                                  \
   const T grad =                                                                                   \
     LOAD(grad_output + i) + (last ? (T)0 : LOAD(grad_hidden + x) + LOAD(grad_skip + x));           \
   const T grad_next = last ? (T)0 : LOAD(grad_cell + x);                                           \
-  const T grad_state = grad_next + grad * output * (1 - state * state);                            \
-  STORE_GRAD(STORE, 0, grad_state * candidate * input * (1 - input))                               \
-  STORE_GRAD(STORE, n, grad_state * old_state * forget * (1 - forget))                             \
-  STORE_GRAD(STORE, 2 * n, grad_state * input * (1 - candidate * candidate))                       \
-  STORE_GRAD(STORE, 3 * n, grad * state * output * (1 - output))                                   \
+  const T grad_state = grad_next + backward_##SUFFIX(grad * output, state, activation);            \
+  STORE_GRAD(STORE, 0, gate_backward_##SUFFIX(grad_state * candidate, input, slope))               \
+  STORE_GRAD(STORE, n, gate_backward_##SUFFIX(grad_state * old_state, forget, slope))              \
+  STORE_GRAD(STORE, 2 * n, backward_##SUFFIX(grad_state * input, candidate, activation))           \
+  STORE_GRAD(STORE, 3 * n, gate_backward_##SUFFIX(grad * state, output, slope))                    \
   STORE(grad_cell + x, is_masked ? grad_next : grad_state * forget);                               \
   STORE(grad_skip + x, is_masked ? grad : (T)0);
 
@@ -105,7 +103,8 @@ __kernel void lstm_step_gradient(
   const __global float *mask, ulong mask_off, const __global float *cells, ulong cells_off,
   const __global float *grad_hidden, ulong grad_hidden_off, __global float *grad_skip,
   ulong grad_skip_off, __global float *grad_cell, ulong grad_cell_off, __global float *grad_gates,
-  ulong grad_gates_off, ulong n, int steps, int step, int masked, ulong items, int per_thread)
+  ulong grad_gates_off, ulong n, int steps, int step, int masked,
+  int activation, float slope, ulong items, int per_thread)
 {
   ELEMENT_RANGE
   const bool last = step == steps - 1;
@@ -171,7 +170,8 @@ __kernel void lstm_sequence(
   __global float *recurrent, ulong recurrent_off, const __global float *mask, ulong mask_off,
   __global float *cells, ulong cells_off, __global float *previous, ulong previous_off,
   __global float *hidden, ulong hidden_off, __global float *out, ulong out_off, ulong n, int batch,
-  int steps, int masked, ulong items, int per_thread)
+  int steps, int masked,
+  int activation, float slope, ulong items, int per_thread)
 {
   ROW_RANGE
   weights += weights_off;
@@ -195,7 +195,8 @@ __kernel void lstm_sequence_gradient(
   ulong mask_off, const __global float *cells, ulong cells_off, __global float *grad_hidden,
   ulong grad_hidden_off, __global float *grad_skip, ulong grad_skip_off, __global float *grad_cell,
   ulong grad_cell_off, __global float *grad_gates, ulong grad_gates_off, ulong n, int batch,
-  int steps, int masked, ulong items, int per_thread)
+  int steps, int masked,
+  int activation, float slope, ulong items, int per_thread)
 {
   ROW_RANGE
   transposed += transposed_off;

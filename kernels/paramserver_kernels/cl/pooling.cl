@@ -35,7 +35,7 @@ __kernel void max_pool(
 {
   const ulong first = get_global_id(0) * (ulong)per_thread;
   const bool is_2x2 = window_y == 2 && window_x == 2 && stride_y == 2 && stride_x == 2 &&
-                      pad_y == 0 && pad_x == 0;
+                      pad_y == 0 && pad_x == 0 && 2 * oh <= h && 2 * ow <= w;
   for (ulong item = first; item < min(first + per_thread, items); item++) {
     const __global float *from = x + x_off + item * h * w;
     __global float *to = out + out_off + item * oh * ow;
@@ -72,7 +72,7 @@ __kernel void max_pool_gradient(
 {
   const ulong first = get_global_id(0) * (ulong)per_thread;
   const bool is_2x2 = window_y == 2 && window_x == 2 && stride_y == 2 && stride_x == 2 &&
-                      pad_y == 0 && pad_x == 0;
+                      pad_y == 0 && pad_x == 0 && 2 * oh <= h && 2 * ow <= w;
   for (ulong item = first; item < min(first + per_thread, items); item++) {
     const __global float *from = grad_output + grad_output_off + item * oh * ow;
     const __global float *input = x + x_off + item * h * w;

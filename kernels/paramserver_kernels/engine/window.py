@@ -1,6 +1,6 @@
 """Sliding-window geometry for convolution and pooling."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from paramserver_kernels.errors import KernelError
 
@@ -31,6 +31,21 @@ class Window:
     def taps(self) -> int:
         """The number of kernel elements (filter taps): height times width."""
         return self.size[0] * self.size[1]
+
+    def same(self, plane: Pair) -> tuple["Window", Pair]:
+        """Pad for an output of `ceil(plane / stride)`, as TensorFlow's "same" padding does.
+
+        Returns:
+            The padded window, and the rows and columns (0 or 1) to add at the bottom and on the
+            right only.
+        """
+        rows, columns = (
+            max((side - 1) // stride * stride + (size - 1) * dilation + 1 - side, 0)
+            for side, size, stride, dilation in zip(
+                plane, self.size, self.stride, self.dilation, strict=True
+            )
+        )
+        return replace(self, padding=(rows // 2, columns // 2)), (rows % 2, columns % 2)
 
     def output_size(self, plane: Pair) -> Pair:
         """Return the output size (OH, OW) for an input of size (H, W).

@@ -7,7 +7,8 @@ f, candidate g, output o.
     i, f, o = sigmoid(...), g = tanh(...) of x W + h U + b
     c' = f c + i g        h' = o tanh(c')
 
-The initial state is zero. The input projection x W + b is computed for all steps in one matmul.
+`CellActivations` can replace tanh and the sigmoid. The initial state is zero. The input
+projection x W + b is computed for all steps in one matmul.
 """
 
 from dataclasses import dataclass
@@ -15,6 +16,14 @@ from typing import Any
 
 import numpy as np
 
+from paramserver_kernels.engine.cell import (
+    STANDARD_CELL,
+    CellActivations,
+    activated,
+    activation_gradient,
+    gate,
+    gate_gradient,
+)
 from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Array, Engine
@@ -66,6 +75,7 @@ def lstm(
     workspace: Array,
     *,
     mask: Array | None = None,
+    activations: CellActivations = STANDARD_CELL,
 ) -> None:
     """Compute the hidden state after each time step.
 
@@ -78,6 +88,7 @@ def lstm(
         workspace: [`lstm_workspace_size`] scratch.
         mask: [B,T]. Where it is 0 the state is carried over unchanged and repeated in `out`; `x`
             must be finite there too.
+        activations: The activation and the gates.
     """
     batch, steps, units = _check("lstm", weights, x, out, saved, workspace, mask)
     gates, cells, previous = _split_saved(saved, batch, steps, units)
@@ -86,16 +97,16 @@ def lstm(
     rows = x.view(0, (batch * steps, x.shape[2]))
     engine.matmul(rows, weights.weight_ih, gates, Epilogue(weights.bias))
     arrays = (gates, recurrent, mask, cells, previous, hidden, out)
-    masked = int(mask is not None)
+    options = (int(mask is not None), *activations.scalars)
     if _runs_whole_sequences(engine, units):
         _run_sequences(
-            engine, LSTM_SEQUENCE, (weights.weight_hh, *arrays), (batch, steps, units), masked
+            engine, LSTM_SEQUENCE, (weights.weight_hh, *arrays), (batch, steps, units), options
         )
         return
     for step in range(steps):
         if step:
             engine.matmul(hidden, weights.weight_hh, recurrent)
-        scalars = (units, steps, step, masked)
+        scalars = (units, steps, step, *options)
         engine.run(LSTM_STEP, arrays, scalars, items=hidden.size, grain=GRAIN)
 
 
@@ -110,6 +121,7 @@ def lstm_gradient(
     *,
     grad_input: Array | None = None,
     mask: Array | None = None,
+    activations: CellActivations = STANDARD_CELL,
 ) -> None:
     """Compute the gradients of `lstm` by backpropagation through time.
 
@@ -123,6 +135,7 @@ def lstm_gradient(
         gradients: Receives the weight gradients; None skips them.
         grad_input: [B,T,I]; receives the input gradient. None skips it.
         mask: As in the forward pass.
+        activations: As in the forward pass.
     """
     op_name = "lstm_gradient"
     batch, steps, units = _check(op_name, weights, x, grad_output, saved, workspace, mask)
@@ -136,14 +149,14 @@ def lstm_gradient(
     recurrent = weights.weight_hh.view(0, (1, units, 4 * units))
     transpose(engine, recurrent, transposed.view(0, (1, 4 * units, units)))
     arrays = (grad_output, gates, mask, cells, grad_hidden, grad_skip, grad_cell, grad_gates)
-    masked = int(mask is not None)
+    options = (int(mask is not None), *activations.scalars)
     if _runs_whole_sequences(engine, units):
         _run_sequences(
-            engine, LSTM_SEQUENCE_GRADIENT, (transposed, *arrays), (batch, steps, units), masked
+            engine, LSTM_SEQUENCE_GRADIENT, (transposed, *arrays), (batch, steps, units), options
         )
     else:
         for step in reversed(range(steps)):
-            scalars = (units, steps, step, masked)
+            scalars = (units, steps, step, *options)
             engine.run(LSTM_STEP_GRADIENT, arrays, scalars, items=grad_cell.size, grain=GRAIN)
             if step:
                 engine.matmul(grad_gates, transposed, grad_hidden)
@@ -170,13 +183,13 @@ def _run_sequences(
     operation: Operation,
     arrays: tuple[Array | None, ...],
     shape: tuple[int, int, int],
-    masked: int,
+    options: tuple[float, ...],
 ) -> None:
     """Enqueue an operation on whole sequences; `shape` is (B, T, H)."""
     batch, steps, units = shape
     work = batch * steps * 4 * units * units / FMAS_PER_NS
     engine.run(
-        operation, arrays, (units, batch, steps, masked), items=-(-batch // ITEM_ROWS), work=work
+        operation, arrays, (units, batch, steps, *options), items=-(-batch // ITEM_ROWS), work=work
     )
 
 
@@ -231,6 +244,8 @@ def lstm_step_reference(
     steps: int,
     step: int,
     masked: int,
+    activation: int,
+    slope: float,
 ) -> None:
     """Apply the gate activations of one time step and update the cell and hidden state."""
     sums, state, old = (_split_steps(array, steps) for array in (gates, cells, previous))
@@ -239,14 +254,14 @@ def lstm_step_reference(
     else:
         hidden[...] = 0
     _, _, candidate, _ = parts = np.split(sums[:, step], 4, axis=1)
-    np.tanh(candidate, out=candidate)
+    candidate[...] = activated(candidate, activation)
     for part in (parts[0], parts[1], parts[3]):
-        part[...] = 0.5 * np.tanh(0.5 * part) + 0.5  # the sigmoid, in a form that cannot overflow
+        part[...] = gate(part, slope)
     last = state[:, step - 1] if step else np.zeros_like(hidden)
     active = True if mask is None else mask[:, step, None] != 0
     old[:, step] = hidden
     state[:, step] = np.where(active, parts[1] * last + parts[0] * candidate, last)
-    hidden[...] = np.where(active, parts[3] * np.tanh(state[:, step]), hidden)
+    hidden[...] = np.where(active, parts[3] * activated(state[:, step], activation), hidden)
     out[:, step] = hidden
 
 
@@ -263,6 +278,8 @@ def lstm_step_gradient_reference(
     steps: int,
     step: int,
     masked: int,
+    activation: int,
+    slope: float,
 ) -> None:
     """Compute the gradients of one time step's gate preactivations and of the previous cell state."""
     sums, states = _split_steps(gates, steps), _split_steps(cells, steps)
@@ -270,14 +287,14 @@ def lstm_step_gradient_reference(
         grad_hidden[...] = grad_skip[...] = grad_cell[...] = 0
     input_gate, forget, candidate, output = np.split(sums[:, step], 4, axis=1)
     previous = states[:, step - 1] if step else np.zeros_like(grad_cell)
-    state = np.tanh(states[:, step])
+    state = activated(states[:, step], activation)
     grad = grad_output[:, step] + grad_hidden + grad_skip
-    grad_state = grad_cell + grad * output * (1 - state * state)
+    grad_state = grad_cell + activation_gradient(grad * output, state, activation)
     parts = (
-        grad_state * candidate * input_gate * (1 - input_gate),
-        grad_state * previous * forget * (1 - forget),
-        grad_state * input_gate * (1 - candidate * candidate),
-        grad * state * output * (1 - output),
+        gate_gradient(grad_state * candidate, input_gate, slope),
+        gate_gradient(grad_state * previous, forget, slope),
+        activation_gradient(grad_state * input_gate, candidate, activation),
+        gate_gradient(grad * state, output, slope),
     )
     active = True if mask is None else mask[:, step, None] != 0
     grad_cell[...] = np.where(active, grad_state * forget, grad_cell)
@@ -288,23 +305,23 @@ def lstm_step_gradient_reference(
 
 def lstm_sequence_reference(weight_hh: np.ndarray, *arguments: Any) -> None:
     """Compute all time steps; the arguments are those of the kernel."""
-    gates, recurrent, mask, cells, previous, hidden, out, units, _, steps, masked = arguments
+    gates, recurrent, mask, cells, previous, hidden, out, units, _, steps, *options = arguments
     for step in range(steps):
         if step:
             np.matmul(hidden, weight_hh, out=recurrent)
         lstm_step_reference(
-            gates, recurrent, mask, cells, previous, hidden, out, units, steps, step, masked
+            gates, recurrent, mask, cells, previous, hidden, out, units, steps, step, *options
         )
 
 
 def lstm_sequence_gradient_reference(transposed: np.ndarray, *arguments: Any) -> None:
     """Like `lstm_sequence_reference`, for `lstm_step_gradient_reference`."""
     grad_output, gates, mask, cells, grad_hidden, grad_skip, grad_cell, grad_gates = arguments[:8]
-    units, _, steps, masked = arguments[8:]
+    units, _, steps, *options = arguments[8:]
     carried = (grad_hidden, grad_skip, grad_cell, grad_gates)
     for step in reversed(range(steps)):
         lstm_step_gradient_reference(
-            grad_output, gates, mask, cells, *carried, units, steps, step, masked
+            grad_output, gates, mask, cells, *carried, units, steps, step, *options
         )
         if step:
             np.matmul(grad_gates, transposed, out=grad_hidden)
@@ -314,7 +331,7 @@ def _split_steps(rows: np.ndarray, steps: int) -> np.ndarray:
     return rows.reshape(-1, steps, rows.shape[-1])
 
 
-_SCALARS = (np.uint64, np.int32, np.int32, np.int32)
+_SCALARS = (np.uint64, np.int32, np.int32, np.int32, np.int32, np.float32)
 LSTM_STEP = Operation("lstm_step", "lstm.cl", 7, _SCALARS, lstm_step_reference)
 LSTM_STEP_GRADIENT = Operation(
     "lstm_step_gradient", "lstm.cl", 8, _SCALARS, lstm_step_gradient_reference

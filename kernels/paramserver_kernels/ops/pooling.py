@@ -14,13 +14,15 @@ from paramserver_kernels.engine.activations import ACTIVATIONS_BY_CODE, get_acti
 from paramserver_kernels.engine.checks import check_same_size, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import Pair, Window
 from paramserver_kernels.errors import KernelError
 
 Pooling = Literal["max", "mean"]
 
 
-def pool(engine: Engine, kind: Pooling, x: Array, out: Array, window: Window) -> None:
+def pool(
+    engine: Engine, kind: Pooling, x: Array, out: Array, window: Window, *, extra: Pair = (0, 0)
+) -> None:
     """Apply 2-D pooling.
 
     Args:
@@ -29,11 +31,12 @@ def pool(engine: Engine, kind: Pooling, x: Array, out: Array, window: Window) ->
         x: [B,C,H,W].
         out: [B,C,OH,OW].
         window: No dilation, and padding of at most half its size.
+        extra: Further padding at the bottom and on the right, as `Window.same` returns it.
     """
     engine.run(
         {"max": MAX_POOL, "mean": MEAN_POOL}[kind],
         (x, out),
-        _geometry(x, out, window),
+        _geometry(x, out, window, extra),
         items=x.shape[0] * x.shape[1],
         grain=_grain(x),
     )
@@ -47,6 +50,7 @@ def pool_gradient(
     out: Array,
     window: Window,
     *,
+    extra: Pair = (0, 0),
     derivative: str = "identity",
 ) -> None:
     """Compute the gradient of `pool` with respect to its input.
@@ -58,29 +62,31 @@ def pool_gradient(
         x: [B,C,H,W], the forward input.
         out: [B,C,H,W]; receives the gradient.
         window: As in the forward pass.
+        extra: As in the forward pass.
         derivative: The activation that produced `x`; its derivative is fused into the result.
     """
     check_shapes("pool_gradient", (out, x.shape))
     engine.run(
         {"max": MAX_POOL_GRADIENT, "mean": MEAN_POOL_GRADIENT}[kind],
         (grad_output, x, out),
-        (*_geometry(x, grad_output, window), get_activation(derivative).code),
+        (*_geometry(x, grad_output, window, extra), get_activation(derivative).code),
         items=x.shape[0] * x.shape[1],
         grain=_grain(x),
     )
 
 
-def _geometry(x: Array, pooled: Array, window: Window) -> tuple[int, ...]:
+def _geometry(x: Array, pooled: Array, window: Window, extra: Pair) -> tuple[int, ...]:
     if len(x.shape) != 4:
         raise KernelError(f"pooling: expected shape [B,C,H,W], got {list(x.shape)}")
     if window.dilation != (1, 1) or any(
-        2 * pad > size for pad, size in zip(window.padding, window.size, strict=True)
+        2 * pad > size or not 0 <= more < size - pad
+        for pad, more, size in zip(window.padding, extra, window.size, strict=True)
     ):
         raise KernelError(
             f"pooling: expected no dilation and padding of at most half the window, got {window}"
         )
     h, w = x.shape[2:]
-    output_size = window.output_size((h, w))
+    output_size = window.output_size((h + extra[0], w + extra[1]))
     check_shapes("pooling", (pooled, (*x.shape[:2], *output_size)))
     for array in (x, pooled):
         check_same_size("pooling", array)

@@ -98,6 +98,8 @@ class Layer(ABC):
     """True if `backward` reads the layer's output."""
     is_stochastic: bool = False
     """True if the layer uses random numbers in training."""
+    uses_batch_statistics: bool = False
+    """True if, in training, an example's output depends on the other examples."""
 
     @property
     @abstractmethod

@@ -20,7 +20,7 @@ from paramserver_kernels.ops.batch_norm import (
     running_stats_update,
 )
 from paramserver_kernels.ops.layer_norm import layer_norm, layer_norm_gradient
-from paramserver_kernels.ops.vectors import fill
+from paramserver_kernels.ops.vectors import affine, fill
 
 
 @dataclass(frozen=True)
@@ -37,6 +37,7 @@ class BatchNorm(SameShapeLayer):
 
     decay: float
     epsilon: float
+    uses_batch_statistics = True
 
     @property
     def weights(self) -> tuple[Weight, ...]:
@@ -57,8 +58,8 @@ class BatchNorm(SameShapeLayer):
         return 2 * self.shape[0]
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Return the size of the per-example, per-channel sums that spatial inputs need."""
-        return 2 * rows * self.shape[0] if training and self._is_spatial else 0
+        """Return the size of the per-example, per-channel sums, or of a frozen layer's constants."""
+        return max(2 * rows * self._is_spatial, 3) * self.shape[0] if training else 0
 
     def _buffers(self, ctx: LayerContext) -> tuple[Array, Array]:
         """Return the buffers for the minibatch statistics and for the partial sums."""
@@ -79,7 +80,9 @@ class BatchNorm(SameShapeLayer):
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradients, and the running statistics' update in place of their gradient."""
         engine, (x,), (gain, _, running) = ctx.engine, ctx.inputs, ctx.weights
-        assert ctx.grad_weights is not None, "check_trainable rules out a frozen batch_norm here"
+        if ctx.grad_weights is None:
+            self._backward_frozen(ctx, grad_output, grad_inputs)
+            return
         moments, sums = self._buffers(ctx)
         out = grad_inputs[0].out if grad_inputs[0] is not None else grad_output
         grad_gain, grad_bias, running_delta = ctx.grad_weights
@@ -97,6 +100,29 @@ class BatchNorm(SameShapeLayer):
             momentum=momentum,
             epsilon=self.epsilon,
         )
+
+    def _backward_frozen(
+        self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads
+    ) -> None:
+        """Scale the gradient as the forward pass scaled the input, without its mean and bias."""
+        if (grad_input := grad_inputs[0]) is None:
+            return
+        engine, (gain, _, running), channels = ctx.engine, ctx.weights, self.shape[0]
+        zeros, centered = (
+            ctx.scratch.view(0, (channels,)),
+            ctx.scratch.view(channels, (2, channels)),
+        )
+        fill(engine, ctx.scratch.view(0, (2 * channels,)), 0.0)
+        affine(engine, running.view(channels, (channels,)), centered.view(channels, (channels,)))
+        arrays = (
+            grad_output,
+            gain,
+            zeros,
+            centered,
+            grad_input.out,
+            ctx.saved.view(0, running.shape),
+        )
+        batch_norm_inference(engine, *arrays, epsilon=self.epsilon)
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Layers for sequences [steps, features]: embeddings, LSTM and self-attention."""
+"""Layers for sequences [steps, features]: embeddings, masks, recurrence and self-attention."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from nodes.models.layers.interface import (
     Weight,
     as_matrix,
 )
+from paramserver_kernels.engine.cell import STANDARD_CELL, CellActivations
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.attention import attention, attention_gradient, attention_saved_size
 from paramserver_kernels.ops.embedding import embedding, embedding_gradient
@@ -23,6 +24,13 @@ from paramserver_kernels.ops.lstm import (
     lstm_gradient,
     lstm_saved_size,
     lstm_workspace_size,
+)
+from paramserver_kernels.ops.nonlinearities import any_differs
+from paramserver_kernels.ops.recurrent import (
+    Cell,
+    recurrent,
+    recurrent_gradient,
+    recurrent_workspace_size,
 )
 from paramserver_kernels.ops.reductions import column_sum
 from paramserver_kernels.ops.vectors import add_row, affine, fill
@@ -94,6 +102,7 @@ class Lstm(Layer):
     steps: int
     features: int
     units: int
+    activations: CellActivations = STANDARD_CELL
 
     @property
     def outputs(self) -> Shape:
@@ -123,7 +132,16 @@ class Lstm(Layer):
         x, *masks = ctx.inputs
         mask = masks[0] if masks else None
         weights = LstmWeights(*ctx.weights)
-        lstm(ctx.engine, weights, x, ctx.out, ctx.saved, ctx.scratch, mask=mask)
+        lstm(
+            ctx.engine,
+            weights,
+            x,
+            ctx.out,
+            ctx.saved,
+            ctx.scratch,
+            mask=mask,
+            activations=self.activations,
+        )
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue backpropagation through time."""
@@ -138,8 +156,92 @@ class Lstm(Layer):
             LstmWeights(*ctx.grad_weights) if ctx.grad_weights is not None else None,
             grad_input=grad_inputs[0].out if grad_inputs[0] is not None else None,
             mask=masks[0] if masks else None,
+            activations=self.activations,
         )
         _zero_grads(ctx, grad_inputs[1:])
+
+
+@dataclass(frozen=True)
+class Recurrent(Layer):
+    """A simple RNN or a GRU over a sequence [steps, features], with a mask as in `Lstm`.
+
+    `paramserver_kernels.ops.recurrent` has the equations.
+    """
+
+    steps: int
+    features: int
+    units: int
+    cell: Cell
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape, [steps, units]: the hidden state after each time step."""
+        return self.steps, self.units
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """`weight` (W), `bias` (b) and `recurrent` (U).
+
+        A GRU also has `candidate` (V) and, with `reset_after`, `recurrent_bias` (c) and
+        `candidate_bias` (d).
+        """
+        names = ("weight", "bias", "recurrent", "candidate", "recurrent_bias", "candidate_bias")
+        shapes = self.cell.weight_shapes(self.features, self.units)
+        return tuple(
+            Weight(name, shape, fans=(shape[0], self.units) if len(shape) == 2 else None)
+            for name, shape in zip(names, shapes, strict=False)
+        )
+
+    def saved_size(self, rows: int) -> int:
+        """Return the size of the saved inputs, gates and states of all time steps."""
+        return self.cell.saved_size(rows, self.steps, self.features, self.units)
+
+    def scratch_size(self, rows: int, *, training: bool) -> int:
+        """Return the size of the workspace that carries values between time steps."""
+        return recurrent_workspace_size(rows, self.steps, self.units)
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the recurrence over all time steps."""
+        x, *masks = ctx.inputs
+        arrays, mask = (x, ctx.out, ctx.saved, ctx.scratch), masks[0] if masks else None
+        recurrent(ctx.engine, self.cell, ctx.weights, *arrays, mask=mask)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue backpropagation through time."""
+        recurrent_gradient(
+            ctx.engine,
+            self.cell,
+            ctx.weights,
+            grad_output,
+            ctx.saved,
+            ctx.scratch,
+            ctx.grad_weights,
+            grad_input=grad_inputs[0].out if grad_inputs[0] is not None else None,
+            mask=ctx.inputs[1] if len(ctx.inputs) > 1 else None,
+        )
+        _zero_grads(ctx, grad_inputs[1:])
+
+
+@dataclass(frozen=True)
+class Mask(Layer):
+    """Maps [steps] or [steps, features] to [steps]: 0 where all features equal `value`, else 1."""
+
+    inputs: Shape
+    value: float
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape, [steps]."""
+        return self.inputs[:1]
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the comparison."""
+        x = as_matrix(ctx.inputs[0], math.prod(self.inputs[1:]))
+        any_differs(ctx.engine, x, self.value, ctx.out.view(0, (ctx.out.size,)))
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue a gradient of zero."""
+        _zero_grads(ctx, grad_inputs)
 
 
 @dataclass(frozen=True)

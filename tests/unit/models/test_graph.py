@@ -121,6 +121,130 @@ MODELS: dict[str, list[dict[str, Any]]] = {
         {"type": "distance", "inputs": ["unit", "b"], "name": "far"},
         {"type": "concatenate", "inputs": ["far", "unit"]},
     ],
+    "same padding": [
+        *PLANES,
+        {"type": "upsample", "factors": [1, 3, 2]},
+        {
+            "type": "conv2d",
+            "filters": 2,
+            "kernel_size": [3, 2],
+            "stride": 2,
+            "padding": "same",
+            "activation": "tanh",
+            "bias": False,
+        },
+        {"type": "max_pool2d", "kernel_size": 2, "padding": "same"},
+        {"type": "avg_pool2d", "kernel_size": 2, "stride": 1, "padding": "same"},
+    ],
+    "groups": [
+        *PLANES,
+        {"type": "pad", "widths": [0, [1, 2], [0, 18]]},
+        {
+            "type": "conv2d",
+            "filters": 8,
+            "groups": 4,
+            "kernel_size": 3,
+            "padding": 1,
+            "activation": "silu",
+        },
+        {
+            "type": "conv2d",
+            "filters": 6,
+            "groups": 2,
+            "kernel_size": 2,
+            "stride": [1, 3],
+            "dilation": 2,
+            "padding": "same",
+            "activation": "tanh",
+        },
+        {"type": "reshape", "shape": [6, 35]},
+        {
+            "type": "conv1d",
+            "filters": 6,
+            "groups": 6,
+            "kernel_size": 4,
+            "stride": 2,
+            "activation": "mish",
+        },
+    ],
+    "rearranging": [
+        *PLANES,
+        {"type": "transpose", "axes": [1, 2, 0]},
+        {"type": "flip", "axis": 1},
+        {"type": "transpose", "axes": [1, 0, 2], "name": "planes"},
+        {"type": "global_avg_pool2d", "name": "means"},
+        {"type": "multiply", "inputs": ["planes", "means"]},
+        {"type": "prelu", "shared_axes": [0, 2]},
+    ],
+    "nonlinearities": [
+        {"units": 19, "activation": "selu"},
+        *({"units": 19, "activation": name} for name in ("softsign", "gelu_tanh", "hard_swish")),
+        {"type": "scale", "factor": 9.0},
+        {"type": "activation", "activation": "elu", "alpha": 0.7},
+        {"type": "activation", "activation": "relu", "alpha": 0.3, "max_value": 1.5},
+        {"units": 19, "activation": "relu6"},
+        {"units": 19, "activation": "hard_sigmoid"},
+        {"units": 5, "activation": "exponential", "bias": False},
+        {"units": 5, "activation": "softmax"},
+    ],
+    "normalization options": [
+        *SEQUENCE,
+        {"type": "batch_norm", "axis": 1, "scale": False},
+        {"type": "batch_norm", "axis": 0, "bias": False, "activation": "tanh"},
+        {"type": "layer_norm", "bias": False, "scale": False},
+    ],
+    "frozen batch_norm": [*PLANES, {"type": "batch_norm", "frozen": True}],
+    "spatial dropout": [*PLANES, {"type": "dropout", "rate": 0.4, "shared_axes": [1, 2]}],
+    "gru and rnn": [
+        *SEQUENCE,
+        {"type": "gru", "units": 5, "bidirectional": True},
+        {"type": "rnn", "units": 4, "reverse": True},
+        {"type": "gru", "units": 3, "return_sequences": False, "reverse": True, "bias": False},
+    ],
+    "masked cells": [
+        {"type": "reshape", "shape": [12, 2]},
+        {"type": "slice", "start": 0, "stop": 3, "name": "pairs"},
+        {"type": "mask", "value": 1.0, "name": "mask"},
+        {
+            "type": "gru",
+            "units": 3,
+            "inputs": ["pairs", "mask"],
+            "reset_after": False,
+            "recurrent_activation": "hard_sigmoid",
+            "alpha": 0.9,
+        },
+        {
+            "type": "gru",
+            "units": 3,
+            "inputs": ["3", "mask"],
+            "activation": "softplus",
+            "reverse": True,
+        },
+        {"type": "rnn", "units": 3, "inputs": ["4", "mask"], "activation": "elu"},
+        {
+            "type": "lstm",
+            "units": 3,
+            "inputs": ["5", "mask"],
+            "activation": "elu",
+            "recurrent_activation": "hard_sigmoid",
+            "alpha": 0.9,
+            "bidirectional": True,
+        },
+    ],
+    "time distributed": [
+        {"type": "reshape", "shape": [2, 1, 3, 4]},
+        {
+            "type": "block",
+            "time_distributed": True,
+            "layers": [
+                {"type": "conv2d", "filters": 3, "kernel_size": 2, "activation": "tanh"},
+                {"type": "batch_norm"},
+                {"type": "dropout", "rate": 0.3},
+                {"units": 4, "activation": "silu"},
+            ],
+        },
+        {"type": "rnn", "units": 3},
+    ],
 }
 
 
@@ -198,7 +322,13 @@ def test_every_device_matches_float64(name: str, engine: Engine, rng: np.random.
     )
 
 
-@pytest.mark.parametrize("name", sorted(MODELS.keys() - {"max_norm", "masked", "dropout"}))
+NOT_IN_PYTORCH = {
+    *("max_norm", "masked", "masked cells", "dropout", "spatial dropout", "time distributed"),
+    "frozen batch_norm",
+}
+
+
+@pytest.mark.parametrize("name", sorted(MODELS.keys() - NOT_IN_PYTORCH))
 @pytest.mark.integration
 def test_gradients_match_pytorch(name: str, rng: np.random.Generator) -> None:
     reference = pytest.importorskip("tests.harness.torch_reference")
@@ -322,7 +452,10 @@ def test_multiple_inputs_and_outputs() -> None:
             [{"type": "reshape", "shape": [4, 6]}, {"type": "self_attention", "num_heads": 4}, {}],
             "num_heads: 4 does not divide the 6 input features",
         ),
-        ([{"units": 3}, {"type": "batch_norm", "frozen": True}, {}], "after a trainable layer"),
+        ([{"type": "pad", "widths": [1, 1]}], r"one entry for each axis of \[24\]"),
+        ([{"type": "flip", "axis": 1}], "has no such axis"),
+        ([*PLANES, {"type": "transpose", "axes": [0, 1, 1]}], "not an order of the axes"),
+        ([*PLANES, {"type": "conv2d", "filters": 6, "kernel_size": 1, "groups": 3}], "not divide"),
         ([{"units": 3, "frozen": True}], "no trainable layer"),
         ([{"type": "block", "layers": [{"units": 3}]}], "has an activation, but the loss"),
         ([{"type": "block", "layers": [{}]}, {}], r"layers\.0\.layers\.0: units: missing"),

@@ -1,0 +1,56 @@
+"""The activations inside a recurrent cell, with their NumPy references."""
+
+from typing import NamedTuple
+
+import numpy as np
+
+from paramserver_kernels.engine.activations import ACTIVATIONS, ACTIVATIONS_BY_CODE, get_activation
+
+
+class CellActivations(NamedTuple):
+    """The activations of an LSTM, a GRU or a simple RNN.
+
+    Attributes:
+        activation: The activation of the candidate state, and of an LSTM's output.
+        gate_slope: 0 for sigmoid gates. Otherwise a gate is the hard sigmoid with this slope,
+            `clip(gate_slope * x + 0.5, 0, 1)`.
+    """
+
+    activation: str = "tanh"
+    gate_slope: float = 0.0
+
+    @property
+    def scalars(self) -> tuple[int, float]:
+        """The kernels' arguments."""
+        return get_activation(self.activation).code, self.gate_slope
+
+
+STANDARD_CELL = CellActivations()
+
+
+def activated(x: np.ndarray, code: int) -> np.ndarray:
+    """Return the activation with this code of `x`."""
+    y = x.copy()
+    ACTIVATIONS_BY_CODE[code].apply(y)
+    return y
+
+
+def activation_gradient(grad_output: np.ndarray, y: np.ndarray, code: int) -> np.ndarray:
+    """Return `grad_output` times the derivative of `activated`, given its output `y`."""
+    grad = grad_output.copy()
+    ACTIVATIONS_BY_CODE[code].backward(grad, y)
+    return grad
+
+
+def gate(x: np.ndarray, slope: float) -> np.ndarray:
+    """Return a gate's value; see `CellActivations.gate_slope`."""
+    return np.clip(slope * x + 0.5, 0, 1) if slope else activated(x, ACTIVATIONS["sigmoid"].code)
+
+
+def gate_gradient(grad_output: np.ndarray, y: np.ndarray, slope: float) -> np.ndarray:
+    """Return `grad_output` times the derivative of `gate`, given its output `y`."""
+    return (
+        np.where((y <= 0) | (y >= 1), 0, grad_output * slope)
+        if slope
+        else grad_output * y * (1 - y)
+    )

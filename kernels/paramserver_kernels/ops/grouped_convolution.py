@@ -1,0 +1,150 @@
+"""Grouped and depthwise 2-D convolution: each filter reads only its group's input channels.
+
+Sources: Krizhevsky et al. 2012, "ImageNet classification with deep convolutional neural networks";
+Howard et al. 2017, "MobileNets". Shapes are PyTorch's: x[B,C,H,W], weights[F,C/groups,h,w] and
+out[B,F,OH,OW]. The number of groups follows from them. No arrays may overlap.
+"""
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from paramserver_kernels.engine.checks import check_float32, check_shapes
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.window import Window
+from paramserver_kernels.errors import KernelError
+
+GRAIN = 4096
+"""Minimum multiply-adds per work-item on a CPU (the grain size)."""
+
+
+def grouped_convolve(
+    engine: Engine, x: Array, weights: Array, bias: Array, out: Array, window: Window
+) -> None:
+    """Compute the convolution of `x` plus `bias[F]`."""
+    check_shapes("grouped_convolve", (bias, weights.shape[:1]))
+    check_float32("grouped_convolve", bias)
+    _run(engine, FORWARD, (x, weights, bias, out), (x, weights, out), window, out.shape[:3])
+
+
+def grouped_convolve_backward_data(
+    engine: Engine, grad_output: Array, weights: Array, out: Array, window: Window
+) -> None:
+    """Compute the gradient with respect to the input into out[B,C,H,W]."""
+    roles = (out, weights, grad_output)
+    _run(engine, BACKWARD_DATA, (grad_output, weights, out), roles, window, out.shape[:3])
+
+
+def grouped_convolve_backward_filter(
+    engine: Engine, x: Array, grad_output: Array, out: Array, window: Window
+) -> None:
+    """Compute the gradient with respect to the weights into `out`, in a fixed order."""
+    _run(engine, BACKWARD_FILTER, (x, grad_output, out), (x, out, grad_output), window, out.shape)
+
+
+def _run(
+    engine: Engine,
+    operation: Operation,
+    arrays: tuple[Array, ...],
+    roles: tuple[Array, Array, Array],
+    window: Window,
+    item_axes: tuple[int, ...],
+) -> None:
+    """Validate `roles`, which are shaped like x, weights and out, and enqueue an operation."""
+    x, weights, y = roles
+    check_float32(operation.name, *roles)
+    valid = len(x.shape) == len(weights.shape) == 4 and 0 not in (*x.shape, *weights.shape)
+    if (
+        not valid
+        or x.shape[1] % weights.shape[1]
+        or weights.shape[0] % (x.shape[1] // weights.shape[1])
+    ):
+        raise KernelError(
+            f"{operation.name}: expected x[B,C,H,W] and weights[F,C/groups,h,w] with F a multiple "
+            f"of the groups, got {list(x.shape)} and {list(weights.shape)}"
+        )
+    (batch, channels, height, width), (filters, per_group) = x.shape, weights.shape[:2]
+    groups, output_size = channels // per_group, window.output_size((height, width))
+    check_shapes(
+        operation.name,
+        (weights, (filters, per_group, *window.size)),
+        (y, (batch, filters, *output_size)),
+    )
+    sizes = (batch, groups, per_group, filters // groups, height, width, *output_size)
+    scalars = (*sizes, *window.size, *window.stride, *window.padding, *window.dilation)
+    items, work = math.prod(item_axes), y.size * per_group * window.taps
+    engine.run(operation, arrays, scalars, items=items, grain=-(-GRAIN * items // work), work=work)
+
+
+def _taps(geometry: tuple[int, ...]) -> Iterator[tuple[Any, Any, Any]]:
+    """Yield, for each tap, the indices of its weights and of the inputs and outputs that it links."""
+    planes, outputs, sizes, *rest = zip(geometry[4::2], geometry[5::2], strict=True)
+    for tap in np.ndindex(sizes):
+        inputs, results = [], []
+        for index, side, count, stride, pad, dilation in zip(
+            tap, planes, outputs, *rest, strict=True
+        ):
+            shift = index * dilation - pad
+            low, high = max(-(shift // stride), 0), min(count, -((shift - side) // stride))
+            start, length = low * stride + shift, max(high - low, 0)
+            inputs.append(slice(start, start + length * stride, stride))
+            results.append(slice(low, low + length))
+        yield (..., *tap), (..., *inputs), (..., *results)
+
+
+def _by_group(array: np.ndarray, groups: int, axis: int) -> np.ndarray:
+    return array.reshape(*array.shape[:axis], groups, -1, *array.shape[axis + 1 :])
+
+
+def forward_reference(
+    x: np.ndarray, weights: np.ndarray, bias: np.ndarray, out: np.ndarray, *geometry: int
+) -> None:
+    """Accumulate the convolution tap by tap."""
+    groups = geometry[1]
+    out[...] = bias[:, None, None]
+    x, weights, out = (
+        _by_group(x, groups, 1),
+        _by_group(weights, groups, 0),
+        _by_group(out, groups, 1),
+    )
+    for tap, inputs, outputs in _taps(geometry):
+        out[outputs] += np.einsum("bgcyx,gfc->bgfyx", x[inputs], weights[tap])
+
+
+def backward_data_reference(
+    grad_output: np.ndarray, weights: np.ndarray, out: np.ndarray, *geometry: int
+) -> None:
+    """Accumulate the input's gradient tap by tap."""
+    groups = geometry[1]
+    out[...] = 0
+    grad, weights = _by_group(grad_output, groups, 1), _by_group(weights, groups, 0)
+    out = _by_group(out, groups, 1)
+    for tap, inputs, outputs in _taps(geometry):
+        out[inputs] += np.einsum("bgfyx,gfc->bgcyx", grad[outputs], weights[tap])
+
+
+def backward_filter_reference(
+    x: np.ndarray, grad_output: np.ndarray, out: np.ndarray, *geometry: int
+) -> None:
+    """Compute each tap's gradient."""
+    groups = geometry[1]
+    x, grad, out = (
+        _by_group(x, groups, 1),
+        _by_group(grad_output, groups, 1),
+        _by_group(out, groups, 0),
+    )
+    for tap, inputs, outputs in _taps(geometry):
+        out[tap] = np.einsum("bgfyx,bgcyx->gfc", grad[outputs], x[inputs])
+
+
+_SOURCE, _GEOMETRY = "grouped_convolution.cl", (np.int32,) * 16
+FORWARD = Operation("grouped_convolve", _SOURCE, 4, _GEOMETRY, forward_reference)
+BACKWARD_DATA = Operation(
+    "grouped_convolve_backward_data", _SOURCE, 3, _GEOMETRY, backward_data_reference
+)
+BACKWARD_FILTER = Operation(
+    "grouped_convolve_backward_filter", _SOURCE, 3, _GEOMETRY, backward_filter_reference
+)

@@ -1,0 +1,156 @@
+"""Activations that cannot be fused into an epilogue: they have parameters, or need their input.
+
+Sources: SiLU, Elfwing et al. 2017; SELU, Klambauer et al. 2017; Mish, Misra 2019; hard swish, Howard
+et al. 2019; the tanh form of GELU, Hendrycks and Gimpel 2016. `out` may alias an input.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import Literal, get_args
+
+import numpy as np
+
+from paramserver_kernels.engine.checks import (
+    check_float32,
+    check_matrix,
+    check_same_size,
+    check_shapes,
+)
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.operation import Operation
+
+GRAIN = 4096
+"""Minimum elements per work-item on a CPU (the grain size)."""
+SELU_SCALE, SELU_ALPHA = 1.0507009873554805, 1.6732632423543772
+GELU_CUBIC = 0.044715
+
+NonlinearityName = Literal[
+    "silu", "selu", "softsign", "mish", "exponential", "hard_sigmoid", "hard_swish", "gelu_tanh",
+    "relu", "elu",
+]  # fmt: skip
+NAMES: tuple[NonlinearityName, ...] = get_args(NonlinearityName)
+"""In the order of their codes in nonlinearities.cl."""
+
+
+@dataclass(frozen=True, slots=True)
+class Nonlinearity:
+    """An elementwise function.
+
+    Attributes:
+        name: The function.
+        alpha: The slope of "relu" below zero, the slope of "hard_sigmoid" around zero, or the
+            saturation value of "elu".
+        limit: The maximum of "relu".
+    """
+
+    name: NonlinearityName
+    alpha: float = 0.0
+    limit: float = math.inf
+
+    @property
+    def scalars(self) -> tuple[int, float, float]:
+        """The kernels' arguments."""
+        return NAMES.index(self.name), self.alpha, self.limit
+
+
+def nonlinearity(engine: Engine, function: Nonlinearity, x: Array, out: Array) -> None:
+    """Compute `out = f(x)` for arrays of equal size."""
+    size = check_same_size("nonlinearity", x, out)
+    engine.run(NONLINEARITY, (x, out), function.scalars, items=size, grain=GRAIN)
+
+
+def nonlinearity_gradient(
+    engine: Engine, function: Nonlinearity, grad_output: Array, x: Array, out: Array
+) -> None:
+    """Compute `out = grad_output * f'(x)`."""
+    size = check_same_size("nonlinearity_gradient", grad_output, x, out)
+    arrays = (grad_output, x, out)
+    engine.run(NONLINEARITY_GRADIENT, arrays, function.scalars, items=size, grain=GRAIN)
+
+
+def softmax_gradient(engine: Engine, grad_output: Array, y: Array, out: Array) -> None:
+    """Compute the gradient of a softmax over each row from its output y; all are [B,C]."""
+    rows, columns = check_matrix("softmax_gradient", y, grad_output, out)
+    grain = max(1, GRAIN // columns)
+    engine.run(SOFTMAX_GRADIENT, (grad_output, y, out), (columns,), items=rows, grain=grain)
+
+
+def any_differs(engine: Engine, x: Array, value: float, out: Array) -> None:
+    """Set out[B] to 1 where a row of x[B,C] has an element other than `value`, and else to 0."""
+    rows, columns = check_matrix("any_differs", x)
+    check_shapes("any_differs", (out, (rows,)))
+    check_float32("any_differs", out)
+    engine.run(ANY_DIFFERS, (x, out), (columns, value), items=rows, grain=max(1, GRAIN // columns))
+
+
+def _sigmoid(x: np.ndarray) -> np.ndarray:
+    result: np.ndarray = 0.5 * np.tanh(0.5 * x) + 0.5  # this form cannot overflow
+    return result
+
+
+def _value_and_slope(
+    x: np.ndarray, name: NonlinearityName, alpha: float, limit: float
+) -> tuple[np.ndarray, np.ndarray]:
+    match name:
+        case "relu":
+            slope = np.where(x <= 0, alpha, x < limit)
+            return np.where(x < 0, alpha * x, np.minimum(x, limit)), slope
+        case "hard_sigmoid":
+            return np.clip(alpha * x + 0.5, 0, 1), alpha * (np.abs(alpha * x) < 0.5)
+        case "hard_swish":
+            return x * np.clip(x / 6 + 0.5, 0, 1), np.where(np.abs(x) < 3, x / 3 + 0.5, x > 0)
+        case "softsign":
+            return x / (1 + np.abs(x)), 1 / np.square(1 + np.abs(x))
+        case "exponential":
+            return np.exp(x), np.exp(x)
+        case "selu" | "elu":
+            scale, alpha = (SELU_SCALE, SELU_ALPHA) if name == "selu" else (1.0, alpha)
+            below = alpha * np.expm1(np.minimum(x, 0))
+            return scale * np.where(x < 0, below, x), scale * np.where(x <= 0, below + alpha, 1)
+        case "mish":
+            gate = np.tanh(np.logaddexp(x, 0))
+            return x * gate, gate + x * _sigmoid(x) * (1 - gate * gate)
+        case "silu" | "gelu_tanh":
+            linear, cubic = (1.0, 0.0) if name == "silu" else (math.sqrt(8 / math.pi), GELU_CUBIC)
+            gate = _sigmoid(linear * x * (1 + cubic * x * x))
+            return x * gate, gate + x * gate * (1 - gate) * linear * (1 + 3 * cubic * x * x)
+
+
+def nonlinearity_reference(
+    x: np.ndarray, out: np.ndarray, code: int, alpha: float, limit: float
+) -> None:
+    """Apply a function."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        out.reshape(-1)[...] = _value_and_slope(x.reshape(-1), NAMES[code], alpha, limit)[0]
+
+
+def nonlinearity_gradient_reference(
+    grad_output: np.ndarray, x: np.ndarray, out: np.ndarray, code: int, alpha: float, limit: float
+) -> None:
+    """Multiply by a function's derivative."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        _, slope = _value_and_slope(x.reshape(-1), NAMES[code], alpha, limit)
+        out.reshape(-1)[...] = grad_output.reshape(-1) * slope
+
+
+def softmax_gradient_reference(
+    grad_output: np.ndarray, y: np.ndarray, out: np.ndarray, columns: int
+) -> None:
+    """Multiply by the softmax's Jacobian."""
+    out[...] = y * (grad_output - (grad_output * y).sum(axis=1, keepdims=True))
+
+
+def any_differs_reference(x: np.ndarray, out: np.ndarray, columns: int, value: float) -> None:
+    """Compare each row with a value, in float32 as the kernel does."""
+    out[...] = (x.astype(np.float32) != np.float32(value)).any(axis=1)
+
+
+_SOURCE, _FUNCTION = "nonlinearities.cl", (np.int32, np.float32, np.float32)
+NONLINEARITY = Operation("nonlinearity", _SOURCE, 2, _FUNCTION, nonlinearity_reference)
+NONLINEARITY_GRADIENT = Operation(
+    "nonlinearity_gradient", _SOURCE, 3, _FUNCTION, nonlinearity_gradient_reference
+)
+SOFTMAX_GRADIENT = Operation(
+    "softmax_gradient", _SOURCE, 3, (np.int32,), softmax_gradient_reference
+)
+ANY_DIFFERS = Operation("any_differs", _SOURCE, 2, (np.int32, np.float32), any_differs_reference)
