@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from nodes.data.pipeline.config import Step
     from nodes.driver.library import TrainResult, evaluate, train
     from nodes.inference.trained import TrainedModel, load
+    from nodes.interop.library import export_onnx
     from nodes.models.api import Graph, Layer, Sequential
 
 __all__ = [
@@ -19,6 +20,7 @@ __all__ = [
     "TrainResult",
     "TrainedModel",
     "evaluate",
+    "export_onnx",
     "load",
     "train",
 ]
@@ -31,6 +33,7 @@ _MODULES = {
     "TrainResult": "nodes.driver.library",
     "TrainedModel": "nodes.inference.trained",
     "evaluate": "nodes.driver.library",
+    "export_onnx": "nodes.interop.library",
     "load": "nodes.inference.trained",
     "train": "nodes.driver.library",
 }

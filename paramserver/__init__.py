@@ -24,6 +24,7 @@ __all__ = [
     "connect",
     "connect_sync",
     "evaluate",
+    "export_onnx",
     "load",
     "search",
     "train",
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
         TrainedModel,
         TrainResult,
         evaluate,
+        export_onnx,
         load,
         train,
     )

@@ -47,6 +47,11 @@ COMMANDS = {
             "Predict with a trained model.",
             "{0} predict runs/NAME new.csv -o predictions.csv",
         ),
+        "export": LazyCommand(
+            "nodes.cli.export:export",
+            "Export a trained model to ONNX.",
+            "{0} export runs/NAME --output model.onnx",
+        ),
         "summary": LazyCommand(
             "nodes.cli.summary:summary", "Show the layers of a model.", "{0} summary lenet"
         ),

@@ -109,6 +109,7 @@ def predict(
         raise UserError(f"--output {output}: directory {output.parent} does not exist")
     data = parse_path(data)
     trained = _load("predict", model, data)
+    trained.require_one_prediction_per_row()
     options = trained.input_options(label, header, sql)
     with (
         local_path(data) as local,

@@ -169,7 +169,7 @@ class TrainedModel:
 
         Returns:
             float32 probabilities [rows, classes], or regression values [rows, targets] in the
-            original units.
+            original units. For a language model, [rows, positions * classes].
 
         Raises:
             DataError: `x` has the wrong shape, lacks a column, or has a non-finite value.
@@ -205,9 +205,18 @@ class TrainedModel:
         """
         if self.schema.task == "regression":
             raise ModelError(f"{self.path}: a regression model has no classes: use predict()")
+        self.require_one_prediction_per_row()
         best = [outputs.argmax(axis=1) for outputs in self.iter_outputs(x, sql=sql)]
         labels: npt.NDArray[Any] = self.class_labels[np.concatenate([np.empty(0, np.intp), *best])]
         return labels
+
+    def require_one_prediction_per_row(self) -> None:
+        """Raise `ModelError` for a language model, which predicts a class at every position."""
+        if self.schema.positions > 1:
+            raise ModelError(
+                f"{self.path}: a language model predicts a character at each position: use "
+                "`paramserver generate`, or predict() in Python"
+            )
 
     def compute_outputs(self, x: Inputs, forward: Forward | None = None) -> Doubles:
         """Compute the logits, or the regression values in their original units.
@@ -304,8 +313,9 @@ class TrainedModel:
     def postprocess(self, outputs: Doubles) -> Floats:
         """Convert the result of `compute_outputs` to float32, applying softmax in a classification."""
         if self.schema.task == "classification":
-            outputs = np.exp(outputs - outputs.max(axis=1, keepdims=True))
-            outputs /= outputs.sum(axis=1, keepdims=True)
+            logits = outputs.reshape(-1, self.schema.outputs)  # one row per position of a sequence
+            scores = np.exp(logits - logits.max(axis=1, keepdims=True))
+            outputs = (scores / scores.sum(axis=1, keepdims=True)).reshape(outputs.shape)
         return outputs.astype(np.float32)
 
     @cached_property

@@ -122,5 +122,9 @@ def strided_copy_reference(x: np.ndarray, out: np.ndarray, *scalars: int) -> Non
     view(out, scalars[1], sizes, *targets)[...] = values
 
 
-_SCALARS: tuple[Scalar, ...] = (np.uint64, np.uint64, *(np.int32,) * (3 * COPIED_AXES + 2 * SUMMED_AXES))
+_SCALARS: tuple[Scalar, ...] = (
+    np.uint64,
+    np.uint64,
+    *(np.int32,) * (3 * COPIED_AXES + 2 * SUMMED_AXES),
+)
 STRIDED_COPY = Operation("strided_copy", "strided.cl", 2, _SCALARS, strided_copy_reference)

@@ -1,0 +1,107 @@
+"""Builds an ONNX graph from expressions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import onnx
+from onnx import helper, numpy_helper
+
+OPSET, ML_OPSET, IR_VERSION = 17, 2, 8
+"""Old enough for the runtimes on phones and in browsers."""
+BATCH = "batch"
+"""The name of the dynamic first axis of all inputs and outputs."""
+
+Tensor: TypeAlias = str
+"""The name of a value in the graph."""
+Operand: TypeAlias = Tensor | npt.NDArray[Any] | np.generic
+
+
+def ints(*values: int) -> npt.NDArray[np.int64]:
+    """Return a constant for shapes, axes and indices."""
+    return np.array(values, np.int64)
+
+
+def element_type(dtype: npt.DTypeLike) -> int:
+    """Return ONNX's code for a NumPy dtype; `object` means strings."""
+    return int(helper.np_dtype_to_tensor_dtype(np.dtype(dtype)))
+
+
+class Graph:
+    """An ONNX graph under construction.
+
+    Attributes:
+        scope: Starts the names of the nodes that are added next, for viewers and profilers.
+    """
+
+    def __init__(self) -> None:
+        self.scope = ""
+        self._nodes: list[Any] = []
+        self._constants: list[Any] = []
+        self._inputs: list[Any] = []
+        self._outputs: list[Any] = []
+        self._names: set[str] = set()
+
+    def _unique(self, name: str) -> str:
+        while name in self._names:
+            name += "_"
+        self._names.add(name)
+        return name
+
+    def _internal(self, label: str) -> str:
+        return self._unique(f"{self.scope}/{label}_{len(self._names)}")
+
+    def input(self, name: str, dtype: npt.DTypeLike, shape: Sequence[int], doc: str) -> Tensor:
+        """Declare an input of the shape [batch, *shape]."""
+        name = self._unique(name)
+        self._inputs.append(
+            helper.make_tensor_value_info(name, element_type(dtype), [BATCH, *shape], doc)
+        )
+        return name
+
+    def output(self, name: str, x: Tensor, dtype: npt.DTypeLike, shape: Sequence[int]) -> None:
+        """Declare an output of the shape [batch, *shape]; a name that an input has gets a `_`."""
+        name = self._unique(name)
+        self._nodes.append(helper.make_node("Identity", [x], [name]))
+        self._outputs.append(
+            helper.make_tensor_value_info(name, element_type(dtype), [BATCH, *shape])
+        )
+
+    def __call__(self, operator: str, *operands: Operand, **attributes: Any) -> Tensor:
+        """Add a node, and return its first output. Arrays become constants."""
+        return self.node(operator, operands, 1, **attributes)[0]
+
+    def node(
+        self, operator: str, operands: Sequence[Operand], outputs: int, **attributes: Any
+    ) -> list[Tensor]:
+        """Add a node with several outputs."""
+        inputs = [self._tensor(operand) for operand in operands]
+        names = [self._internal(operator) for _ in range(outputs)]
+        self._nodes.append(helper.make_node(operator, inputs, names, names[0], **attributes))
+        return names
+
+    def _tensor(self, operand: Operand) -> Tensor:
+        if isinstance(operand, str):
+            return operand
+        name = self._internal("constant")
+        self._constants.append(numpy_helper.from_array(np.asarray(operand), name))
+        return name
+
+    def reshape(self, x: Tensor, *shape: int) -> Tensor:
+        """Reshape to [-1, *shape]."""
+        return self("Reshape", x, ints(-1, *shape))
+
+    def cast(self, x: Tensor, dtype: npt.DTypeLike) -> Tensor:
+        """Convert to another element type."""
+        return self("Cast", x, to=element_type(dtype))
+
+    def build(self, name: str, **fields: str) -> Any:
+        """Return the `onnx.ModelProto`, with these of its fields set."""
+        graph = helper.make_graph(self._nodes, name, self._inputs, self._outputs, self._constants)
+        opsets = [helper.make_opsetid("", OPSET)]
+        if any(node.domain for node in self._nodes):
+            opsets.append(helper.make_opsetid(onnx.defs.ONNX_ML_DOMAIN, ML_OPSET))
+        return helper.make_model(graph, opset_imports=opsets, ir_version=IR_VERSION, **fields)
