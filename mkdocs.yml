@@ -25,6 +25,7 @@ nav:
       - how-to/models.md
       - how-to/solvers.md
       - how-to/search.md
+      - how-to/serving.md
       - how-to/onnx.md
       - how-to/devices.md
       - how-to/checkpoints.md

@@ -45,7 +45,9 @@ COMMANDS = {
         "predict": LazyCommand(
             "nodes.cli.model:predict",
             "Predict with a trained model.",
-            "{0} predict runs/NAME new.csv -o predictions.csv",
+            """\
+{0} predict runs/NAME new.csv -o predictions.csv
+{0} predict runs/NAME --listen 8000""",
         ),
         "export": LazyCommand(
             "nodes.cli.export:export",

@@ -88,11 +88,18 @@ def evaluate(
 def predict(
     model: ModelArgument,
     data: Annotated[
-        Path,
+        Path | None,
         typer.Argument(
             metavar="DATA", help="Table (.csv, .jsonl, .parquet), .npz, .npy or images."
         ),
-    ],
+    ] = None,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="[HOST:]PORT",
+            help="Serve predictions over HTTP instead. Default host: loopback.",
+        ),
+    ] = None,
     output: Annotated[
         Path | None,
         typer.Option("--output", "-o", help="Output file (.csv or .npy). Default: CSV on stdout."),
@@ -103,6 +110,15 @@ def predict(
     device: HostOrDevice = "numpy",
 ) -> None:
     """Predict classes with their probabilities, or regression targets."""
+    if listen is not None:
+        if (data, output, label, header, sql) != (None,) * 5:
+            raise UserError("--listen takes rows over HTTP: omit DATA and the options for files")
+        from nodes.cli.serving import serve_predictions  # slow to import
+
+        serve_predictions(load_run(model), listen, device)
+        return
+    if data is None:
+        raise UserError("pass DATA to predict, or --listen PORT to serve predictions")
     if output is not None and output.suffix.lower() not in (".csv", ".npy"):
         raise UserError(f"--output {output}: must end in .csv or .npy")
     if output is not None and not output.absolute().parent.is_dir():

@@ -181,7 +181,7 @@ class HttpConnection(web.RequestHandler):
             response.force_close()
             return response
         if not isinstance(exc, ConnectionError):
-            log.error("status page request failed", exc_info=exc)
+            log.error("HTTP request failed", exc_info=exc)
         raise ConnectionError("closing the connection without a response")
 
     def log_exception(self, *args: Any, **kw: Any) -> None:

@@ -30,6 +30,7 @@ from scripts.benchmarks.suites import (
     replication,
     scaling,
     scheduler,
+    serving,
     start,
     step,
     tables,
@@ -57,6 +58,7 @@ SUITES: dict[str, Suite] = {
         tables.SUITE,
         data.SUITE,
         engines.SUITE,
+        serving.SUITE,
     )
 }
 ALL = "all"

@@ -117,8 +117,8 @@ def _apply(g: Graph, operation: Operation, x: Tensor, *, is_string: bool) -> lis
         case OneHot():
             return [_one_hot(g, operation, x, is_string=is_string)]
         case Vector():
-            scores = _scale(g, x, operation.centers, operation.factors)
-            return [_unless_missing(g, x, _clip(g, scores, -MAX_SCORE, MAX_SCORE), _ZERO)]
+            scaled = _scale(g, x, operation.centers, operation.factors)
+            return [_unless_missing(g, x, _clip(g, scaled, -MAX_SCORE, MAX_SCORE), _ZERO)]
         case SelectSparse():
             kept = g("Gather", x, ints(*operation.indices), axis=1)
             scaled = _clip(g, g("Mul", kept, np.array(operation.factors)), -MAX_SCORE, MAX_SCORE)

@@ -289,7 +289,7 @@ async def test_internal_error_is_logged_but_not_sent(
     peer.document = {"version": object()}
     with await open_socket(server) as sock:
         assert await exchange(sock, b"GET /status HTTP/1.1\r\nHost: localhost\r\n\r\n") == b""
-    assert "status page request failed" in caplog.text
+    assert "HTTP request failed" in caplog.text
 
 
 async def test_new_connection_evicts_idle_ones_but_not_streams(server: StatusServer) -> None:

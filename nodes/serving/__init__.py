@@ -1,0 +1,1 @@
+"""The HTTP prediction service of ``paramserver predict --listen``."""
