@@ -101,16 +101,20 @@ class RayLauncher:
     def _schedule(self) -> None:
         """Request the missing actors, and say why those without a node have to wait."""
         pending = {n: peer for n, peer in self._peers.items() if peer.status.state == "pending"}
+        # No worker can train without the shards, so none may get ahead of them in Ray's queue.
+        shards = {name for name in pending if name.startswith("shard-")}
+        for name in pending.keys() - shards if shards else ():
+            if pending[name].status != STARTING:  # it has had to wait, so it may still be queued
+                held = pending.pop(name)
+                self._release(held)
+                held.node = None
         waiting = {name: peer for name, peer in pending.items() if peer.node is None}
         if not waiting:
             return
         nodes, booting = cluster.read_state()
         used = [peer.node for peer in self._peers.values() if peer.actor is not None and peer.node]
-        # No worker can train without the shards, so none may get ahead of them in Ray's queue.
-        shards = {name for name in pending if name.startswith("shard-")}
-        queued = any(waiting[name].actor is not None for name in shards & waiting.keys())
-        new = [n for n, p in waiting.items() if p.actor is None and (n in shards or not queued)]
-        chosen = choose_nodes(nodes, {name: self._need(name) for name in new}, used)
+        needs = {name: self._need(name) for name, peer in waiting.items() if peer.actor is None}
+        chosen = choose_nodes(nodes, needs, used)
         for name, peer in waiting.items():
             peer.node = chosen.get(name)
             if peer.node is None:
@@ -118,9 +122,7 @@ class RayLauncher:
                 if booting:
                     reason = f"the autoscaler is starting {pluralize(booting, 'node')}"
                 peer.status = PeerStatus("pending", reason)
-            if peer.node is None and shards and name not in shards:
-                self._release(peer)
-            elif peer.actor is None:
+            if peer.actor is None and (peer.node is not None or name in shards or not shards):
                 peer.actor = self._create_actor(self._need(name), peer.node)
                 self._start_process(name)
 
