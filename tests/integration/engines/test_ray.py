@@ -261,7 +261,7 @@ def test_autoscaler_grows_for_a_run_that_can_fit(tmp_path: Path) -> None:
     }
     head_id = "fffffffffffffffffffffffffffffffffffffffffffffffffff00000"
     with ray_sandbox() as (sandbox, variables):
-        variables |= offline(variables["HOME"])
+        variables |= {**offline(variables["HOME"]), "RAY_AUTH_MODE": "disabled"}
         (path := Path(variables["HOME"]) / "ray_bootstrap_config.yaml").write_text(
             json.dumps(config)
         )
