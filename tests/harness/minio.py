@@ -42,13 +42,19 @@ class Minio:
         return f"s3://{BUCKET}/{key}"
 
 
-@contextlib.contextmanager
-def run_minio(directory: Path) -> Iterator[Minio]:
-    """Run a server that keeps its files in ``directory``; skip the test if MinIO is missing."""
+def find_minio() -> str:
+    """Return the server's program; skip the test if it is missing."""
     search = os.pathsep.join([f"{sys.prefix}/minio/bin", os.environ.get("PATH", "")])
     program = shutil.which("minio", path=search)
     if program is None:
         pytest.skip("MinIO is not installed: see scripts/test --help")
+    return program
+
+
+@contextlib.contextmanager
+def run_minio(directory: Path) -> Iterator[Minio]:
+    """Run a server that keeps its files in ``directory``; skip the test if MinIO is missing."""
+    program = find_minio()
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     user, password = f"user{secrets.token_hex(8)}", secrets.token_hex(16)

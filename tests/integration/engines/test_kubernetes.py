@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
 import shlex
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -31,6 +33,7 @@ from tests.harness.engines.kubernetes import (
     run_kubernetes,
 )
 from tests.harness.engines.sandbox import wait_for
+from tests.harness.minio import find_minio
 from tests.harness.process import ROOT, Running
 from tests.harness.zookeeper.jars import ZooKeeperNotInstalled, class_path
 from tests.harness.zookeeper.server import HEAP, MAIN
@@ -179,7 +182,8 @@ def test_pending_pods_are_shown_and_do_not_outlive_a_killed_driver(
 def test_range_grows_and_a_deleted_pod_is_replaced(engine: Kubernetes, tmp_path: Path) -> None:
     def joins(name: str) -> int:
         lines = (tmp_path / "out/events.jsonl").read_text().split("\n")[:-1]
-        return sum(json.loads(line)["kind"] == "joined" and name in line for line in lines)
+        messages = (f"{name} joined", f"{name} recovered")
+        return sum(json.loads(line).get("message") in messages for line in lines)
 
     with contextlib.ExitStack() as cordon:
         cordon.enter_context(cordoned(engine, NODES[1]))
@@ -292,9 +296,42 @@ def test_chart_options_are_accepted(engine: Kubernetes) -> None:
         render("workers.replica=2")
 
 
-def test_driver_runs_as_a_job(engine: Kubernetes) -> None:
-    run = {"args": ["digits", "--epochs", 3, *COMMON]}
-    with release(engine, "mine", {"run": run}):
+@pytest.fixture
+def s3(engine: Kubernetes, tmp_path: Path) -> dict[str, str]:
+    """Start MinIO where pods reach it, with ``s3://data/pumps.csv``; return the clients' variables."""
+    (tmp_path / "objects/data").mkdir(parents=True)
+    user, password, address = "tester", secrets.token_hex(16), f"{GATEWAY}:9000"
+    server = {"MINIO_ROOT_USER": user, "MINIO_ROOT_PASSWORD": password, "HOME": str(tmp_path)}
+    command = [find_minio(), "server", tmp_path / "objects", "--address", address]
+    log = tmp_path / "minio.log"
+    engine.sandbox.start(command, log, {**server, "MINIO_UPDATE": "off", "MINIO_BROWSER": "off"})
+    variables = {
+        "AWS_ENDPOINT_URL": f"http://{address}",
+        "AWS_ACCESS_KEY_ID": user,
+        "AWS_SECRET_ACCESS_KEY": password,
+        "AWS_REGION": "us-east-1",
+    }
+    code = (
+        "import obstore.store as s, pathlib, sys;"
+        "s.S3Store('data').put('pumps.csv', pathlib.Path(sys.argv[1]))"
+    )
+    upload = [sys.executable, "-c", code, ROOT / "examples/pumps.csv"]
+    env = {**engine.environment, **variables, "AWS_ALLOW_HTTP": "true"}
+    wait_for(lambda: engine.sandbox.run(upload, env).returncode == 0, log.read_text, START_TIMEOUT)
+    return variables
+
+
+def test_driver_runs_as_a_job_with_its_data_in_an_object_store(
+    engine: Kubernetes, s3: dict[str, str]
+) -> None:
+    recipe = '[data]\npath = "s3://data/pumps.csv"\nlabel = "state"\n'
+    arguments = ["/run/files/mine.toml", "--epochs", 3, *COMMON]
+    values: dict[str, object] = {
+        "envFrom": [{"secretRef": {"name": "mine-secret"}}],
+        "run": {"args": arguments, "files": {"mine.toml": recipe}},
+    }
+    engine.create({"kind": "Secret", "metadata": {"name": "mine-secret"}, "stringData": s3})
+    with release(engine, "mine", values):
         result = wait_for_run(engine, "mine")
-        assert (result["status"], result["peers"]) == ("done", 2)
+    assert (result["status"], result["peers"]) == ("done", 2)
     wait_for(lambda: not engine.leftovers(), engine.describe, CLEANUP_TIMEOUT)

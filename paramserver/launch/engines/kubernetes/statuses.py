@@ -44,9 +44,9 @@ def pod_status(pod: Manifest) -> PeerStatus:
             "launch.kubernetes.image, and imagePullSecrets in launch.kubernetes.pod_template"
         )
         return PeerStatus("pending", detail, host=host, blocked=True)
-    unscheduled = conditions.get("PodScheduled", {}).get("message", "")
+    unscheduled = conditions.get("PodScheduled", {}).get("message", "").partition(". ")[0]
     detail = ": ".join(filter(None, (reason, waiting.get("message")))) or unscheduled
-    return PeerStatus("pending", detail.partition(" preemption: ")[0].rstrip("."), host=host)
+    return PeerStatus("pending", detail.rstrip("."), host=host)
 
 
 def podless_status(job: Manifest | None, index: int) -> PeerStatus:
