@@ -9,9 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 from nodes.serving.predictor import Outcome, Predictor, Rows
 
+ITERATIONS_PER_REQUEST = 3
+"""Iterations of the event loop from a readable socket to its request's `Batcher.submit`."""
+MAX_COLLECT_ROUNDS = 4
+
 
 class Batcher:
-    """Runs a predictor on one thread, so that the event loop stays responsive. Adds no delay.
+    """Runs a predictor on one thread, so that the event loop stays responsive. Uses no timer.
 
     The callers bound the number of waiting requests.
 
@@ -37,9 +41,8 @@ class Batcher:
         loop = asyncio.get_running_loop()
         with ThreadPoolExecutor(1, "predict") as thread:
             while True:
+                await self._wait_for_requests()
                 if not (batch := self._next_batch()):
-                    self._arrived.clear()
-                    await self._arrived.wait()
                     continue
                 requests = [rows for rows, _ in batch]
                 self._on_batch(sum(map(len, requests)))
@@ -53,6 +56,18 @@ class Batcher:
                 for (_, future), outcome in zip(batch, outcomes, strict=True):
                     if not future.done():
                         future.set_result(outcome)
+
+    async def _wait_for_requests(self) -> None:
+        """Wait for a request, and then until the event loop has queued all that it has received."""
+        if not self._queue:
+            self._arrived.clear()
+            await self._arrived.wait()
+        for _ in range(MAX_COLLECT_ROUNDS):
+            count = len(self._queue)
+            for _ in range(ITERATIONS_PER_REQUEST):
+                await asyncio.sleep(0)
+            if len(self._queue) == count:
+                return
 
     def _next_batch(self) -> list[tuple[Rows, asyncio.Future[Outcome]]]:
         batch: list[tuple[Rows, asyncio.Future[Outcome]]] = []

@@ -92,11 +92,13 @@ class Predictor:
     def _is_plain(self, rows: Rows) -> bool:
         if self._table is None:
             return True
-        types = self._plain_types.items()
-        return all(
-            type(row) is dict and all(type(row.get(name, ...)) in kinds for name, kinds in types)
-            for row in rows
-        )
+        for row in rows:
+            if type(row) is not dict:
+                return False
+            for name, kinds in self._plain_types.items():
+                if type(row.get(name, ...)) not in kinds:
+                    return False
+        return True
 
     def _encode(self, rows: Rows) -> Floats:
         schema = self._trained.schema

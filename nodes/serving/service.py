@@ -10,6 +10,7 @@ import resource
 import socket
 import time
 from collections.abc import AsyncIterator
+from functools import lru_cache
 from typing import Any, cast
 
 from aiohttp import web
@@ -123,7 +124,7 @@ class PredictionService:
             client.idle, client.idle_since = True, asyncio.get_running_loop().time()
 
     async def _route(self, request: web.BaseRequest) -> web.StreamResponse:
-        if self._check_host and not is_allowed_host(request.headers.get("Host", ""), ()):
+        if self._check_host and not _is_local_name(request.headers.get("Host", "")):
             raise _Refusal(403, "host not allowed: use an IP address or localhost")
         match request.method, request.path:
             case "POST", "/predict":
@@ -177,6 +178,12 @@ class PredictionService:
                 raise _Refusal(503, "too many requests are pending: try again")
             body += chunk
             self._pending_bytes += len(chunk)
+
+
+@lru_cache(maxsize=16)
+def _is_local_name(host: str) -> bool:
+    """Guard against DNS rebinding. Parsing a name costs a tenth of a request, hence the cache."""
+    return is_allowed_host(host, ())
 
 
 def _parse(body: bytearray) -> dict[str, Any] | list[Any]:

@@ -173,8 +173,3 @@ class LaunchConfig(Section):
     spark: SparkConfig = Field(default_factory=SparkConfig)
     slurm: SlurmConfig = Field(default_factory=SlurmConfig)
     kubernetes: KubernetesConfig = Field(default_factory=KubernetesConfig)
-
-    @property
-    def memory_bytes(self) -> int | None:
-        """The value of ``memory`` in bytes."""
-        return int(self.memory) if self.memory is not None else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -98,6 +99,8 @@ class PeerStatus:
         where = f"on {self.host} " if self.host else ""
         if self.exit_code is None:
             return f"{where}was lost" + (f" ({self.detail})" if self.detail else "")
+        if self.exit_code == -signal.SIGTERM:  # the peer drained, and then exited by the signal
+            return f"{where}was terminated (SIGTERM)"
         return where + describe_exit(self.exit_code)
 
 

@@ -100,7 +100,7 @@ class Load:
 
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure requests per second, and the service's memory."""
-    case = Case(f"pumps/{CLIENTS}-clients", "requests/s", 1.0)
+    case = Case(f"pumps/{CLIENTS}-clients", "requests/s", 1.0, target=0.5)
     if not reporter.selects(case):
         return
     async with AsyncExitStack() as stack:

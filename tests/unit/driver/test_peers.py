@@ -102,7 +102,7 @@ def test_invalid_resources_are_rejected(setting: str, message: str) -> None:
     ("text", "size"), [("4G", 4 << 30), ("1.5GiB", 3 << 29), ("512m", 1 << 29)]
 )
 def test_memory_units_are_binary(text: str, size: int) -> None:
-    assert digits(f"launch.memory={text}").launch.memory_bytes == size
+    assert digits(f"launch.memory={text}").launch.memory == size
 
 
 def test_resume_options_reproduce_the_launch_settings() -> None:

@@ -121,7 +121,7 @@ def test_refused_restart_is_retried(tmp_path: Path) -> None:
 def test_run_fails_when_no_worker_is_left(tmp_path: Path) -> None:
     launcher, supervisor = training(tmp_path)
     launcher.statuses = dict.fromkeys(launcher.statuses, exited(-signal.SIGTERM))
-    with pytest.raises(TryAgain, match="^peer-1 was killed by signal 15: see "):
+    with pytest.raises(TryAgain, match=r"^peer-1 was terminated \(SIGTERM\): see "):
         supervisor.poll(100.0)
 
 

@@ -144,7 +144,7 @@ def peer_requests(job: Job, peer: str) -> dict[str, int]:
     """Return the cores, bytes and GPUs that a peer requests, by the resource's name."""
     amounts = {
         "cpu": job.cpus,
-        "memory": job.config.memory_bytes,
+        "memory": job.config.memory,
         job.config.kubernetes.gpu_resource: int(job.commands[peer].gpus),
     }
     return {name: amount for name, amount in amounts.items() if amount}

@@ -79,7 +79,7 @@ class RayLauncher:
         return host
 
     def _need(self, name: str) -> Resources:
-        gpus, memory = self._job.commands[name].gpus, self._job.config.memory_bytes
+        gpus, memory = self._job.commands[name].gpus, self._job.config.memory
         need = {"CPU": self._job.cpus, "GPU": gpus, "memory": memory}
         return {resource: amount for resource, amount in need.items() if amount}
 

@@ -47,7 +47,7 @@ class Node:
 
 def megabytes(job: Job) -> int | None:
     """Return the memory to reserve per peer in Slurm's unit, if any."""
-    size = job.config.memory_bytes
+    size = job.config.memory
     return -(-size >> 20) if size is not None else None
 
 
