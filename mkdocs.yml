@@ -37,6 +37,8 @@ nav:
       - how-to/kubernetes.md
       - how-to/operations.md
       - how-to/bottlenecks.md
+      - how-to/tracking.md
+      - how-to/packaging.md
       - how-to/library.md
       - how-to/custom-task.md
       - how-to/from-deeplearning4j.md

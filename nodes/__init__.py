@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from nodes.data.pipeline.config import Step
-    from nodes.driver.library import TrainResult, evaluate, train
+    from nodes.driver.library import Runner, TrainResult, evaluate, train
     from nodes.inference.trained import TrainedModel, load
     from nodes.interop.library import export_onnx
     from nodes.models.api import Graph, Layer, Sequential
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Graph",
     "Layer",
+    "Runner",
     "Sequential",
     "Step",
     "TrainResult",
@@ -28,6 +29,7 @@ __all__ = [
 _MODULES = {
     "Graph": "nodes.models.api",
     "Layer": "nodes.models.api",
+    "Runner": "nodes.driver.library",
     "Sequential": "nodes.models.api",
     "Step": "nodes.data.pipeline.config",
     "TrainResult": "nodes.driver.library",

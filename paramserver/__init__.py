@@ -14,6 +14,7 @@ __all__ = [
     "Graph",
     "Layer",
     "Optimizer",
+    "Runner",
     "SearchResult",
     "Sequential",
     "Step",
@@ -25,6 +26,7 @@ __all__ = [
     "connect_sync",
     "evaluate",
     "export_onnx",
+    "get_run_config",
     "load",
     "search",
     "train",
@@ -35,6 +37,7 @@ _MODULES = {
     "connect": "paramserver.client.connect",
     "SyncClient": "paramserver.client.sync",
     "connect_sync": "paramserver.client.sync",
+    "get_run_config": "paramserver.client.run_config",
     "Optimizer": "paramserver.spec.table",
     "SearchResult": "nodes.search.report",
     "search": "nodes.search.library",  # in `nodes`, this name is a package
@@ -45,6 +48,7 @@ if TYPE_CHECKING:
     from nodes import (
         Graph,
         Layer,
+        Runner,
         Sequential,
         Step,
         TrainedModel,
@@ -57,6 +61,7 @@ if TYPE_CHECKING:
     from nodes.search.library import search
     from nodes.search.report import SearchResult
     from paramserver.client.connect import Client, connect
+    from paramserver.client.run_config import get_run_config
     from paramserver.client.sync import SyncClient, connect_sync
     from paramserver.spec.table import Optimizer
 else:  # hidden from type checkers, which would otherwise accept any attribute

@@ -1,59 +1,35 @@
-"""The Python API for training and evaluation: `paramserver.train` and `paramserver.evaluate`."""
+"""The Python API for training and evaluation: `paramserver.train`, `Runner` and `evaluate`."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+import threading
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Self
 
-from nodes.data.dataset import Dataset
 from nodes.data.readers.arrays import (
-    ARRAYS_FILE,
-    FRAME_FILES,
     InMemoryData,
-    is_frame,
-    is_spark_frame,
-    is_stream,
-    write_arrays,
 )
-from nodes.data.schema import Schema
-from nodes.driver.peers import count_flags
+from nodes.driver.arguments import keyword_flags, open_recipe, sort_sources, source_name
 from nodes.driver.remote_run import open_run
-from nodes.driver.resume import TOPOLOGY
 from nodes.driver.session import TrainingSession, record_outcome
-from nodes.driver.session_thread import reraise_signal, run_in_thread
-from nodes.errors import DataError
+from nodes.driver.session_thread import Callback, SessionRun, reraise_signal, run_in_thread
 from nodes.inference.trained import TrainedModel, load
 from nodes.models.config import ModelConfig
-from nodes.recipe.config import Recipe, TrainConfig
-from nodes.recipe.loading import load_recipe, parse_path, recipe_name
+from nodes.recipe.config import Recipe
+from nodes.recipe.loading import parse_path
 from nodes.reports.evaluation import LabeledData, evaluate_model
 from nodes.reports.metrics_text import format_warnings
 from nodes.reports.notebook import echo_for_notebooks, result_as_html
-from paramserver.base.wording import did_you_mean, echo, pluralize, suppress_echo
-from paramserver.config.fields import list_keys, section_at
-from paramserver.config.layers import COMMAND_LINE
-from paramserver.errors import ConfigurationError, NotReady, UserError
+from paramserver.base.wording import echo, pluralize, suppress_echo
+from paramserver.client.run_config import cluster_flags
+from paramserver.errors import NotReady, UserError
 from paramserver.training.driver.plan import new_run_name
 from paramserver.training.events.progress_lines import ProgressMode, open_progress
 from paramserver.training.result import Result
 from paramserver_kernels.errors import KernelError
-
-RecipeSource = str | Path | Mapping[str, object] | Recipe
-
-SHORTHANDS = {
-    "label": "data.label",
-    "device": "device.select",
-    "peers": "cluster.peers",
-    "shards": "cluster.shards",
-    "workers": "cluster.workers",
-    "on": "launch.on",
-    "cpus": "launch.cpus",
-    "gpus": "launch.gpus",
-    "memory": "launch.memory",
-}
 
 
 class TrainResult(Result):
@@ -89,15 +65,20 @@ def train(
     data: InMemoryData | None = None,
     model: ModelConfig | None = None,
     output: str | Path | None = None,
+    join: str | None = None,
+    zookeeper: str | None = None,
+    secret_file: str | Path | None = None,
+    callbacks: Iterable[Callback] = (),
     progress: bool = True,
     **overrides: Any,
 ) -> TrainResult:
-    """Train a model on local peers or on an engine, and block until the run ends.
+    """Train a model on local peers, an engine or a running cluster, and block until the run ends.
+
+    It is short for ``with Runner(...) as runner: return runner.train()``.
 
     Works in scripts, in notebooks and inside a running event loop. To keep a loop responsive, use
     ``await asyncio.to_thread(paramserver.train, ...)``. Ctrl-C or SIGTERM stops the run gracefully
-    and a
-    second signal stops it immediately; the signal is then re-raised.
+    and a second signal stops it immediately; the signal is then re-raised.
 
     Args:
         recipe: A bundled recipe's name, a TOML file, a dict with the same keys, or a `Recipe`. Given
@@ -106,10 +87,18 @@ def train(
             y)`` or ``(x, y, x_test, y_test)``, with ``x`` a data frame or an array of shape
             [examples, ...]; or a `Dataset`. A Ray Dataset, a Spark DataFrame, or an iterator of Arrow
             batches or data frames is streamed to the run's directory, so it need not fit in memory.
+            So is an iterable of ``(x, y)`` minibatches, such as a generator or a PyTorch
+            DataLoader: it is read once, and the recipe decides the batch size and the order.
             Replaces the recipe's data.
         model: A `paramserver.Sequential` or `paramserver.Graph` that replaces the recipe's model.
         output: The run's directory, or a URL such as ``s3://bucket/run``; defaults to a new
             directory under ``runs/``.
+        join: Train on the running cluster whose coordinator is at this ``host:port``.
+        zookeeper: Train on the running cluster that is registered with this ZooKeeper ensemble.
+        secret_file: The file with that cluster's secret.
+        callbacks: Functions that are called with each event of the run, a dict with a "kind", on the
+            calling thread. The run does not wait for them. One that returns True stops the run
+            gracefully, with the status "stopped". So does an exception, which is then re-raised.
         progress: Show progress on stderr, or below the cell in a notebook.
         **overrides: Recipe keys, with ``__`` for the dot: ``train__learning_rate=0.1``, ``seed=1``.
             Keys of ``train`` need no prefix (``epochs=3``). ``label``, ``device``, ``on``, ``peers``,
@@ -132,30 +121,164 @@ def train(
         print(result.accuracy, result.history["loss"])
         ```
     """
-    recipe, data = sort_sources("paramserver.train", recipe, data)
-    name = source_name(recipe)
-    result = TrainResult(run=new_run_name(name), recipe=name)
-    flags = keyword_flags(train, overrides)
-    with echo_for_notebooks() if progress else suppress_echo():
+    cluster: dict[str, Any] = {"join": join, "zookeeper": zookeeper, "secret_file": secret_file}
+    with _TrainCall(
+        recipe,
+        data,
+        model=model,
+        output=output,
+        callbacks=callbacks,
+        progress=progress,
+        **cluster,
+        **overrides,
+    ) as runner:
+        return runner.train()
+
+
+class Runner:
+    """One run in three stages: `setup`, `train` and `shutdown`.
+
+    The arguments are those of `train`; nothing is read or started before `setup`. As a context
+    manager, it calls `setup` on entry and `shutdown` on exit.
+
+    Attributes:
+        result: The run's result. Its ``run`` is known from the start, and its ``output`` and
+            ``settings`` after `setup`.
+
+    Raises:
+        UserError: An argument is unknown or has the wrong type.
+
+    Example:
+        ```python
+        with paramserver.Runner("digits", loader, zookeeper="zk1:2181", epochs=5) as runner:
+            result = runner.train()
+        ```
+    """
+
+    _caller = "paramserver.Runner"
+
+    def __init__(
+        self,
+        recipe: str | Path | Mapping[str, object] | Recipe | InMemoryData | None = None,
+        data: InMemoryData | None = None,
+        *,
+        model: ModelConfig | None = None,
+        output: str | Path | None = None,
+        join: str | None = None,
+        zookeeper: str | None = None,
+        secret_file: str | Path | None = None,
+        callbacks: Iterable[Callback] = (),
+        progress: bool = True,
+        **overrides: Any,
+    ) -> None:
+        self._recipe, self._data = sort_sources(self._caller, recipe, data)
+        self._flags = keyword_flags(self._caller, overrides, train.__kwdefaults__)
+        self._flags |= cluster_flags(join, zookeeper, secret_file)
+        self._callbacks = list(callbacks) if isinstance(callbacks, Iterable) else []
+        if not isinstance(callbacks, Iterable) or not all(map(callable, self._callbacks)):
+            raise UserError(f"{self._caller}: callbacks must be a list of functions")
+        self._model, self._output, self._join, self._progress = model, output, join, progress
+        name = source_name(self._recipe)
+        self.result = TrainResult(run=new_run_name(name), recipe=name)
+        self._used = self._shut_down = False
+        self._ready: tuple[SessionRun, contextlib.ExitStack] | None = None
+        self._running: SessionRun | None = None
+        self._lock = threading.Lock()  # `train` and `shutdown` compete for `_ready`
+
+    def __enter__(self) -> Self:
+        self.setup()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.shutdown()
+
+    def setup(self) -> None:
+        """Read the data, check the recipe, lock the run's directory and create any local peers.
+
+        A second call does nothing. After a failure, nothing is left to shut down. The calling thread
+        must outlive the run, because the peers' processes are tied to it.
+
+        Raises:
+            UserError: The recipe, the data or the output directory is invalid.
+            NotReady: No usable device was found, an extra is missing, or the output cannot be written.
+        """
+        if self._used:
+            return
+        self._used, result = True, self.result
+        with self._reporting(), contextlib.ExitStack() as stack:
+            stack.enter_context(record_outcome(result))
+            target, _ = stack.enter_context(open_run(result, self._output))
+            session = stack.enter_context(TrainingSession(result, output=target, join=self._join))
+            given = self._recipe, self._data, self._model, self._flags
+            self._data = None  # the files replace it
+            with open_recipe(self._caller, *given, session.directory, session.track_file) as loaded:
+                session.prepare(*loaded)
+            shown = open_progress(ProgressMode.AUTO if self._progress else ProgressMode.NONE)
+            self._ready = SessionRun(session, shown, self._callbacks), stack.pop_all()
+        if self._shut_down:  # by another thread, meanwhile
+            self.shutdown()
+
+    def train(self) -> TrainResult:
+        """Call `setup` if necessary, train until the run ends, and release the peers and the directory.
+
+        Returns:
+            The metrics, the training history and the model. If a callback or `shutdown` stopped the
+            run, its status is "stopped".
+
+        Raises:
+            UserError: This runner has already trained, failed or been shut down. See `train` for the
+                other errors.
+        """
+        self.setup()
+        with self._lock:
+            if self._ready is None:
+                raise UserError(f"{self._caller}: a runner trains only once: create another one")
+            (run, stack), self._ready = self._ready, None
+            self._running = run
+        result = self.result
         try:
-            with (
-                record_outcome(result),
-                open_run(result, output) as (target, _),
-                TrainingSession(result, output=target) as session,
-            ):
-                where = session.directory, session.track_file
-                with open_recipe("paramserver.train", recipe, data, model, flags, *where) as loaded:
-                    session.prepare(*loaded)
-                shown = open_progress(ProgressMode.AUTO if progress else ProgressMode.NONE)
-                got = run_in_thread(session, shown)
+            with self._reporting(), stack:
+                got = run_in_thread(run)
                 for line in format_warnings(result.metrics):
                     echo(line)
-        except KernelError as error:
-            raise NotReady(str(error)) from error
-    if got is not None:
-        reraise_signal(got, f"run {result.run}", parse_path(result.output or session.directory))
-    result.raise_if_stopped()
-    return result
+        finally:
+            self._running = None
+        if got is not None:
+            reraise_signal(got, f"run {result.run}", parse_path(str(result.output)))
+        if not run.stopped_on_purpose:
+            result.raise_if_stopped()
+        return result
+
+    def shutdown(self) -> None:
+        """Release what `setup` acquired. It may be called repeatedly, and from any thread.
+
+        While `train` is in progress, this only asks the run to stop gracefully; `train` then returns.
+        A running cluster that the run joined stays up.
+        """
+        with self._lock:
+            self._used = self._shut_down = True
+            ready, self._ready, running = self._ready, None, self._running
+        if running is not None:
+            running.stop_on_purpose("Runner.shutdown")
+        elif ready is not None:
+            self.result.status, self.result.error = "stopped", "stopped before the run started"
+            with self._reporting():
+                ready[1].close()
+
+    @contextlib.contextmanager
+    def _reporting(self) -> Iterator[None]:
+        """Direct messages as ``progress`` says, and translate the errors of a device."""
+        with echo_for_notebooks() if self._progress else suppress_echo():
+            try:
+                yield
+            except KernelError as error:
+                raise NotReady(str(error)) from error
+
+
+class _TrainCall(Runner):
+    """The runner of `train`, whose error messages name that function."""
+
+    _caller = "paramserver.train"
 
 
 def evaluate(
@@ -196,154 +319,3 @@ def evaluate(
             return evaluate_model(trained, data, label=label, header=header, sql=sql, device=device)
     except KernelError as error:
         raise NotReady(str(error)) from error
-
-
-def sort_sources(
-    caller: str, recipe: RecipeSource | InMemoryData | None, data: InMemoryData | None
-) -> tuple[RecipeSource | None, InMemoryData | None]:
-    """Return the recipe and the data among the arguments of the function ``caller``.
-
-    Raises:
-        UserError: There is neither, the data is given twice, or a type is wrong.
-    """
-    is_table = is_stream(recipe) or (is_frame(recipe) and not isinstance(recipe, Mapping))
-    if is_table or isinstance(recipe, Dataset | list | tuple):
-        if data is not None:
-            raise UserError(f"{caller}: data was passed both positionally and as data=")
-        recipe, data = None, cast(InMemoryData, recipe)
-    if recipe is None and data is None:
-        raise UserError(f"{caller}: give a recipe, a file of data, or data=(x, y)")
-    if not isinstance(recipe, str | Path | Mapping | Recipe | None):
-        raise UserError(
-            f"{caller}: expected a recipe (name, path or dict) or data "
-            "(a data frame, (x, y) or Dataset), "
-            f"not {type(recipe).__name__}"
-        )
-    if is_spark_frame(data):
-        from nodes.data.readers.tabular.spark import stream_frame  # slow to import
-
-        data = stream_frame(data)
-    return recipe, data
-
-
-def keyword_flags(
-    caller: Callable[..., object], overrides: Mapping[str, object]
-) -> dict[str, object]:
-    """Return the recipe keys for the extra keyword arguments of the function ``caller``.
-
-    Raises:
-        UserError: An argument is not a key.
-    """
-    flags = {_dotted_key(given, caller): value for given, value in overrides.items()}
-    for key in ("peers", "workers"):
-        if f"cluster.{key}" in flags:
-            flags |= count_flags(key, flags[f"cluster.{key}"])
-    return flags
-
-
-def source_name(recipe: RecipeSource | None) -> str:
-    """Return the name for a recipe's runs; None stands for data in memory."""
-    if recipe is None:
-        return Path(ARRAYS_FILE).stem
-    if isinstance(recipe, Recipe):
-        return recipe.name
-    if isinstance(recipe, Mapping):
-        return str(recipe.get("name", "recipe"))
-    return recipe_name(recipe)
-
-
-def _dotted_key(given: str, caller: Callable[..., object]) -> str:
-    """Return the recipe key for a keyword argument; raise `ConfigurationError` if there is none."""
-    if given in SHORTHANDS:
-        return SHORTHANDS[given]
-    if given in TrainConfig.model_fields and given not in Recipe.model_fields:
-        return f"train.{given}"
-    key = given.replace("__", ".")
-    section = section_at(Recipe, tuple(key.split(".")[:-1]))
-    last = key.rpartition(".")[2]
-    if section is None or last in section.model_fields:
-        return key
-    words = [one.replace(".", "__") for one in list_keys(Recipe)]
-    known = [*SHORTHANDS, *TrainConfig.model_fields, *(caller.__kwdefaults__ or ()), *words]
-    raise ConfigurationError(
-        f"paramserver.{caller.__name__}: no argument {given}{did_you_mean(given, known)}"
-    )
-
-
-@contextlib.contextmanager
-def open_recipe(
-    caller: str,
-    recipe: RecipeSource | None,
-    data: InMemoryData | None,
-    model: ModelConfig | None,
-    flags: Mapping[str, object],
-    directory: Path,
-    track: Callable[[Path], None],
-) -> Iterator[tuple[Recipe, Schema | None]]:
-    """Yield the recipe that the arguments of the function ``caller`` describe, and any given schema.
-
-    In-memory data is first written to ``directory``, and ``track`` is called with each file. Data
-    errors inside the context do not show those files' paths.
-    """
-    if isinstance(recipe, Recipe):
-        recipe = _as_document(recipe, flags)
-    if data is None:
-        assert recipe is not None  # checked by `sort_sources`
-        yield _load_recipe(caller, recipe, flags, model), None
-        return
-    parts = data if isinstance(data, list | tuple) else ()
-    is_table = is_stream(data) or is_frame(data) or (len(parts) in (2, 4) and is_frame(parts[0]))
-    names = FRAME_FILES if is_table else (ARRAYS_FILE,)
-    paths = [(directory / name).absolute() for name in names]
-    try:
-        if is_table:
-            from nodes.data.tables.in_memory import write_frames  # slow to import
-
-            keys = write_frames(data, paths)
-        else:
-            keys = write_arrays(data, paths[0])
-        for path in paths[: len(parts) // 2 or 1]:
-            track(path)
-        loaded = _load_recipe(
-            caller, recipe if recipe is not None else paths[0], {**flags, **keys}, model
-        )
-        schema: Schema | None = None
-        replaced_keys: list[str] = []  # these files of the recipe must not be read
-        if isinstance(data, Dataset):
-            schema, replaced_keys = data.schema, ["test_path", "validation_path"]
-        elif len(parts) > 2 and not is_table:
-            replaced_keys = ["test_path"]
-        own = loaded.data.model_copy(update=dict.fromkeys(replaced_keys))
-        yield loaded.model_copy(update={"data": own}), schema
-    except DataError as error:
-        message = str(error)
-        for path in paths:
-            message = message.replace(str(path), path.stem)
-        raise DataError(message) from None
-
-
-def _as_document(recipe: Recipe, flags: Mapping[str, object]) -> dict[str, object]:
-    """Return a recipe as a plain dict; peer counts in ``flags`` replace the recipe's."""
-    document = recipe.model_dump(mode="json", exclude_unset=True)
-    if any(f"cluster.{key}" in flags for key in TOPOLOGY):
-        for key in TOPOLOGY:
-            document.get("cluster", {}).pop(key, None)
-    return document
-
-
-def _load_recipe(
-    caller: str,
-    recipe: str | Path | Mapping[str, object],
-    flags: Mapping[str, object],
-    model: ModelConfig | None,
-) -> Recipe:
-    try:
-        return load_recipe(recipe, flags=flags, model=model).config
-    except ConfigurationError as error:
-        lines = [
-            line.replace(f"{COMMAND_LINE}: ", f"{caller}: ", 1)
-            if line.startswith(COMMAND_LINE)
-            else line
-            for line in str(error).splitlines()
-        ]
-        raise ConfigurationError("\n".join(lines), lines=lines) from None

@@ -44,7 +44,9 @@ DERIVED_FIELDS = (
     *("examples", "test_examples", "validation_examples"),
 )
 """Fields of `RunSpec` that follow from the recipe and the data, and are checked against them."""
-LOCATION_KEYS = re.compile(rf"(cluster|launch|device|status)\.|data\.({'|'.join(PATH_KEYS)})$")
+LOCATION_KEYS = re.compile(
+    rf"(cluster|launch|device|status|tracking)\.|data\.({'|'.join(PATH_KEYS)})$"
+)
 MUTABLE_KEYS = re.compile(
     r"(checkpoint|early_stopping)\.|staleness$"
     r"|pretrain\.(learning_rate|momentum)$"

@@ -19,6 +19,7 @@ from nodes.driver.resume import changes, resume_plan
 from nodes.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.driver.solving.checks import check_solver
 from nodes.driver.task import RecipeTask
+from nodes.driver.tracking import create_trackers
 from nodes.models.file import MODEL_FILE, read_table_schema
 from nodes.models.warm_start import warm_start
 from nodes.recipe.config import Recipe
@@ -44,8 +45,9 @@ from paramserver.training.driver.directory import RunDirectory, owning_directory
 from paramserver.training.driver.plan import Plan
 from paramserver.training.events.history import History
 from paramserver.training.events.progress import Progress
-from paramserver.training.events.stream import EventStream
+from paramserver.training.events.stream import EventStream, Sink
 from paramserver.training.result import RESULT_FILE, Result
+from paramserver.training.tracking.tracker import Tracker
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.errors import KernelError
 
@@ -125,6 +127,7 @@ class TrainingSession:
         self._launched: tuple[Peers, Launcher, str] | None = None
         self._driver: Driver | None = None
         self._page: RunPage | None = None
+        self._trackers: list[Tracker] = []
         self._task: asyncio.Task[object] | None = None
         self._stop_requested = False
 
@@ -154,8 +157,12 @@ class TrainingSession:
 
         Raises:
             UserError: The data or the model is invalid.
+            NotReady: The extra of a tracker is not installed.
             KernelError: No device matches the configuration.
         """
+        self._trackers = create_trackers(recipe, self.result.run, self._checkpoint)
+        for tracker in self._trackers:  # closed last: a slow one must not hold on to the peers
+            self._exit_stack.callback(tracker.close)
         if self._join is not None or recipe.cluster.zookeeper.address is not None:
             if recipe.launch.on != "local":
                 raise UserError(
@@ -266,13 +273,14 @@ class TrainingSession:
             echo(f"resuming from {checkpoint.directory}, after {pluralize(done, 'epoch')}{over}")
         return plan
 
-    async def run(self, progress: Progress) -> None:
+    async def run(self, progress: Progress, *sinks: Sink) -> None:
         """Train to the end, on the launched peers or on the cluster.
 
         A requested stop is not an error: the result's status is then "stopped".
 
         Args:
             progress: Displays the run's events.
+            *sinks: Also receive the events, on the event loop, so they must not block.
 
         Raises:
             ParamserverError: The run failed, or could not start.
@@ -296,7 +304,7 @@ class TrainingSession:
             if not self._resuming:  # a resumed run keeps its old result until it starts
                 (self.directory / RESULT_FILE).unlink(missing_ok=True)
 
-            stream = EventStream(events, history, page, progress)
+            stream = EventStream(events, history, page, progress, *self._trackers, *sinks)
             remedy: tuple[str, ...] = ()
             try:
                 if self._launched is not None:

@@ -1,4 +1,4 @@
-"""Run a training session on a background thread, and stop it on signals."""
+"""Run a training session on a background thread, call its callbacks, and stop it on signals."""
 
 from __future__ import annotations
 
@@ -7,24 +7,47 @@ import contextlib
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextvars import Context, copy_context
 from pathlib import Path
 from types import FrameType
 
+import numpy as np
+
 from nodes.driver.session import TrainingSession
 from paramserver.base.loop import run_loop
 from paramserver.cli.signals import SignalDebouncer
+from paramserver.training.events.mailbox import Mailbox
 from paramserver.training.events.progress import Progress
+from paramserver.training.events.stream import Event
+
+Callback = Callable[[Event], object]
+"""Receives the events of a run, and returns True to stop it."""
+
+
+class _Abandoned(BaseException):
+    """A signal interrupted a callback after the run had ended."""
 
 
 class SessionRun:
-    """A session with its own event loop, run as the target of a thread."""
+    """A session with its own event loop, run as the target of a thread.
 
-    def __init__(self, session: TrainingSession, progress: Progress) -> None:
+    Attributes:
+        outcome: Completes when the session has ended.
+        stopped_on_purpose: True once `stop_on_purpose` has been called.
+        in_callback: True while `call_back` is in a callback.
+    """
+
+    def __init__(
+        self, session: TrainingSession, progress: Progress, callbacks: Sequence[Callback] = ()
+    ) -> None:
+        self.name = session.result.run
         self._session = session
         self._progress = progress
+        self._callbacks = callbacks
+        self._mailbox = Mailbox()
+        self.stopped_on_purpose = self.in_callback = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context: Context | None = None
         self._stop_requests = 0
@@ -38,6 +61,8 @@ class SessionRun:
             self.outcome.set_result(None)
         except BaseException as error:
             self.outcome.set_exception(error)
+        finally:
+            self._mailbox.close()
 
     async def _main(self) -> None:
         with self._lock:
@@ -45,7 +70,7 @@ class SessionRun:
             if self._stop_requests:
                 self._loop.call_soon(self._handle_stop, "an early interrupt")
         try:
-            await self._session.run(self._progress)
+            await self._session.run(self._progress, *([self._mailbox] if self._callbacks else []))
         finally:
             with self._lock:
                 self._loop = None
@@ -58,6 +83,26 @@ class SessionRun:
                 # In the session's context, which says where its messages go.
                 self._loop.call_soon_threadsafe(self._handle_stop, reason, context=self._context)
 
+    def stop_on_purpose(self, reason: str) -> None:
+        """Stop the run gracefully from any thread, unless it is already stopping."""
+        with self._lock:
+            self.stopped_on_purpose = True
+            if not self._stop_requests:
+                self.request_stop(reason)
+
+    def call_back(self) -> None:
+        """Call the callbacks on this thread, where they cannot delay heartbeats, until the run ends."""
+        while self._callbacks and (event := self._mailbox.get()) is not None:
+            for callback in self._callbacks:
+                try:
+                    self.in_callback = True
+                    stop = callback(event)
+                finally:
+                    self.in_callback = False
+                # Not any true value: a lambda may return what `file.write` does.
+                if isinstance(stop, bool | np.bool_) and stop:
+                    self.stop_on_purpose("a callback")
+
     def _handle_stop(self, reason: str) -> None:
         if self._stop_requests > 1:
             self._session.cancel()
@@ -65,19 +110,32 @@ class SessionRun:
             self._session.stop(reason)
 
 
-def run_in_thread(session: TrainingSession, progress: Progress) -> signal.Signals | None:
+def run_in_thread(run: SessionRun) -> signal.Signals | None:
     """Run a session to its end, regardless of this thread's event loop and signal handlers.
 
-    An exception raised in this thread meanwhile stops the run gracefully and is then re-raised.
+    This thread calls the callbacks. An exception raised in it stops the run gracefully and is then
+    re-raised.
 
     Returns:
         The signal that stopped the run, or None.
     """
-    run = SessionRun(session, progress)
-    thread = threading.Thread(target=copy_context().run, args=(run,), name=session.result.run)
+    thread = threading.Thread(target=copy_context().run, args=(run,), name=run.name)
     raised: BaseException | None = None
-    with handle_signals(run.request_stop) as received:
+
+    def on_signal(name: str) -> None:
+        if run.in_callback and run.outcome.done():  # only callbacks are left to stop
+            raise _Abandoned
+        run.request_stop(name)
+
+    with handle_signals(on_signal) as received:
         thread.start()
+        try:
+            run.call_back()
+        except _Abandoned:
+            pass
+        except BaseException as error:
+            raised = error
+            run.stop_on_purpose(type(error).__name__)
         while thread.is_alive():
             try:
                 run.outcome.exception()

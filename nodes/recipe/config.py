@@ -10,7 +10,7 @@ from __future__ import annotations
 from numbers import Real
 from typing import Annotated, Any, Literal, Self, get_args
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
 from nodes.data.config import PATH_KEYS, DataConfig
 from nodes.models.config import ModelConfig
@@ -21,6 +21,7 @@ from paramserver.config.sections import (
     MAX_MICROBATCHES,
     ClusterConfig,
     DeviceConfig,
+    FilePath,
     PositiveInt,
     Seconds,
     Section,
@@ -45,7 +46,7 @@ MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
 }
 MODES = tuple(dict.fromkeys((*get_args(Mode), *MODE_ALIASES)))
 OPERATIONAL_KEYS: dict[str, bool | set[str]] = {
-    **dict.fromkeys(("cluster", "launch", "device", "status", "checkpoint"), True),
+    **dict.fromkeys(("cluster", "launch", "device", "status", "checkpoint", "tracking"), True),
     "train": {"max_restarts"},
 }
 """The keys that do not affect the trained weights, and are therefore omitted from model files."""
@@ -96,6 +97,31 @@ class CheckpointConfig(Section):
     every: Seconds = 60.0
     keep: PositiveInt = 3
     upload_timeout: Seconds = 300.0
+
+
+class TrackingConfig(Section):
+    """The `tracking` section of a recipe: where else the learning curves go. `""` unsets a key.
+
+    Attributes:
+        tensorboard: TensorBoard's log directory, on the driver's machine. Each run writes to a
+            subdirectory with its name. Requires the extra `tensorboard`.
+        mlflow: The name of an MLflow experiment, on the server that the environment variable
+            `MLFLOW_TRACKING_URI` names. Requires the extra `mlflow`.
+    """
+
+    tensorboard: FilePath | None = None
+    mlflow: Annotated[str, Field(max_length=500)] | None = None
+
+    @field_validator("tensorboard", "mlflow", mode="before")
+    @classmethod
+    def _not_a_url(cls, value: object, info: ValidationInfo) -> object:
+        if "://" in str(value):  # not repeated, as it may contain a password
+            raise ValueError(
+                "must be a directory, not a URL"
+                if info.field_name == "tensorboard"
+                else "must be an experiment's name: put the URL in MLFLOW_TRACKING_URI"
+            )
+        return None if value == "" else value
 
 
 def _class_weights(value: object) -> object:
@@ -254,6 +280,7 @@ class Recipe(Section):
         status: The status page.
         checkpoint: The checkpoint interval and retention.
         early_stopping: When to stop before the last epoch.
+        tracking: TensorBoard and MLflow.
     """
 
     name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")] = "recipe"
@@ -271,6 +298,7 @@ class Recipe(Section):
     status: StatusConfig = Field(default_factory=StatusConfig)
     checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
     early_stopping: EarlyStoppingConfig = Field(default_factory=EarlyStoppingConfig)
+    tracking: TrackingConfig = Field(default_factory=TrackingConfig)
 
     @model_validator(mode="before")
     @classmethod

@@ -331,7 +331,10 @@ def with_absolute_paths(recipe: Recipe) -> Recipe:
     )
     model = recipe.model.model_copy(update=resolved(recipe.model, ("weights",)))
     data = data.model_copy(update=resolved(data, path_keys))
-    return recipe.model_copy(update={"data": data, "cluster": cluster, "model": model})
+    tracking = recipe.tracking.model_copy(update=resolved(recipe.tracking, ("tensorboard",)))
+    return recipe.model_copy(
+        update={"data": data, "cluster": cluster, "model": model, "tracking": tracking}
+    )
 
 
 def _is_under_root(root: Path | None, path: Path | None) -> bool:

@@ -7,7 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from nodes.data.readers.arrays import InMemoryData
-from nodes.driver.library import RecipeSource, keyword_flags, open_recipe, sort_sources, source_name
+from nodes.driver.arguments import (
+    RecipeSource,
+    keyword_flags,
+    open_recipe,
+    sort_sources,
+    source_name,
+)
 from nodes.driver.session_thread import reraise_signal
 from nodes.models.config import ModelConfig
 from nodes.reports.notebook import echo_for_notebooks
@@ -83,7 +89,7 @@ def search(
         space = parse_space(over or {})
     elif any(given is not None for given in (recipe, over, data, model, sampler, prune)):
         raise UserError(f"{CALLER}: a resumed search keeps its recipe, data, keys and sampler")
-    flags = keyword_flags(search, overrides)
+    flags = keyword_flags(CALLER, overrides, search.__kwdefaults__)
     flags |= {"early_stopping.metric": metric} if metric is not None else {}
     session = SearchSession(SearchResult(source_name(source)), output, resume, parallel)
     try:

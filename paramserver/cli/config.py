@@ -7,13 +7,11 @@ from typing import Annotated, Any
 
 import typer
 
-from paramserver.base.identity import new_identity
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, format_columns
 from paramserver.cli.operate import resolve_cluster
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.config.loading import LoadedConfig, list_values
-from paramserver.errors import UserError
 
 
 def print_values(loaded: LoadedConfig[Any]) -> None:
@@ -36,28 +34,12 @@ def get(
     target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
     cluster = target.cluster
 
-    from paramserver.coordination.connecting import connect_observer
-    from paramserver.coordination.layout import is_name
-    from paramserver.transport.tcp.network import TcpNetwork
-    from paramserver.wire.handshake import Identity
+    from paramserver.client.run_config import list_runs, read_run_config
 
-    async def fetch() -> tuple[list[str], dict[str, object] | None]:
-        me = new_identity(None)
-        identity = Identity(cluster.name, me.name, me.incarnation, "client")
-        network = TcpNetwork(identity, target.secret)
-        async with connect_observer(cluster, target.join, network) as coordinator:
-            names = sorted(filter(is_name, await coordinator.records.configs()))
-            if run is None or run not in names:
-                return names, None
-            return names, await coordinator.records.get_config(run)
-
-    names, document = run_loop(fetch())
-    if run is None:
-        print("".join(f"{name}\n" for name in names), end="")
-        if not names:
-            echo(f"cluster {cluster.name} has no runs")
-    elif document is not None:
+    if run is not None:
+        document = run_loop(read_run_config(cluster, target.join, target.secret, run))
         print(json.dumps(document, indent=2))
+    elif names := run_loop(list_runs(cluster, target.join, target.secret)):
+        print(*names, sep="\n")
     else:
-        available = ", ".join(names) or "none"
-        raise UserError(f"cluster {cluster.name} has no run {run!r}; available: {available}")
+        echo(f"cluster {cluster.name} has no runs")

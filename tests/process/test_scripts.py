@@ -140,7 +140,7 @@ def test_run_forwards_arguments(checkout: Checkout, given: list[str], recipe: li
 
 
 @pytest.mark.parametrize("flag", ["--help", "-h"])
-@pytest.mark.parametrize("name", ["run", "test", "docs", "pin"])
+@pytest.mark.parametrize("name", ["run", "test", "docs", "pin", "package"])
 def test_help_installs_nothing(checkout: Checkout, name: str, flag: str) -> None:
     out, err = checkout.call(name, flag)
     assert f"\n  scripts/{name} " in out

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from numbers import Real
 from pathlib import Path
 from typing import Any, Protocol
@@ -31,8 +31,10 @@ class DataFrame(Protocol):
         """The columns, or their names."""
 
 
-InMemoryData = Dataset | DataFrame | Iterator[Any] | Sequence[Any]
-"""A `Dataset`, a data frame or a stream with a label column, (x, y), or (x, y, x_test, y_test)."""
+InMemoryData = Dataset | DataFrame | Iterable[Any]
+"""A `Dataset`, a data frame or a stream with a label column, (x, y), (x, y, x_test, y_test), or an
+iterable of (x, y) minibatches.
+"""
 
 
 def is_frame(data: object) -> bool:
@@ -111,16 +113,24 @@ def _validate_arrays(data: object) -> dict[str, npt.NDArray[Any]]:
             f"not {type(data).__name__}"
             + (f" of {len(data)}" if isinstance(data, list | tuple) else "")
         )
-    arrays = {}
-    for name, given in zip(ARRAY_NAMES, data, strict=False):
-        try:
-            array = infer_objects(np.asarray(given))
-        except (TypeError, ValueError) as error:
-            raise DataError(f"data: cannot convert {name} to an array: {error}") from error
-        if array.dtype.kind not in "buifUS":
-            raise DataError(f"data: {name} has dtype {array.dtype}, expected numbers or strings")
-        arrays[name] = array
-    return arrays
+    return {name: to_array(given, name) for name, given in zip(ARRAY_NAMES, data, strict=False)}
+
+
+def to_array(given: Any, name: str) -> npt.NDArray[Any]:
+    """Convert a list, an array or a tensor on any device to an array of numbers or strings.
+
+    Raises:
+        DataError: That is not possible; the message calls the value ``name``.
+    """
+    try:
+        if hasattr(given, "detach"):  # a PyTorch tensor
+            given = given.detach().cpu()
+        array = infer_objects(np.asarray(given))
+    except (TypeError, ValueError) as error:
+        raise DataError(f"data: cannot convert {name} to an array: {error}") from error
+    if array.dtype.kind not in "buifUS":
+        raise DataError(f"data: {name} has dtype {array.dtype}, expected numbers or strings")
+    return array
 
 
 def infer_objects(array: npt.NDArray[Any]) -> npt.NDArray[Any]:

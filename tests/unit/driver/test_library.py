@@ -11,7 +11,7 @@ import pytest
 import nodes
 from nodes.data import load_dataset
 from nodes.driver import library
-from nodes.driver.library import _as_document
+from nodes.driver.arguments import _as_document
 from nodes.driver.session import TrainingSession
 from nodes.errors import DataError
 from nodes.models.file import MODEL_FILE

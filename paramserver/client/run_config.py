@@ -1,0 +1,114 @@
+"""Reads the configuration of a run from its cluster's coordinator."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any
+
+from paramserver.base.identity import new_identity
+from paramserver.base.loop import run_loop
+from paramserver.config.address import check_join
+from paramserver.config.loading import load
+from paramserver.config.secrets import read_secret
+from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.coordination.connecting import connect_observer
+from paramserver.coordination.coordinator import Coordinator
+from paramserver.coordination.layout import is_name
+from paramserver.errors import UserError
+from paramserver.transport.tcp.network import TcpNetwork
+from paramserver.wire.handshake import Identity
+
+
+def get_run_config(
+    run: str | None = None,
+    *,
+    zookeeper: str | None = None,
+    join: str | None = None,
+    secret_file: str | Path | None = None,
+    **settings: Any,
+) -> dict[str, Any]:
+    """Return the configuration that a run's peers receive, as ``paramserver config get`` does.
+
+    A cluster has it while the run is queued or in progress. Afterwards, see `Result.settings`.
+
+    Args:
+        run: The run's name. It may be omitted if the cluster has only one run.
+        zookeeper: The ZooKeeper ensemble, as ``host:port,host:port/path``.
+        join: Instead of ``zookeeper``, the ``host:port`` of the peer that hosts the coordinator.
+        secret_file: The file with the cluster's secret, which only ``join`` needs.
+        **settings: Keys of a peer's configuration, with ``__`` for the dot: ``cluster__name="lab"``.
+
+    Returns:
+        The run's specification as JSON values. Its key "recipe" has the complete recipe.
+
+    Raises:
+        UserError: An argument is invalid, or the cluster has no such run.
+        NotReady: The cluster does not exist, or its coordinator is unreachable.
+        AuthenticationFailed: The secret or the ZooKeeper credentials were rejected.
+
+    Example:
+        ```python
+        paramserver.get_run_config(zookeeper="zk1:2181")["recipe"]["train"]["batch_size"]
+        ```
+    """
+    flags = {key.replace("__", "."): value for key, value in settings.items()}
+    config = load(PeerConfig, flags=flags | cluster_flags(join, zookeeper, secret_file)).config
+    if join is None and config.cluster.zookeeper.address is None:
+        raise UserError("paramserver.get_run_config: give zookeeper= or join=")
+    secret = read_secret(config, join) if join is not None else b""
+    with ThreadPoolExecutor(1) as thread:  # this one may have a running event loop
+        return thread.submit(run_loop, read_run_config(config.cluster, join, secret, run)).result()
+
+
+def cluster_flags(
+    join: str | None, zookeeper: str | None, secret_file: str | Path | None
+) -> dict[str, object]:
+    """Return the configuration keys for the arguments that select a running cluster.
+
+    Raises:
+        UserError: ``join`` is not an address, or is combined with ``zookeeper``.
+    """
+    if join is not None and zookeeper is not None:
+        raise UserError("pass either join= or zookeeper=, not both")
+    check_join(join)
+    given = {"cluster.zookeeper.address": zookeeper, "cluster.secret_file": secret_file}
+    return {key: str(value) for key, value in given.items() if value is not None}
+
+
+async def list_runs(cluster: ClusterConfig, join: str | None, secret: bytes) -> list[str]:
+    """Return the names of a cluster's runs.
+
+    The arguments and errors are those of `paramserver.client.operator.list_members`.
+    """
+    async with _observe(cluster, join, secret) as coordinator:
+        return await _names(coordinator)
+
+
+async def read_run_config(
+    cluster: ClusterConfig, join: str | None, secret: bytes, run: str | None
+) -> dict[str, Any]:
+    """Return the configuration of ``run``, or of the only run; see `get_run_config`."""
+    async with _observe(cluster, join, secret) as coordinator:
+        names = await _names(coordinator)
+        if run is None and len(names) == 1:
+            (run,) = names
+        config = await coordinator.records.get_config(run) if run and run in names else None
+    if config is None:
+        what = f"no run {run!r}" if run is not None else "several runs" if names else "no run"
+        available = ", ".join(names) or "none"
+        raise UserError(f"cluster {cluster.name} has {what}; available: {available}")
+    return config
+
+
+def _observe(
+    cluster: ClusterConfig, join: str | None, secret: bytes
+) -> AbstractAsyncContextManager[Coordinator]:
+    me = new_identity(None)
+    identity = Identity(cluster.name, me.name, me.incarnation, "client")
+    return connect_observer(cluster, join, TcpNetwork(identity, secret))
+
+
+async def _names(coordinator: Coordinator) -> list[str]:
+    return sorted(filter(is_name, await coordinator.records.configs()))

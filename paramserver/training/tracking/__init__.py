@@ -1,0 +1,1 @@
+"""Learning curves in TensorBoard and MLflow, as sinks of the event stream."""
