@@ -26,6 +26,7 @@ nav:
       - how-to/solvers.md
       - how-to/search.md
       - how-to/serving.md
+      - how-to/keras.md
       - how-to/onnx.md
       - how-to/devices.md
       - how-to/checkpoints.md

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from nodes.data.pipeline.config import Step
     from nodes.driver.library import Runner, TrainResult, evaluate, train
     from nodes.inference.trained import TrainedModel, load
-    from nodes.interop.library import export_onnx
+    from nodes.interop.library import export_onnx, import_keras
     from nodes.models.api import Graph, Layer, Sequential
 
 __all__ = [
@@ -22,6 +22,7 @@ __all__ = [
     "TrainedModel",
     "evaluate",
     "export_onnx",
+    "import_keras",
     "load",
     "train",
 ]
@@ -36,6 +37,7 @@ _MODULES = {
     "TrainedModel": "nodes.inference.trained",
     "evaluate": "nodes.driver.library",
     "export_onnx": "nodes.interop.library",
+    "import_keras": "nodes.interop.library",
     "load": "nodes.inference.trained",
     "train": "nodes.driver.library",
 }

@@ -27,6 +27,7 @@ __all__ = [
     "evaluate",
     "export_onnx",
     "get_run_config",
+    "import_keras",
     "load",
     "search",
     "train",
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
         TrainResult,
         evaluate,
         export_onnx,
+        import_keras,
         load,
         train,
     )

@@ -49,6 +49,11 @@ COMMANDS = {
 {0} predict runs/NAME new.csv -o predictions.csv
 {0} predict runs/NAME --listen 8000""",
         ),
+        "import": LazyCommand(
+            "nodes.cli.import_model:import_model",
+            "Import a Keras model.",
+            "{0} import model.keras --output imported",
+        ),
         "export": LazyCommand(
             "nodes.cli.export:export",
             "Export a trained model to ONNX.",

@@ -6,10 +6,11 @@ import json
 import shlex
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, Strict, model_validator
 
+from nodes.data.label_encoding import label_key
 from nodes.data.pipeline.config import Direction, Size, StepConfig
 from nodes.data.table_paths import is_pattern, pattern_root, sample_parts
 from paramserver.config.fields import parse_text
@@ -187,6 +188,10 @@ class DataConfig(Section):
         header: Whether the first line of a CSV file has the column names. `"auto"` detects it.
         classes: The number of classes; by default the number of distinct training labels. If set,
             integer labels are used as class indices.
+        class_names: The classes of a table or an `.npz` file, in the order of the model's outputs.
+            By default they are the sorted labels. A label may also be an index into them.
+        example_shape: The shape of one example that a pretrained model expects. Arrays must have
+            it or be flat, and channels-last images are not transposed.
         test: The fraction of rows to hold out for testing, stratified by class. Ignored if the data
             has its own test split. For text, the end of the text is held out, and the default is 0.
         test_path: A separate file or directory with the test split.
@@ -238,6 +243,11 @@ class DataConfig(Section):
         ```
     """
 
+    UNSCALED: ClassVar[dict[str, bool]] = dict.fromkeys(
+        ("standardize", "rescale_pixels", "standardize_target"), False
+    )
+    """The keys with which features and targets reach the model unchanged."""
+
     source: Source | None = None
     path: Location | None = None
     root: FilePath | None = None
@@ -245,6 +255,8 @@ class DataConfig(Section):
     label: Annotated[str | int, BeforeValidator(_label)] = -1
     header: Annotated[bool | Literal["auto"], BeforeValidator(_header)] = "auto"
     classes: Annotated[int, Field(gt=1, le=65536)] | None = None
+    class_names: Annotated[tuple[str, ...], Strict(False), Field(min_length=2)] | None = None
+    example_shape: Annotated[tuple[Annotated[int, Field(gt=0)], ...], Strict(False)] | None = None
     test: Fraction = 0.2
     test_path: Location | None = None
     validation: Fraction = 0.0
@@ -298,12 +310,27 @@ class DataConfig(Section):
                 raise field_error("task", f"{self.kind} supports only classification")
             if self.classes is not None:
                 raise field_error("classes", "must not be set for regression")
+        self._check_pretrained()
         if self.kind != "images" and self.image_size is not None:
             raise field_error("image_size", f"applies only to image directories, not {self.kind}")
         for key in ("context_length", "windows_per_epoch"):
             if self.kind != "text" and getattr(self, key) is not None:
                 raise field_error(key, f'applies only to data.source = "text", not {self.kind}')
         return self
+
+    def _check_pretrained(self) -> None:
+        """Raise a field error if `class_names` or `example_shape` cannot be honored."""
+        if self.example_shape is not None and self.kind in ("images", "text"):
+            raise field_error(
+                "example_shape",
+                f"the model expects arrays of shape {list(self.example_shape)}, not {self.kind} "
+                "files: prepare them as it was trained, and save them as x and y in an .npz file",
+            )
+        if (names := self.class_names) is not None:
+            if self.task == "regression" or self.kind not in (*TABLE_SOURCES, "npz"):
+                raise field_error("class_names", "applies only to classes in tables and .npz files")
+            if len({label_key(name) for name in names} - {""}) != (self.classes or len(names)):
+                raise field_error("class_names", "must have one distinct name for each class")
 
     def _check_path(self) -> None:
         """Raise a field error if `path` is missing, is unsupported or conflicts with `source`."""

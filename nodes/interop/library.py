@@ -2,13 +2,78 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from nodes.errors import ModelError
 from nodes.inference.trained import TrainedModel, load
+from nodes.interop.keras_import.container import read_isolated
+from nodes.interop.keras_import.importer import from_keras
+from nodes.models.file import MODEL_FILE, write_model
+from nodes.recipe.loading import RECIPE_FILE, parse_path, sanitize_name
 from paramserver.base.extras import import_optional
 from paramserver.base.files import write_atomic
-from paramserver.errors import UserError
+from paramserver.base.wording import echo, escape_controls
+from paramserver.config.documents import to_toml, toml_value
+from paramserver.errors import NotReady, UserError
+
+
+def import_keras(
+    model: str | Path,
+    output: str | Path,
+    *,
+    input_shapes: Sequence[Sequence[int]] = (),
+    class_names: Sequence[str] = (),
+) -> TrainedModel:
+    """Convert a Sequential or Functional Keras model. This needs h5py, but not Keras.
+
+    The result takes its inputs in the layout and scale of the Keras model. Any difference from that
+    model, such as a regularizer that is not carried over, is printed to stderr.
+
+    Args:
+        model: A ``.keras`` or ``.h5`` file that ``model.save`` of Keras 1, 2 or 3 wrote. Nothing in
+            it is executed.
+        output: The directory for ``model.safetensors``, and for ``recipe.toml``, which trains the
+            model further.
+        input_shapes: The shape of one example for each input, if the model leaves a size open.
+        class_names: The names of a classifier's classes, in the order of its outputs.
+
+    Returns:
+        The imported model.
+
+    Raises:
+        ModelError: The file is corrupt or unsafe, or the model is not supported. The message lists
+            all unsupported layers and options.
+        NotReady: The extra ``keras`` is not installed, or the files cannot be written.
+        UserError: ``output`` already holds a model or a recipe.
+    """
+    path, directory = parse_path(model), parse_path(output)
+    weights_file, recipe_file = directory / MODEL_FILE, directory / RECIPE_FILE
+    for file in (weights_file, recipe_file):
+        if file.exists():
+            raise UserError(f"{file} already exists: remove it, or choose another directory")
+    shapes = [tuple(map(int, shape)) for shape in input_shapes]
+    try:
+        imported = from_keras(read_isolated(path), shapes, list(class_names))
+    except ModelError as error:
+        raise ModelError(escape_controls(f"{path}: {error}")) from None
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise NotReady(f"cannot create {directory}: {error.strerror}") from None
+    recipe = {"name": sanitize_name(path.stem), **imported.recipe}
+    write_model(weights_file, imported.weights, imported.model, imported.schema, json.dumps(recipe))
+    section = {"weights": str(weights_file.absolute()), **recipe.pop("model")}
+    layers = "".join(f"  {toml_value(layer)},\n" for layer in section.pop("layers"))
+    text = to_toml(recipe | {"model": section}).replace(
+        "\n[model]\n", f"\n[model]\nlayers = [\n{layers}]\n"
+    )
+    write_atomic(recipe_file, text.encode())
+    for note in imported.notes:
+        echo(escape_controls(f"{path}: {note}"))
+    return load(weights_file)
 
 
 class TensorSignature(NamedTuple):

@@ -10,7 +10,7 @@ from nodes.data import Dataset
 from nodes.data.types import Features
 from nodes.errors import ModelError
 from nodes.models.backward_plan import BackwardPlan
-from nodes.models.config import CLASSIFICATION_LOSSES, ModelConfig
+from nodes.models.config import CLASSIFICATION_LOSSES, DISTANCE_LOSSES, ModelConfig
 from nodes.models.graph import INPUT_VERTEX, Head, Vertex, feature_indices
 from nodes.models.layers.elementwise import Gelu, Nonlinear, Softmax
 from nodes.models.layers.sequences import Attention, Embedding, Lstm, Recurrent
@@ -35,6 +35,8 @@ def check_outputs(
             raise ModelError(f"{where} has shape {list(shape)}, expected {list(expected)}: {hint}")
         if index == INPUT_VERTEX:
             raise ModelError(f"{where} is the model's input: {hint}")
+        if head.loss in DISTANCE_LOSSES:
+            continue
         if vertices[index].layer.activation != "identity" or isinstance(
             unwrap(vertices[index].layer), Gelu | Nonlinear | Softmax
         ):

@@ -14,6 +14,8 @@ Loss = Literal[
 ]
 CLASSIFICATION_LOSSES: tuple[Loss, ...] = ("cross_entropy", "hinge")
 """The losses that take class labels. All others take numeric targets."""
+DISTANCE_LOSSES: tuple[Loss, ...] = ("mean_squared_error", "mean_absolute_error")
+"""The losses that take an output as it is. All others take logits."""
 Init = Literal[
     "glorot", "glorot_normal", "he", "he_normal", "lecun", "lecun_normal", "uniform", "normal", "zero"
 ]  # fmt: skip
@@ -37,7 +39,8 @@ class ModelConfig(Section):
     """The `model` section of a recipe: a sequential stack or a directed acyclic graph of layers.
 
     Each layer reads the previous layer's output, unless its `inputs` name earlier layers. An output
-    layer has no activation, because the losses take logits.
+    layer may have an activation only if `loss` is set to a mean squared or absolute error: the other
+    losses take logits.
 
     Attributes:
         layers: The layers, in topological order. See `LayerConfig`.
@@ -91,13 +94,15 @@ class ModelConfig(Section):
             raise field_error(
                 "outputs", f"no layer is named {unknown[0]!r} (available: {', '.join(names)})"
             )
+        losses = {output.layer: output.loss or self.loss for output in self.output_configs}
         for index, layer in enumerate(self.layers):
             is_output = (layer.name or str(index)) in self.output_names
             if layer.type == "dense" and layer.units is None and not is_output:
                 raise field_error(
                     f"layers.{index}.units", "missing: only an output layer may omit it"
                 )
-            if is_output and layer.activation not in (None, "identity"):
+            takes_logits = is_output and losses[names[index]] not in DISTANCE_LOSSES
+            if takes_logits and layer.activation not in (None, "identity"):
                 raise field_error(
                     f"layers.{index}.activation",
                     "not allowed in an output layer: the loss expects logits (cross_entropy "

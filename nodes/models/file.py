@@ -318,6 +318,16 @@ def read_table_schema(path: Path) -> Schema | None:
     return read_model(path).schema if is_table else None
 
 
+def read_recipe(path: Path) -> dict[str, Any]:
+    """Return the recipe in a model file, without reading its weights; empty for any other file."""
+    try:
+        regular_file_size(path)
+        with safe_open(path, "numpy") as file:
+            return dict(json.loads(file.metadata()["recipe"]))
+    except (OSError, SafetensorError, ValueError, LookupError, TypeError, RecursionError):
+        return {}
+
+
 def _checksum(tensors: Mapping[str, npt.NDArray[Any]], *texts: str) -> str:
     digest = xxhash.xxh3_128()
     for text in texts:

@@ -116,7 +116,6 @@ class Model:
         )
         check_outputs(config, self.vertices, self.heads, outputs, positions)
         self.backward_plan = BackwardPlan.build(self.vertices, self.output_vertices)
-        check_trainable(self.heads, self.backward_plan)
         self.vertex_tensors, self.size, self.state = _pack_tensors(self.vertices, self.extras)
 
     def __repr__(self) -> str:
@@ -225,6 +224,7 @@ class Model:
             )
             config = config.model_copy(update={"outputs": tuple(outputs)})
         model = cls(config, dataset.shape, dataset.outputs, dataset.schema.positions, extras)
+        check_trainable(model.heads, model.backward_plan)
         check_data(model.vertices, model.heads, dataset)
         return model
 

@@ -15,11 +15,13 @@ from nodes.data.config import (
     PATH_KEYS,
     TABLE_SOURCES,
     UNSUPPORTED_SUFFIXES,
+    DataConfig,
     dataset_name,
     infer_source,
 )
 from nodes.data.table_paths import exists, is_pattern, pattern_root
 from nodes.models.config import ModelConfig
+from nodes.models.file import read_recipe
 from nodes.recipe.config import Recipe
 from paramserver.base.files import open_file
 from paramserver.base.wording import did_you_mean
@@ -120,6 +122,9 @@ def load_recipe(
         with local_sources(preliminary.config.data) as local:
             document["data"] = {**document.get("data", {}), "source": local.kind}
         preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
+    if (weights := preliminary.config.model.weights) and (keys := _imported_data_keys(weights)):
+        document["data"] = {**keys, **document.get("data", {})}
+        preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
     if preliminary.config.model.weights is not None and preliminary.config.data.kind == "images":
         from nodes.recipe.image_defaults import inherited_steps  # slow to import
 
@@ -152,6 +157,14 @@ def load_recipe(
     if "name" not in document:
         provenance["name"] = DEFAULT
     return LoadedConfig(with_absolute_paths(config), provenance)
+
+
+def _imported_data_keys(weights: Path) -> dict[str, object]:
+    """Return the `data` keys that keep the inputs of an imported model as it expects them."""
+    data = read_recipe(weights).get("data")
+    if not isinstance(data, dict) or not data.get("example_shape"):
+        return {}
+    return {key: data[key] for key in ("example_shape", *DataConfig.UNSCALED) if key in data}
 
 
 def check_protected_keys(loaded: LoadedConfig[Recipe], name: str) -> None:
@@ -207,12 +220,12 @@ def _resolve(recipe: str, *, is_data: bool = False) -> tuple[str, dict[str, Any]
         if (path / RECIPE_FILE).is_file():
             _reject_run_directory(path)
         source = {"source": infer_source(path) or "images"} if path.is_dir() else {}
-        name = _sanitize_name(dataset_name(path))
+        name = sanitize_name(dataset_name(path))
         return str(path), {"data": {"path": str(path), **source}}, name
     if path.suffix.lower() in UNSUPPORTED_SUFFIXES and path.is_file():
         raise ConfigurationError(f"{path}: {UNSUPPORTED_SUFFIXES[path.suffix.lower()]}")
     if path.suffix.lower() in SUFFIXES or "/" in recipe or path.exists():
-        return str(path), _read(path, is_data=is_data), _sanitize_name(path.stem)
+        return str(path), _read(path, is_data=is_data), sanitize_name(path.stem)
     names = bundled_recipes()
     raise ConfigurationError(
         f"unknown recipe {recipe!r}{did_you_mean(recipe, names)}: use {', '.join(names)}, or the path "
@@ -257,7 +270,7 @@ def recipe_name(recipe: str | Path) -> str:
     if path.suffix.lower() not in SUFFIXES:
         return str(recipe)
     with suppress(ConfigurationError):
-        return _sanitize_name(str(_resolve(str(path))[1].get("name", path.stem)))
+        return sanitize_name(str(_resolve(str(path))[1].get("name", path.stem)))
     return path.stem
 
 
@@ -297,7 +310,7 @@ def _has_json_rows(path: Path) -> bool:
     return re.match(rb"(\xef\xbb\xbf)?\s*(\[\s*\{|\{.*\}\s*\n\{)", start) is not None
 
 
-def _sanitize_name(name: str) -> str:
+def sanitize_name(name: str) -> str:
     """Return `name` as a valid recipe name: truncated, with invalid characters replaced by "-"."""
     chars = (c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in name[:64])
     return "".join(chars) or "recipe"

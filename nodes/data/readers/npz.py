@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -66,11 +67,17 @@ def load_npz(config: DataConfig) -> Dataset:
         elif subset in present:
             arrays[subset] = read_xy(config.path, [subset])
     for subset, (x, y) in arrays.items():
-        arrays[subset] = x._replace(values=channels_first(x.values)), y
+        if config.example_shape is None:
+            arrays[subset] = x._replace(values=channels_first(x.values)), y
+        else:
+            check_layout(x.location, x.values.shape[1:], config.example_shape)
+            arrays[subset] = x._replace(values=x.values.reshape(-1, *config.example_shape)), y
     flat = {subset: _flatten_lazily(*x) for subset, (x, _) in arrays.items()}
     x, y = arrays[TRAIN]
     encoder = None
-    if config.task == "classification":
+    if config.class_names is not None:
+        encoder = LabelEncoder(config.class_names, accept_indices=True)
+    elif config.task == "classification":
         encoder = fit_label_encoder(class_keys(*y)[0], y.location, config.classes)
     rows = {subset: attach_labels(flat[subset], y, encoder) for subset, (_, y) in arrays.items()}
     train = rows[TRAIN]
@@ -184,6 +191,15 @@ def match_channel_order(x: npt.NDArray[Any], shape: tuple[int, ...]) -> npt.NDAr
     """Convert NHWC images to NCHW if that gives a model's example ``shape``; else return ``x``."""
     converted = channels_first(x)
     return converted if converted.shape[1:] == shape else x
+
+
+def check_layout(location: str, shape: tuple[int, ...], expected: tuple[int, ...]) -> None:
+    """Raise DataError unless examples are flat or have the shape ``expected``, but for axes of 1."""
+    sizes, needed = ([size for size in one if size != 1] for one in (shape, expected))
+    if sizes not in (needed, [math.prod(expected)]):
+        raise DataError(
+            f"{location} has examples of shape {list(shape)}, but the model expects {list(expected)}"
+        )
 
 
 def looks_like_pixels(x: npt.NDArray[Any]) -> bool:

@@ -98,11 +98,14 @@ def infer_format(path: Path, schema: Schema) -> str:
 
 
 def _check_features(location: str, array: npt.NDArray[Any], schema: Schema) -> npt.NDArray[Any]:
-    x = npz.flatten_rows(location, npz.match_channel_order(array, schema.shape))
+    array = npz.match_channel_order(array, schema.shape)
+    x = npz.flatten_rows(location, array)
     if x.shape[1] != schema.features:
         raise DataError(
             f"{location} has {x.shape[1]} features per row, but the model expects {schema.features}"
         )
+    if array.ndim - 1 == len(schema.shape):  # such as channels first for a model that has them last
+        npz.check_layout(location, array.shape[1:], schema.shape)
     return x
 
 

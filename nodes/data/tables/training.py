@@ -299,6 +299,8 @@ def _find_classes(
     table: TableSource, label: str, config: DataConfig, base: Schema | None
 ) -> LabelEncoder:
     """Return the table's classes, after those of ``base`` if it predicts the same column."""
+    if config.class_names is not None:
+        return LabelEncoder(config.class_names, accept_indices=True)
     found = list(labels.count_labels(table, label, (batch[label] for batch in table.batches())))
     if labels.only_numbers(found):
         found = [text for text in found if not is_missing_token(text)]

@@ -456,10 +456,8 @@ def test_multiple_inputs_and_outputs() -> None:
         ([{"type": "flip", "axis": 1}], "has no such axis"),
         ([*PLANES, {"type": "transpose", "axes": [0, 1, 1]}], "not an order of the axes"),
         ([*PLANES, {"type": "conv2d", "filters": 6, "kernel_size": 1, "groups": 3}], "not divide"),
-        ([{"units": 3, "frozen": True}], "no trainable layer"),
         ([{"type": "block", "layers": [{"units": 3}]}], "has an activation, but the loss"),
         ([{"type": "block", "layers": [{}]}, {}], r"layers\.0\.layers\.0: units: missing"),
-        ([{"type": "slice", "start": 0, "stop": 3}, {"type": "flatten"}], "no trainable layer"),
         (
             [
                 {
@@ -476,6 +474,20 @@ def test_multiple_inputs_and_outputs() -> None:
 def test_graph_errors_name_the_layer(layers: list[dict[str, Any]], message: str) -> None:
     with pytest.raises(ModelError, match=message):
         Model(ModelConfig.model_validate({"layers": layers}), (24,), 3)
+
+
+@pytest.mark.parametrize(
+    "layer", [{"units": 3, "frozen": True}, {"type": "slice", "start": 0, "stop": 3}]
+)
+def test_a_model_without_trainable_weights_is_valid_but_cannot_be_trained(
+    layer: dict[str, Any],
+) -> None:
+    config = ModelConfig.model_validate({"layers": [layer]})
+    Model(config, (24,), 3)
+    rows = np.zeros((3, 24), np.float32), np.arange(3, dtype=np.int32)
+    dataset = from_arrays("rows", Schema("classification", (24,), 3), train=rows)
+    with pytest.raises(ModelError, match="no trainable layer"):
+        Model.for_dataset(config, dataset)
 
 
 def test_python_api_matches_recipe_keys() -> None:

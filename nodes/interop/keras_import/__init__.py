@@ -1,0 +1,1 @@
+"""Import of Keras models, from `.h5` and `.keras` files."""

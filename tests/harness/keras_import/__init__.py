@@ -1,0 +1,1 @@
+"""Keras models and their reference outputs, for the tests of `paramserver import`."""
