@@ -85,15 +85,15 @@ async def train_on_launched_peers(
             """Let an attempt start without the peers that were drained or could not be restarted."""
             members = peer.coordinator.members.current
             gone = supervisor.gone.keys() | {name for name in members if members[name].leaving}
-            driver.require_peers(
-                workers=min(max(len(peers.workers - gone), 1), cluster.worker_count),
-                shards=min(max(len(peers.shards - gone), 1), cluster.shard_count),
-            )
+            workers = min(max(len(peers.workers - gone), 1), cluster.worker_count)
+            shards = min(max(len(peers.shards - gone), 1), cluster.shard_count)
+            driver.require_peers(workers=workers, shards=shards)
+            supervisor.needed = workers, shards
             on_driver(driver)
             page.waits_for = lambda: supervisor.waits_for or driver.waits_for()
 
         def on_state(state: RunDocument) -> None:
-            supervisor.run_started = True
+            supervisor.run_started, supervisor.needed = True, (1, 1)
             listener(state)
 
         restarts = recipe.train.max_restarts

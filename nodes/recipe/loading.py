@@ -40,10 +40,12 @@ COMMAND_KEYS = (
     "launch.slurm.setup",
     "launch.slurm.options",
     "launch.spark.conf",
+    "launch.spark.master",
+    "launch.ray.address",
     "launch.kubernetes.image",
     "launch.kubernetes.pod_template",
 )
-"""The keys that select code to run."""
+"""The keys that select code to run, or a server whose messages the driver would deserialize."""
 RECIPE_FILE = "recipe.toml"
 """The name of the fully resolved recipe in a run directory."""
 

@@ -56,7 +56,8 @@ class RayConfig(Section):
     Attributes:
         address: The head node's ``HOST:PORT``, "auto" for the cluster that runs on this machine, or
             "local" for a new one. Defaults to the connection that this process already has, then to
-            ``RAY_ADDRESS``, then to the cluster on this machine, and then to a new one.
+            ``RAY_ADDRESS``, then to the cluster on this machine, and then to a new one. A recipe
+            file cannot set this key.
         wait_for_nodes: Wait in the queue even if the cluster is too small and has no autoscaler that
             could enlarge it, for example while its nodes are still joining.
     """
@@ -70,7 +71,8 @@ class SparkConfig(Section):
 
     Attributes:
         master: The master URL, such as "spark://host:7077" or "yarn". Defaults to that of
-            ``spark-submit`` or ``spark-defaults.conf``, and else to "local[*]".
+            ``spark-submit`` or ``spark-defaults.conf``, and else to "local[*]". A recipe file
+            cannot set this key.
         conf: Spark properties, such as ``{"spark.executor.cores" = 4}``. A recipe file cannot set
             them. They are saved with the run, so keep passwords in ``spark-defaults.conf``.
     """

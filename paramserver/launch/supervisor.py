@@ -49,6 +49,8 @@ class Supervisor:
         gone: The peers that will not be restarted, each with the error that ended it.
         replaced: The total number of restarts.
         run_started: Set this when the run has started. Until then, a peer's error fails the run.
+        needed: The workers and the shards without which the run cannot start or go on. While fewer
+            are running, the wait for the queue lasts up to ``launch.queue_timeout``.
         waits_for: Describes the queue while too few peers run; otherwise None.
     """
 
@@ -66,6 +68,9 @@ class Supervisor:
         self.gone: dict[str, ParamserverError] = {}
         self.replaced = 0
         self.run_started = False
+        self._shards = frozenset(job.commands.keys() - self._workers)
+        least = job.min_peers - len(self._shards)
+        self.needed = least, len(self._shards) or least
         self.waits_for: str | None = None
         self._running_since: dict[str, float] = {}
         self._crashes: Counter[str] = Counter()
@@ -206,9 +211,8 @@ class Supervisor:
         """Show and bound the wait for the peers that the run needs to start, or to go on."""
         pending = [status for status in statuses.values() if status.state == "pending"]
         running = {name for name, status in statuses.items() if status.state == "running"}
-        shards = self._job.commands.keys() - self._workers or self._workers
-        enough = running & self._workers and running & shards
-        if not pending or (enough and (self.run_started or len(running) >= self._job.min_peers)):
+        roles = zip((self._workers, self._shards or self._workers), self.needed, strict=True)
+        if not pending or all(len(running & names) >= count for names, count in roles):
             self.waits_for, self._queued_since = None, None
             return
         blocked = [status.detail for status in pending if status.blocked]

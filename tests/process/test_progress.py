@@ -174,7 +174,8 @@ def test_terminal_shows_progress_until_the_run_ends(tmp_path: Path) -> None:
     arguments = [*ENDLESS, "--shards", "1", "--workers", "2", "--set", "cluster.timeout=5"]
     with InTerminal(*arguments, cwd=tmp_path, columns=120) as running:
         running.wait_until(lambda: re.search(r"lr 0.0\d  2 workers", running.stderr) is not None)
-        running.wait_until(lambda: "\nepoch 1/100000  step 45  loss " in running.stderr)
+        epoch_end = r"\nepoch \d+/100000  step [\d,]+  loss "  # even the first may be skipped
+        running.wait_until(lambda: re.search(epoch_end, running.stderr) is not None)
         # Frozen and not killed: the run would replace it within a moment.
         os.kill(running.children()["worker-1"], signal.SIGSTOP)
         running.wait_until(lambda: "1 worker, evicted worker-1" in running.stderr)

@@ -13,8 +13,8 @@ import pandas as pd
 import pytest
 
 import paramserver
-from tests.harness.process import ROOT, THROTTLED_ENV, Running, run
-from tests.harness.searches import check_finished, ended, training
+from tests.harness.process import ROOT, THROTTLED_ENV, Hold, Running, run
+from tests.harness.searches import check_finished, training
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -25,8 +25,9 @@ SEARCH = ("paramserver", "search", "--json", "--output", "out")
 def test_interrupted_grid_resumes_and_its_best_recipe_reproduces(tmp_path: Path) -> None:
     out = tmp_path / "out"
     grid = ("iris", "--over", "train.learning_rate=0.02,1e30", "--peers", "1")
-    with Running(*SEARCH, *grid, cwd=tmp_path, **THROTTLED_ENV) as running:
-        running.wait_until(lambda: bool(training(out) or ended(out)))
+    hold = Hold(tmp_path, 20)
+    with Running(*SEARCH, *grid, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
+        running.wait_until(lambda: bool(training(out)), 120)
         running.signal(signal.SIGINT)
         code, result = running.finish()
     assert (code, result["status"]) == (-signal.SIGINT, "stopped"), running.stderr

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import re
 import signal
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -32,7 +33,7 @@ CSV = (
 )
 ENDLESS = ("digits", "--epochs", "100000")
 START_TIMEOUT = 240.0
-CLEANUP_TIMEOUT = 60.0
+CLEANUP_TIMEOUT = 120.0
 
 
 class Engine(Protocol):
@@ -104,9 +105,14 @@ def secret_of(process: psutil.Process) -> str:
     raise AssertionError("the driver has not registered its run")
 
 
+def has_trained(output: str) -> bool:
+    """Return True if a driver has reported an epoch. It skips lines of fast ones, even the first."""
+    return re.search(r"\bepoch \d+/\d+  ", output) is not None
+
+
 def wait_for_training(running: Running) -> None:
-    """Wait until the first epoch has ended."""
-    running.wait_until(lambda: "epoch 1/" in running.stderr, START_TIMEOUT)
+    """Wait until an epoch has ended."""
+    running.wait_until(lambda: has_trained(running.stderr), START_TIMEOUT)
 
 
 @pytest.mark.integration

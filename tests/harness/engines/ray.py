@@ -107,6 +107,7 @@ class RayEngine:
     def kill_node(self, peer: psutil.Process) -> None:
         """Kill a peer's node without warning, and start another like it."""
         node = self.node_of(peer)
+        peer.suspend()  # it would outlive its node for long enough to finish a short run
         self._call("remove_node", node)
         self.add_node(**self.nodes.pop(node))
 

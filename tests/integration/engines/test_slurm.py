@@ -19,6 +19,7 @@ from tests.harness.engines.contract import (
     LauncherContract,
     checksum,
     driver,
+    has_trained,
     local_checksum,
     submit,
     wait_for_training,
@@ -226,6 +227,25 @@ def test_preemption_and_the_time_limit_drain_a_peer(slurm: Slurm, tmp_path: Path
 
 
 @pytest.mark.long
+def test_restart_waits_for_a_replacement_that_is_queued(slurm: Slurm, tmp_path: Path) -> None:
+    options = ("--cpus=2", "--set=cluster.recovery_timeout=15")
+    with submit(slurm, tmp_path, *ENDLESS, *options) as running:
+        wait_for_training(running)
+        blocker = slurm.call("sbatch", "--parsable", "--exclusive", "--wrap=sleep infinity")
+        for action in (psutil.Process.suspend, psutil.Process.kill):
+            for peer in slurm.sandbox.peers().values():
+                action(peer)
+        running.wait_until(  # the second notice comes after more than the recovery timeout
+            lambda: running.stderr.partition("(restart 1/")[2].count("waiting for slurm") > 1,
+            START_TIMEOUT,
+        )
+        slurm.call("scancel", blocker)
+        running.wait_until(
+            lambda: has_trained(running.stderr.partition("(restart 1/")[2]), START_TIMEOUT
+        )
+
+
+@pytest.mark.long
 def test_run_is_saved_when_all_jobs_end_together(slurm: Slurm, tmp_path: Path) -> None:
     with submit(slurm, tmp_path, *ENDLESS) as running:
         wait_for_training(running)
@@ -280,7 +300,7 @@ def test_signal_to_the_driver_saves_a_run_in_an_allocation(
     (log := tmp_path / "log").touch()
     script = f"{launch} {shlex.join([*words, '--output=out'])}"
     job = slurm.submit(script, f"--chdir={tmp_path}", "--output=log", *WHOLE_CLUSTER)
-    wait_for(lambda: "epoch 1/" in log.read_text(), log.read_text, START_TIMEOUT)
+    wait_for(lambda: has_trained(log.read_text()), log.read_text, START_TIMEOUT)
     if launch == "exec":
         slurm.call("scancel", "--signal=TERM", "--batch", job)  # as --signal=B:TERM@120 does
     else:  # the driver is in a step, as under `srun --pty bash`

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.engines.contract import START_TIMEOUT, LauncherContract, submit
+from tests.harness.engines.contract import START_TIMEOUT, LauncherContract, has_trained, submit
 from tests.harness.engines.sandbox import wait_for
 from tests.harness.engines.spark import Spark, open_spark
 from tests.harness.process import ROOT, environment
@@ -82,7 +82,7 @@ def test_ctrl_c_under_spark_submit_saves_the_run(engine: Spark, tmp_path: Path) 
     with log.open("wb") as output:
         process = subprocess.Popen(command, cwd=tmp_path, env=env, stdout=output, stderr=output)
     try:
-        wait_for(lambda: "epoch 1/" in log.read_text(), log.read_text, START_TIMEOUT)
+        wait_for(lambda: has_trained(log.read_text()), log.read_text, START_TIMEOUT)
         (jvm,) = (p for p, words in engine.sandbox.processes().items() if words[0].endswith("java"))
         os.killpg(os.getpgid(jvm.pid), signal.SIGINT)
         process.wait(START_TIMEOUT)

@@ -174,6 +174,25 @@ def test_peers_beyond_the_minimum_may_stay_queued(tmp_path: Path) -> None:
     assert (launcher.supervisor.check(), launcher.reports) == (False, [])
 
 
+def test_restarted_attempt_waits_in_the_queue_for_its_peers(tmp_path: Path) -> None:
+    launcher, supervisor = training(tmp_path, "slurm")
+    launcher.statuses["peer-1"] = QUEUED
+    for needed, waits in (((1, 1), False), ((2, 2), True)):
+        supervisor.needed = needed
+        supervisor.poll(0)
+        assert supervisor.check() is waits
+
+
+def test_spare_worker_does_not_stand_in_for_a_queued_shard(tmp_path: Path) -> None:
+    launcher = ScriptedLauncher(tmp_path, "slurm")
+    launcher.statuses |= {"shard-0": RUNNING, "shard-1": QUEUED}
+    commands = dict.fromkeys(launcher.statuses, Command("nodes", ()))
+    job = Job("run", commands, 3, LaunchConfig(on="slurm"), tmp_path)
+    supervisor = Supervisor(launcher, job, ("peer-0", "peer-1"), BootstrapInfo("00", "host:1"))
+    supervisor.poll(0)
+    assert supervisor.waits_for == "slurm to start 1 peer (Resources)"
+
+
 def test_startup_progress_is_shown_once_and_extends_the_wait(tmp_path: Path) -> None:
     launcher = ScriptedLauncher(tmp_path)
     del launcher.statuses["peer-1"]

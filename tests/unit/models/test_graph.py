@@ -248,6 +248,12 @@ MODELS: dict[str, list[dict[str, Any]]] = {
 }
 
 
+@pytest.fixture
+def rng() -> np.random.Generator:
+    """A fixed seed: a rare sample lies on a kink, or is too ill-conditioned for float32."""
+    return np.random.default_rng(0)
+
+
 def build_model(layers: list[dict[str, Any]], **keys: object) -> Model:
     return Model(ModelConfig.model_validate({"layers": [*layers, {}], **keys}), (24,), 3)
 

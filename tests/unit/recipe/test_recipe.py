@@ -337,12 +337,14 @@ def test_recipe_file_cannot_set_spark_properties(tmp_path: Path) -> None:
     assert load(path, sets=[f"launch.spark.conf={conf}"]).launch.spark.conf
 
 
-@pytest.mark.parametrize("key", ["image", "pod_template"])
-def test_recipe_file_cannot_select_code_on_kubernetes(tmp_path: Path, key: str) -> None:
+@pytest.mark.parametrize(
+    "key", ["kubernetes.image", "kubernetes.pod_template", "spark.master", "ray.address"]
+)
+def test_recipe_file_cannot_select_code_or_a_server(tmp_path: Path, key: str) -> None:
     path = tmp_path / "untrusted.toml"
-    path.write_text(f'{RECIPE_TOML}[launch.kubernetes]\n{key} = "theirs"\n')
+    path.write_text(f'{RECIPE_TOML}[launch]\n{key} = "theirs"\n')
     (line,) = error_lines(path)
-    assert f"launch.kubernetes.{key}: for security, a recipe file cannot" in line
+    assert f"launch.{key}: for security, a recipe file cannot" in line
 
 
 def test_recipe_file_cannot_set_zookeeper_credentials(tmp_path: Path) -> None:

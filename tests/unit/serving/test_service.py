@@ -139,13 +139,15 @@ async def test_stalled_bodies_are_bounded_and_time_out(
     pumps: TrainedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service, "MAX_PENDING_BYTES", 200)
+    monkeypatch.setattr(service, "READ_TIMEOUT", 60)
     head = b"POST /predict HTTP/1.1\r\nHost: localhost\r\nContent-Length: 999\r\n\r\n"
     async with serving(pumps) as client:
         async with client.get("/livez") as response:
             address = response.url.host, response.url.port
         reader, writer = await asyncio.open_connection(*address)
         writer.write(head + b" " * 190)
-        while (await post(client, ROW))[0] != 503:
+        # Unlike a valid body, this one is never pending, so it cannot displace the stalled one.
+        while (await post(client, b" " * 20))[0] != 503:
             pass
         monkeypatch.setattr(service, "READ_TIMEOUT", 0.01)
         writer.write(b" ")

@@ -84,8 +84,6 @@ class KubernetesLauncher:
 
     def connect(self) -> str:
         """Check the settings, the permissions and the quotas, and submit the Jobs as a dry run."""
-        from paramserver.launch.engines.kubernetes.api import Api, in_pod
-
         config = self._job.config
         if config.kubernetes.image is None:
             raise ConfigurationError(
@@ -98,6 +96,8 @@ class KubernetesLauncher:
             )
         if config.kubernetes.pod_template is not None:
             self._template = _read_template(config.kubernetes.pod_template)
+        from paramserver.launch.engines.kubernetes.api import Api, in_pod
+
         self._api = Api(config.kubernetes)
         self._check_permissions()
         address = self._job.advertise or self._own_address()
