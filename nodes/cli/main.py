@@ -112,7 +112,7 @@ COMMANDS = {
         "checkpoint": LazyCommand("paramserver.cli.operate:checkpoint", "Save a checkpoint now."),
         "set": LazyCommand(
             "paramserver.cli.operate:set_value",
-            "Change the batch size.",
+            "Change the batch size or learning rate; disable a worker.",
             "{0} set train.batch_size=64",
         ),
     },

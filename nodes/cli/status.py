@@ -92,6 +92,7 @@ def _lines(document: dict[str, Any]) -> list[str]:
         f"run {state['run']}: {_progress(state)}",
         *_worker_times(state),
         *_worker_problems(state),
+        *(f"  disabled {name}" for name in state["disabled"]),
         *([f"  waiting for {state['waits_for']}"] if state["waits_for"] else []),
     ]
 

@@ -71,7 +71,7 @@ def train(
 ) -> None:
     """Train a model on peers that this command starts, or on a running cluster."""
     from nodes.driver.remote_run import open_run
-    from nodes.driver.resume import recipe_of
+    from nodes.driver.resume import recipe_of, without_operators_rate
     from nodes.driver.session import TrainingSession, record_outcome
     from paramserver.training.driver.plan import new_run_name
 
@@ -105,6 +105,7 @@ def train(
                 target, checkpoint = stack.enter_context(open_run(result, output, resume))
             if checkpoint is not None:
                 config = recipe_of(checkpoint, set_ or (), flags)
+                checkpoint = without_operators_rate(checkpoint)
                 result.run, result.recipe = checkpoint.spec.name, config.name
             else:
                 config = load_recipe(str(recipe), sets=set_ or (), flags=flags).config

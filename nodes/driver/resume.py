@@ -112,7 +112,7 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
         for key, _, new in _changes(saved.dump(), task.recipe)
         if new is not None
     )
-    # Otherwise keep the checkpoint's, which `paramserver config set` may have changed.
+    # Otherwise keep the checkpoint's, which `paramserver set` may have changed.
     if task.recipe.train.batch_size != saved.train.batch_size:
         resume = replace(resume, batch_size=task.recipe.train.batch_size)
     # Data passed as arrays lacks the column and class names that the saved model has.
@@ -138,6 +138,8 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         ConfigurationError: An immutable key was overridden; one line per key.
     """
     stored = _recipe(checkpoint)
+    if (rate := checkpoint.run["learning_rate"]) is not None:  # from `paramserver set`
+        stored["train"] |= {"learning_rate": rate, "warmup": 0}
     cluster = _non_default_keys(stored["cluster"])
     if any(flags.get(f"cluster.{key}") is not None for key in TOPOLOGY):
         cluster = {key: cluster[key] for key in cluster if key not in (*TOPOLOGY, "zookeeper")}
@@ -176,6 +178,11 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     if faults:
         raise ConfigurationError("\n".join(faults))
     return with_absolute_paths(recipe)
+
+
+def without_operators_rate(checkpoint: Checkpoint) -> Checkpoint:
+    """Drop the rate that `recipe_of` has moved into the recipe, or it would override ``--set``."""
+    return replace(checkpoint, run={**checkpoint.run, "learning_rate": None})
 
 
 def _with_moved_data(checkpoint: Checkpoint, data: Mapping[str, Any]) -> dict[str, Any]:

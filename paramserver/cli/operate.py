@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple
@@ -29,6 +30,8 @@ from paramserver.launch.local_runs import find_local_run
 if TYPE_CHECKING:
     from paramserver.client.operator import Operator
 
+SETTINGS = "train.batch_size=N, train.learning_rate=RATE or workers.NAME.enabled=true|false"
+
 
 def checkpoint(
     local: LocalRun = None,
@@ -51,7 +54,7 @@ def checkpoint(
 def set_value(
     assignment: Annotated[
         str,
-        typer.Argument(metavar="train.batch_size=N", help="The new number of examples per step."),
+        typer.Argument(metavar="KEY=VALUE", help=f"One of {SETTINGS}."),
     ],
     local: LocalRun = None,
     join: Join = None,
@@ -60,19 +63,49 @@ def set_value(
     config: ConfigFile = None,
     set_: Sets = None,
 ) -> None:
-    """Change the batch size of the active run, starting with the next step."""
-    key, equals, text = assignment.partition("=")
-    if key != "train.batch_size" or not equals:
-        raise UserError(f"{assignment}: only train.batch_size=N can be set during a run")
-    if not (text.isascii() and text.isdigit() and int(text) > 0):
-        raise UserError(f"{assignment}: must be a positive integer")
+    """Change the batch size or learning rate of the active run, or disable or enable a worker."""
+    key, _, text = assignment.partition("=")
+    value = _parse_setting(key, text)
 
     async def change() -> None:
         async with operator(local, join, zookeeper, secret_file, config, set_) as run:
-            await run.set_batch_size(int(text))
-            echo(f"run {run.run}: {key} = {int(text)} starting with the next step or lease")
+            name, start = run.run, " starting with the next step or lease"
+            if isinstance(value, bool):
+                await run.set_worker_enabled(key.partition(".")[2].rpartition(".")[0], value)
+                start = ""
+            elif isinstance(value, int):
+                await run.set_batch_size(value)
+            elif (step := await run.set_learning_rate(value)) is not None:
+                start = f" starting with step {step}"
+            echo(f"run {name}: {key} = {text}{start}")
 
     run_loop(change())
+
+
+def _parse_setting(key: str, text: str) -> bool | int | float:
+    """Return whether a worker is enabled, a batch size or a learning rate, depending on ``key``.
+
+    Raises:
+        UserError: The key cannot be set during a run, or the value is invalid.
+    """
+    from paramserver.spec.rates import MAX_RATE
+
+    if key == "train.batch_size":
+        if text.isascii() and text.isdigit() and int(text) > 0:
+            return int(text)
+        expected = "a positive integer"
+    elif key == "train.learning_rate":
+        with contextlib.suppress(ValueError):
+            if 0 <= float(text) <= MAX_RATE:
+                return float(text)
+        expected = f"a number from 0 to {MAX_RATE:g}"
+    elif re.fullmatch(r"workers\..+\.enabled", key):
+        if text in ("true", "false"):
+            return text == "true"
+        expected = "true or false"
+    else:
+        raise UserError(f"{key}: only {SETTINGS} can be set during a run")
+    raise UserError(f"{key}={text}: must be {expected}")
 
 
 class ClusterTarget(NamedTuple):

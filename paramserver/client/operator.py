@@ -21,7 +21,13 @@ from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.cluster import DrainPeer, DrainStatus
 from paramserver.wire.messages.replication import CountSlices
 from paramserver.wire.messages.run_document import RunDocument
-from paramserver.wire.messages.scheduler import RequestCheckpoint, SetBatchSize, WatchRun
+from paramserver.wire.messages.scheduler import (
+    RequestCheckpoint,
+    SetBatchSize,
+    SetLearningRate,
+    SetWorkerEnabled,
+    WatchRun,
+)
 from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
@@ -110,6 +116,35 @@ class Operator(Client):
         """
         run = self.run
         await self._request_scheduler(run, SetBatchSize(run=run, batch_size=size))
+
+    async def set_learning_rate(self, rate: float) -> int | None:
+        """Replace the run's learning rate schedule with a constant rate.
+
+        Returns:
+            The first BSP step with that rate. None in SSP and ASP, where it starts with each worker's
+            next lease, or if the run's journal no longer has the change.
+
+        Raises:
+            Rejected: The run uses a solver.
+            NotReady: The run is not training the whole model now.
+        """
+        run = self.run
+        await self._request_scheduler(run, SetLearningRate(run=run, learning_rate=rate))
+        state = await self.state()
+        for event in reversed(state["events"] if state is not None else []):
+            if event["kind"] == "learning_rate" and event["learning_rate"] == rate:
+                return event["first_step"]
+        return None
+
+    async def set_worker_enabled(self, name: str, enabled: bool) -> None:
+        """Stop or resume giving work to the worker ``name``. Its peer keeps its other roles.
+
+        Raises:
+            Rejected: The run has no such worker, or would be left without an enabled one.
+            NotReady: The run is not training.
+        """
+        run = self.run
+        await self._request_scheduler(run, SetWorkerEnabled(run=run, name=name, enabled=enabled))
 
     async def drain(
         self, peer: MemberInfo, patience: float, report: Callable[[str], None] = lambda _: None

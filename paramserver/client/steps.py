@@ -78,6 +78,7 @@ class StepPush:
         into: PulledTable | None,
         early: bool,
         timeout: float,
+        learning_rate: float | None = None,
     ) -> None:
         self._pool = pool
         self._router = router
@@ -95,6 +96,7 @@ class StepPush:
             early=early,
             return_weights=self._into is not None,
             measure=spec.optimizer.clip_norm is not None,
+            learning_rate=learning_rate,
         )
         self._timeout = timeout
         self._bounded = False

@@ -21,6 +21,7 @@ from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
 from paramserver.errors import DeadlineExceeded, NotReady, StaleSequence, UserError
+from paramserver.spec.rates import MAX_RATE
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import (
@@ -282,6 +283,7 @@ class TableClient:
         scale: float = 1.0,
         computed_from: Sequence[int] | None = None,
         finite: bool = False,
+        learning_rate: float | None = None,
         timeout: float | None = None,
     ) -> PushResult:
         """Send a gradient, and wait until the optimizer has applied it on every shard.
@@ -295,14 +297,15 @@ class TableClient:
             computed_from: The version of each slice in the weights that the gradient is based on,
                 for measuring staleness. Defaults to those of the last `pull`.
             finite: True if the caller has already checked the gradient for NaN and infinity.
+            learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
 
         Returns:
             Staleness (in updates) and duplicates, summed over slices.
 
         Raises:
-            UserError: The gradient does not match the table's shapes, or ``scale`` is not a finite
-                float32.
+            UserError: The gradient does not match the table's shapes, ``scale`` is not a finite
+                float32, or ``learning_rate`` is out of range.
             NonFinite: The gradient contains NaN or infinity, and nothing was sent; or the update
                 would, and each primary that detected this applied none of it.
             Evicted: This worker was evicted from the run.
@@ -311,6 +314,11 @@ class TableClient:
         table = self._router.route()[0]
         values = flatten(self.name, gradient, table.spec, finite=finite)
         scale = check_scale(scale)
+        if (
+            learning_rate is not None
+            and not 0 <= (learning_rate := float(learning_rate)) <= MAX_RATE
+        ):
+            raise UserError(f"learning_rate must be 0 to {MAX_RATE:g}, not {learning_rate}")
         sequence = self._sequence
         self._sequence += 1
         self._in_flight.add(sequence)
@@ -333,6 +341,7 @@ class TableClient:
                     scale,
                     slices,
                     first,
+                    learning_rate,
                 )
                 try:
                     reply = await self._pool.request(
@@ -414,6 +423,7 @@ class TableClient:
         microbatches: int,
         into: PulledTable | None,
         early: bool,
+        learning_rate: float | None = None,
     ) -> StepOutcome:
         """Push partial sums of a BSP step, and wait for the step as long as the primaries respond.
 
@@ -430,6 +440,7 @@ class TableClient:
                 newest; see `PulledTable.is_at_step`. A solver's table leaves it unchanged.
             early: True to return once every slice has applied the step, which a failover may undo.
                 False to return once the step is committed.
+            learning_rate: If given, it replaces the scheduled rate; the same in all the step's pushes.
 
         Returns:
             The outcome.
@@ -450,6 +461,7 @@ class TableClient:
             microbatches=microbatches,
             into=into,
             early=early,
+            learning_rate=learning_rate,
             timeout=self._timeout,
         )
         return await push.send(bounded=False)

@@ -108,7 +108,8 @@ def reassign(run: Run, now: float) -> dict[PeerId, str]:
     if run.in_bsp and run.idle:
         run.needs_scheduling = True  # a calibration may be due
     workers = [worker for worker in run.workers.active.values() if worker.straggling is None]
-    if run.finished or all(worker.assigned_at is not None for worker in workers):
+    waiting = (w for w in workers if w.assigned_at is None and not run.workers.is_disabled(w))
+    if run.finished or not any(waiting):
         return {}
     timeout, reasons = _task_timeout(run), {}
     for worker in workers:
@@ -158,7 +159,8 @@ def _next_task(run: Run, worker: Worker, now: float) -> Work | None:
         if run.in_bsp:
             return _next_bsp_task(run, worker, now)
         worker.straggling = None  # no other worker duplicates its task now, so start afresh
-        count, stopping = len(workers.active), run.stopped_because is not None
+        stopping = run.stopped_because is not None or workers.is_disabled(worker)
+        count = workers.enabled_count
         return run.leases.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
     if run.finished:
         return Finished(run.status, run.error)
@@ -177,7 +179,7 @@ def _next_bsp_task(run: Run, worker: Worker, now: float) -> Work | None:
     """Return a worker's plan if it has not completed it, or a calibration if it is left out."""
     if run.step.has_work(worker.id):
         return run.step.plan_for(worker, run.workers) if worker.plan_done != worker.plan else None
-    if now < worker.calibrate_at or not run.step.assignments:
+    if now < worker.calibrate_at or not run.step.assignments or run.workers.is_disabled(worker):
         return None
     worker.calibrations += 1
     postpone_calibration(worker, now)  # in case this one fails
@@ -200,6 +202,11 @@ def _mark_straggler(run: Run, worker: Worker, reason: str, now: float) -> None:
     worker.straggling = reason
     if run.initializer == worker.id:
         run.initializer = None
+    reclaim(run, worker)
+
+
+def reclaim(run: Run, worker: Worker) -> None:
+    """Give a worker's microbatches and evaluation range to the others; the first result wins."""
     run.step.reclaim(worker, run.workers)
     if worker.lease is not None and worker.lease.evaluate:
         run.evaluations.requeue(worker.lease)

@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import assert_never
 
 from paramserver.base.identity import PeerId
-from paramserver.errors import NotReady, ParamserverError, Rejected, TryAgain, UserError
-from paramserver.scheduler import assignment
+from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError
+from paramserver.scheduler import assignment, controls
 from paramserver.scheduler.commands.events import (
     Disconnected,
     EvalStatsReceived,
@@ -41,6 +41,8 @@ from paramserver.wire.messages.scheduler import (
     RequestPull,
     ResumeRun,
     SetBatchSize,
+    SetLearningRate,
+    SetWorkerEnabled,
     SnapshotAt,
     SolverStepDone,
     StepPlan,
@@ -146,7 +148,12 @@ def _dispatch(
             run.checkpoints.record(event.number, event.directory, event.error)
             run.journal.record_checkpoint(event.directory, event.error, now)
         case SetBatchSize():
-            _set_batch_size(run, event.batch_size, now)
+            controls.set_batch_size(run, event.batch_size, now)
+        case SetLearningRate():
+            controls.set_learning_rate(run, event.learning_rate, now)
+        case SetWorkerEnabled():
+            change = controls.enable_worker if event.enabled else controls.disable_worker
+            change(run, event.name, now)
         case _:
             assert_never(event)
     return None
@@ -186,8 +193,8 @@ def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | TrainRange
     if report.number > worker.last_report:
         worker.last_report = report.number
         _record(run, worker, report, now)
-    if report.reserve and run.stopped_because is None:
-        reserved = run.leases.reserve(worker, run.stride, len(workers.active), run.statistics)
+    if report.reserve and run.stopped_because is None and not workers.is_disabled(worker):
+        reserved = run.leases.reserve(worker, run.stride, workers.enabled_count, run.statistics)
         if reserved is not None:
             return reserved
     if not report.wants_work:
@@ -310,7 +317,7 @@ def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
     """
     if run.phase is Phase.INITIALIZE:
         raise NotReady(f"run {run.spec.name} has not started training")
-    if run.phase is Phase.TRAIN and run.final_step is not None and run.workers.active:
+    if run.in_bsp and not run.halted:
         return SnapshotAt(step=run.request_snapshot(request.ahead), state=None)
     run.step.record_committed(request.committed or 0)
     while run.step.number < (request.committed or 0):
@@ -319,26 +326,3 @@ def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
     return SnapshotAt(
         step=run.final_step, state=state, chain_version=run.leases.bound.chain_version
     )
-
-
-def _set_batch_size(run: Run, size: int, now: float) -> None:
-    """Change the batch size, starting with the next window (BSP) or lease (SSP, ASP).
-
-    Raises:
-        NotReady: The run is not training the whole model now.
-        Rejected: The size is out of range, or the run uses a solver.
-    """
-    if run.phase is Phase.INITIALIZE or run.finished:
-        raise NotReady(f"run {run.spec.name} is not training")
-    if run.statistics.pretrained is not None:
-        raise NotReady("the batch size cannot be changed during pretraining")
-    if run.spec.uses_solver:
-        raise Rejected("the batch size cannot be changed in a run with train.solver")
-    low, high = run.step.microbatches, run.spec.examples
-    if not low <= size <= high:
-        raise Rejected(
-            f"batch size {size}: must be {low} (train.microbatches) to {high} (training examples)"
-        )
-    run.batch_size = size
-    run.revision += 1
-    run.journal.record_batch_size(size, now)

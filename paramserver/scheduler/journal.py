@@ -33,6 +33,8 @@ WORKER_MESSAGES = {
     "preparing": "is preparing",
     "evicted": "was evicted",
     "straggling": "is straggling",
+    "disabled": "was disabled",
+    "enabled": "was enabled",
 }
 
 
@@ -100,6 +102,19 @@ class Journal:
         message = f"batch size changed to {size}"
         self.notices.append(
             {**self.stamp(now), "kind": "batch_size", "message": message, "batch_size": size}
+        )
+
+    def record_learning_rate(self, rate: float, first_step: int | None, now: float) -> None:
+        """Record that the rate is `rate` from BSP step `first_step`, or else from the next lease."""
+        start = "each worker's next lease" if first_step is None else f"step {first_step}"
+        self.notices.append(
+            {
+                **self.stamp(now),
+                "kind": "learning_rate",
+                "message": f"learning rate set to {rate:g} from {start}",
+                "learning_rate": rate,
+                "first_step": first_step,
+            }
         )
 
     def record_microbatches(self, count: int, message: str, now: float) -> None:

@@ -4,6 +4,9 @@ A lease belongs to one incarnation of a worker. Progress renews it, and only evi
 The unfinished part is reassigned once every primary has fenced off that incarnation, so each
 example is counted exactly once.
 
+A disabled worker needs no fencing: its lease ends with its next report of a push, and it pushes
+again only after the reply to that report.
+
 A worker computes one minibatch ahead of its pushes. To do so across the end of a lease, it reserves
 the next one.
 """
@@ -129,7 +132,15 @@ class Leases:
             lease = worker.lease = self.grant(*work)
             self._enter(worker)
         stop = lease.span.stop
-        return TrainRange(lease.number, lease.epoch, lease.position, stop, stride, worker.step)
+        return TrainRange(
+            lease.number,
+            lease.epoch,
+            lease.position,
+            stop,
+            stride,
+            worker.step,
+            statistics.fixed_rate,
+        )
 
     def _enter(self, worker: Worker) -> None:
         """Start a lease no earlier than the slowest other worker, so that lag does not accumulate."""
@@ -160,7 +171,15 @@ class Leases:
                 return None
             worker.reserved = self.grant(*work)
         reserved, span = worker.reserved, worker.reserved.span
-        return TrainRange(reserved.number, reserved.epoch, span.start, span.stop, stride, step)
+        return TrainRange(
+            reserved.number,
+            reserved.epoch,
+            span.start,
+            span.stop,
+            stride,
+            step,
+            statistics.fixed_rate,
+        )
 
     def _next_range(
         self, worker: Worker, stride: int, workers: int, statistics: Statistics

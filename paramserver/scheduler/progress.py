@@ -1,6 +1,6 @@
 """The durable part of a run's state, which a checkpoint stores.
 
-It names no worker or shard, so it restores onto any cluster. In BSP it is the state between two
+It depends on no worker or shard, so it restores onto any cluster. In BSP it is the state between two
 steps. In SSP and ASP it can be captured at any time: examples that are leased but not yet reported
 count as unfinished and are assigned again after the restore.
 """
@@ -22,9 +22,10 @@ from paramserver.scheduler.leases import EpochQueue
 from paramserver.scheduler.serialization import dumps, loads
 from paramserver.scheduler.state import MetricSums
 from paramserver.scheduler.statistics import Totals
+from paramserver.spec.rates import RateValue
 from paramserver.spec.run import MAX_EXAMPLES, RunSpec
 
-FORMAT = 6
+FORMAT = 7
 """Format version of `Progress`. Increase it when a field changes its name or meaning."""
 
 Examples = Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
@@ -53,6 +54,8 @@ class Progress(Totals):
         examples_per_epoch: Size of the training set.
         total_epochs: Number of epochs that the run was configured for.
         batch_size: Current minibatch size.
+        learning_rate: The rate that an operator has set, or None.
+        disabled: Names of the workers that an operator has disabled.
         microbatches: Current number of microbatches per step (BSP).
         step: Next step (BSP).
         epoch: Epoch of the next step (BSP).
@@ -70,6 +73,8 @@ class Progress(Totals):
     examples_per_epoch: Examples
     total_epochs: Count
     batch_size: Examples
+    learning_rate: RateValue | None
+    disabled: list[str]
     microbatches: Examples
     step: Count
     epoch: Count

@@ -125,6 +125,7 @@ def describe(run: Run, now: float) -> RunDocument:
         "stragglers": stragglers(run, now),
         "evicted": evicted,
         "left": [name for name, reason in evicted.items() if reason == GRACEFUL_EXIT],
+        "disabled": sorted(run.workers.disabled),
     }
 
 

@@ -153,8 +153,8 @@ class Run:
 
     @property
     def halted(self) -> bool:
-        """True if no step can complete: the run is not training or has no workers."""
-        return self.phase is not Phase.TRAIN or not self.workers.active
+        """True if no step can complete: the run is not training or has no enabled workers."""
+        return self.phase is not Phase.TRAIN or not self.workers.enabled_count
 
     @property
     def _should_validate(self) -> bool:
@@ -180,6 +180,17 @@ class Run:
             self.journal.record_phase(Phase.TRAIN, "training started", now)
             self.statistics.start(now)
             self._continue_training(now)
+
+    def set_learning_rate(self, rate: float, now: float) -> None:
+        """Replace the schedule with a constant rate in all windows and leases assigned from now on.
+
+        The rate travels with the work and then with its pushes. So all slices use the same rate for
+        an update, also if they repeat it after a failover, and the shards need not remember it.
+        """
+        self.step.learning_rate = rate
+        self.statistics.fixed_rate = self.step.next_rate
+        self.journal.record_learning_rate(rate, self.step.horizon if self.in_bsp else None, now)
+        self.revision += 1
 
     def advance_steps(self, now: float, pace: Worker | None = None) -> None:
         """Close the BSP steps that are complete, and assign more; see `BspSteps.extend`."""
@@ -241,6 +252,9 @@ class Run:
         stopping = self.stopped_because is not None
         if stopping:
             self.leases.release(worker)
+        elif self.workers.is_disabled(worker):
+            self.leases.release(worker)
+            self.needs_scheduling = True
         elif lease.position >= lease.span.stop:
             self.leases.finish(worker)
         if stopping or epochs:
@@ -392,7 +406,7 @@ class Run:
             return
         self.stop_reason = reason
         self.revision += 1
-        if self.phase is Phase.INITIALIZE or not self.workers.active:
+        if self.phase is Phase.INITIALIZE or not self.workers.enabled_count:
             self._finish("stopped", now)
         self._end_if_drained(now)
 
@@ -410,6 +424,8 @@ class Run:
             examples_per_epoch=self.spec.examples,
             total_epochs=self.spec.epochs,
             batch_size=self.batch_size,
+            learning_rate=self.step.learning_rate,
+            disabled=sorted(self.workers.disabled),
             microbatches=self.step.microbatches,
             step=self.step.number,
             epoch=self.step.epoch,
@@ -456,6 +472,10 @@ class Run:
         for worker in self.workers.active.values():
             worker.seconds_at_join = saved.seconds  # its throughput excludes earlier attempts
         self.journal.record_phase(Phase.TRAIN, f"training resumed after {saved.seconds:.0f} s", now)
+        if saved.learning_rate is not None:
+            self.set_learning_rate(saved.learning_rate, now)
+        for name in saved.disabled:
+            self.workers.disable(name, now)
         stopping.check_time_limit(statistics.seconds(now))
         unvalidated = saved.epochs_done > stopping.validated_epochs
         if unvalidated and not self.spec.uses_solver and self._should_validate:
@@ -497,7 +517,7 @@ class Run:
         self.step.reclaim(worker, self.workers)
         if self.initializer == peer:
             self.initializer = None
-        if self.stop_reason is not None and not self.workers.active:
+        if self.stop_reason is not None and not self.workers.enabled_count:
             self._finish("stopped", now)
         elif self.in_bsp:
             self.advance_steps(now)  # steps may have been waiting for its metrics

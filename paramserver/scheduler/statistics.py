@@ -64,6 +64,7 @@ class Statistics(Totals):
         time_usage: How the workers spent their time. A resumed run may have other settings.
         started: Start time of training, shifted so that `seconds` counts training time only.
         ended: End time of training.
+        fixed_rate: The operator's learning rate, once it applies to the next update.
     """
 
     spec: Spec = field(repr=False)
@@ -73,6 +74,7 @@ class Statistics(Totals):
     time_usage: TimeUsage = field(default_factory=TimeUsage)
     started: float | None = None
     ended: float | None = None
+    fixed_rate: float | None = None
 
     def start(self, now: float, *, elapsed: float = 0.0) -> None:
         """Start the training clock at `elapsed`, the seconds trained in earlier attempts."""
@@ -102,7 +104,7 @@ class Statistics(Totals):
     @property
     def learning_rate(self) -> float:
         """The learning rate of the next server update."""
-        return self.spec.optimizer.rate_at(self.steps)
+        return self.spec.optimizer.rate_at(self.steps, self.fixed_rate)
 
     @property
     def pretrained(self) -> PretrainedLayer | None:

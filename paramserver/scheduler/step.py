@@ -87,6 +87,7 @@ class BspSteps:
         assignments: The windows that have open steps, in order.
         results: Metrics of the open steps' microbatches, by step and microbatch.
         hinted: Whether the journal has suggested more microbatches.
+        learning_rate: The operator's learning rate for new windows, or None.
     """
 
     spec: Spec = field(repr=False)
@@ -102,11 +103,17 @@ class BspSteps:
     assignments: list[Assignment] = field(default_factory=list)
     results: dict[int, dict[int, MetricSums]] = field(default_factory=dict)
     hinted: bool = False
+    learning_rate: float | None = None
 
     @property
     def horizon(self) -> int:
         """The first step that is not assigned. No slice can be past it."""
         return self.assignments[-1].window.end if self.assignments else self.number
+
+    @property
+    def next_rate(self) -> float | None:
+        """The operator's learning rate for step `number`, or None."""
+        return self.assignments[0].window.learning_rate if self.assignments else self.learning_rate
 
     # Assigning
 
@@ -138,7 +145,9 @@ class BspSteps:
             epoch, start = following
             self._adapt_microbatches(stride, workers, now)
             stop = min(start + (target - self.horizon) * stride, self.spec.examples)
-            window = Window(self.horizon, epoch, start, stop, stride, self.microbatches)
+            window = Window(
+                self.horizon, epoch, start, stop, stride, self.microbatches, self.learning_rate
+            )
             assignment = Assignment(window)
             self._cover(assignment, self._candidates(workers))
             self.assignments.append(assignment)
@@ -242,7 +251,7 @@ class BspSteps:
         count = sum(map(len, item.ranges.get(worker.id, ())))
         waiting = [
             other
-            for other in workers.active.values()
+            for other in workers.enabled
             if other.assigned_at is None and other.speed is not None and other.straggling is None
             if not other.is_doubtful and (other.step >= worker.step or other.id not in item.ranges)
         ]
@@ -314,6 +323,7 @@ class BspSteps:
         self.committed = max(self.committed, self.number)
         if self.number == window.end:
             del self.assignments[0]
+            statistics.fixed_rate = self.next_rate
         if self.spec.uses_solver:
             # A solver reuses minibatches, whose sizes may differ by one, so count steps instead.
             epoch_done = statistics.steps % -(-self.spec.examples // self.spec.batch_size) == 0

@@ -49,7 +49,7 @@ class Workers:
     Attributes:
         spec: The run's spec.
         journal: User-visible log of joins, evictions and other events of the run.
-        empty_since: Time at which the run started or last lost its only worker.
+        empty_since: Time at which the run started or last lost its only enabled worker.
         active: Active workers, in join order.
         preparing: Workers that are compiling kernels or loading data, by name.
         last_preparing: Time of the latest heartbeat of any preparing worker.
@@ -59,6 +59,7 @@ class Workers:
         task_seconds: Duration of each worker's last task, by name.
         fatal_errors: Why each failed worker cannot work on this run.
         non_finite: (step, time, stable worker name, message) of each NaN or infinite result.
+        disabled: Names of the workers that get no work. They stay active, and may rejoin.
     """
 
     spec: Spec = field(repr=False)
@@ -73,6 +74,28 @@ class Workers:
     task_seconds: dict[str, float] = field(default_factory=dict)
     fatal_errors: dict[Peer, str] = field(default_factory=dict)
     non_finite: list[tuple[int, float, str, str]] = field(default_factory=list)
+    disabled: set[str] = field(default_factory=set)
+
+    @property
+    def enabled(self) -> list[Worker]:
+        """The active workers that are not disabled, in join order."""
+        return [worker for peer, worker in self.active.items() if peer.name not in self.disabled]
+
+    @property
+    def enabled_count(self) -> int:
+        """The length of `enabled`, without visiting every worker."""
+        return len(self.active) - sum(name in self.by_name for name in self.disabled)
+
+    def is_disabled(self, worker: Worker) -> bool:
+        """Return True if an operator has disabled a worker's name."""
+        return worker.id.name in self.disabled
+
+    def disable(self, name: str, now: float) -> None:
+        """Mark a name as disabled. The caller reassigns the worker's tasks."""
+        self.disabled.add(name)
+        self.journal.record_worker("disabled", name, now)
+        if not self.enabled_count:  # only after a resume
+            self.empty_since = now
 
     # Joining and leaving
 
@@ -150,18 +173,20 @@ class Workers:
                 oldest = next(iter(self.evicted))
                 del self.evicted[oldest]
                 self.banned.discard(oldest)
-            if not self.active:
+            if not self.is_disabled(worker) and not self.enabled_count:
                 self.empty_since = now
         return worker
 
     def is_eligible(self, worker: Worker) -> bool:
-        """Return True if a worker may get regular tasks: it is not a straggler, or all are."""
-        return worker.straggling is None or all(w.straggling for w in self.active.values())
+        """Return True if a worker may get regular tasks; see `eligible`."""
+        if self.is_disabled(worker):
+            return False
+        return worker.straggling is None or all(w.straggling for w in self.enabled)
 
     def eligible(self) -> list[PeerId]:
-        """Return the active workers that are not stragglers, or all of them if all are."""
-        healthy = [peer for peer, worker in self.active.items() if worker.straggling is None]
-        return healthy or list(self.active)
+        """Return the enabled workers that are not stragglers, or all of them if all are."""
+        enabled = self.enabled
+        return [w.id for w in enabled if w.straggling is None] or [w.id for w in enabled]
 
     # Failure detection
 
@@ -192,33 +217,43 @@ class Workers:
                 yield peer, f"no heartbeat for {now - worker.last_seen:.1f} s"
 
     def waits_for(self, now: float) -> str | None:
-        """Return the "waiting for" status text of a run without workers, else None."""
-        if self.active:
+        """Return the "waiting for" status text of a run without enabled workers, else None."""
+        if self.enabled_count:
             return None
         for name, state in self._live_preparations(now).items():
             return f"a worker: {name} is {state.activity}"
         left = max(self._join_deadline - now, 0.0)
+        if self.active:
+            return f"an enabled worker: the run fails in {left:.0f} s unless you {self._remedy}"
         return f"a worker: the run fails if none joins within {left:.0f} s"
 
     # Failures that end the run
 
     @property
+    def _remedy(self) -> str:
+        """How to give a run a worker if it has no enabled one."""
+        if self.active:
+            return f"run `paramserver set workers.{next(iter(self.active)).name}.enabled=true`"
+        return "start one with `paramserver worker`"
+
+    @property
     def _join_deadline(self) -> float:
-        """The time at which a run without active workers fails."""
+        """The time at which a run without enabled workers fails."""
         extension = min(max(self.last_preparing - self.empty_since, 0.0), MAX_PREPARATION)
         return self.empty_since + extension + self.spec.recovery_timeout
 
     def no_workers_error(self, now: float) -> str | None:
         """Return an error message if the run has had no worker for `recovery_timeout` seconds."""
-        if self.active or now <= self._join_deadline:
+        if now <= self._join_deadline or self.enabled_count:
             return None
         latest = {peer.name: reason for peer, reason in self.evicted.items()}
         latest |= {name: f"still {state.activity}" for name, state in self.preparing.items()}
+        latest |= {peer.name: "disabled" for peer in self.active}
         reasons = "; ".join(f"{name}: {reason}" for name, reason in latest.items())
         waited = self._join_deadline - self.empty_since
         return (
             f"no worker for {waited:.0f} s ({reasons or 'none ever joined'}): "
-            "start one with `paramserver worker`, or raise cluster.recovery_timeout"
+            f"{self._remedy}, or raise cluster.recovery_timeout"
         )
 
     def record_fatal_error(self, peer: PeerId, reason: str) -> str | None:
@@ -250,7 +285,7 @@ class Workers:
             if step - at_step <= DIVERGENCE_WINDOW and (other != name or worker.joined_at < at_time)
         ]
         self.non_finite.append((step, now, name, message))
-        alone = self.spec.min_workers == 1 and all(peer == worker.id for peer in self.active)
+        alone = self.spec.min_workers == 1 and all(other is worker for other in self.enabled)
         if not others and not alone:
             return None
         return (

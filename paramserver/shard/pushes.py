@@ -43,7 +43,7 @@ def apply_directly(
     sequence, below = message.sequence, message.acknowledged_below
     if table.dedup.check(worker, sequence, below, first=message.first) is not UNSEEN:
         return None
-    rate, momentum, step = spec.optimizer.hyperparameters_at(slice_.n)
+    rate, momentum, step = spec.optimizer.hyperparameters_at(slice_.n, message.learning_rate)
     if step == 1 and slice_.state:
         return None
     try:
@@ -142,7 +142,14 @@ class SequencedPush(Work):
         """Return the job that updates the weights."""
         outputs = self.table.buffers.acquire([slice_.size for slice_, _ in self.new])
         self._changes = [
-            Change(slice_, gradient, self._message.scale, None, out)
+            Change(
+                slice_,
+                gradient,
+                self._message.scale,
+                None,
+                out,
+                learning_rate=self._message.learning_rate,
+            )
             for (slice_, gradient), out in zip(self.new, outputs, strict=True)
         ]
         return Job(update_ops(self.table, self._changes))

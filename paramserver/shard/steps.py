@@ -51,8 +51,8 @@ def accept_sums(
         The slices to which some of the push was new.
 
     Raises:
-        BadMessage: A subtree is invalid, the number of microbatches differs from that of earlier
-            pushes, or a step to average has no examples.
+        BadMessage: A subtree is invalid, the number of microbatches or the learning rate differs
+            from that of earlier pushes, or a step to average has no examples.
         Evicted: The worker was evicted.
         Rejected: The table is stopped or not BSP, or a slice is uninitialized.
         StepNotOpen: A slice has not reached the step.
@@ -73,6 +73,7 @@ def accept_sums(
             subtree = SubtreeSum(spans[i], message.subtrees[i].examples, norm, part, body.acquire())
             slice_.sums.add(subtree, message.microbatches)
         if indices:
+            slice_.sums.learning_rate = message.learning_rate
             new.append(slice_)
             slice_.free_oldest()
         if message.norm is not None and message.step == slice_.closed_steps:
@@ -117,6 +118,8 @@ def _missing(table: ShardTable, slice_: Slice, message: PushSums, spans: list[Sp
             f"step {message.step} of table {table.name!r} has {sums.microbatches} microbatches, "
             f"not {message.microbatches}"
         )
+    if sums.microbatches and sums.learning_rate != message.learning_rate:
+        raise BadMessage(f"the pushes of step {message.step} ask for different learning rates")
     indices = [i for i, span in enumerate(spans) if not sums.covers(span)]
     if (
         table.spec.combine == "mean"
@@ -224,6 +227,7 @@ class StepWork(Work):
             values, addend = [operand.values for operand in total.operands] or (total.values, None)
             assert values is not None
             change = Change(slice_, values, scale, total.norm, next(buffers), addend)
+            change.learning_rate = slice_.sums.learning_rate
             if optimizer.clip_norm is not None:
                 assert slice_.sums.global_norm is not None
                 change.clip = clip_factor(slice_.sums.global_norm * scale, optimizer.clip_norm)

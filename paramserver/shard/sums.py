@@ -115,6 +115,7 @@ class StepSums:
 
     Attributes:
         microbatches: The number of microbatches in the step; 0 until its first push.
+        learning_rate: The rate that the step's pushes ask for, or None for the scheduled one.
         received: The number of microbatches that have arrived.
         examples: Their number of examples.
         closing: True once the work that applies the step is queued.
@@ -135,6 +136,7 @@ class StepSums:
         self.closing = False
         self.square: float | None = None
         self.global_norm: float | None = None
+        self.learning_rate: float | None = None
 
     def __repr__(self) -> str:
         return f"<StepSums: {self.received} of {self.microbatches} in {len(self._held)} sums>"
@@ -264,4 +266,4 @@ class StepSums:
         self._unplanned.clear()
         self.microbatches = self.received = self.examples = 0
         self.closing = False
-        self.square = self.global_norm = None
+        self.square = self.global_norm = self.learning_rate = None

@@ -25,6 +25,7 @@ class Change:
         out: The buffer for the new weights.
         addend: Added to ``gradient`` by the optimizer; ``norm`` bounds both and their sum.
         clip: A further multiplier for the gradient of the trainable weights.
+        learning_rate: If given, it replaces the scheduled rate.
     """
 
     slice: Slice
@@ -34,6 +35,7 @@ class Change:
     out: Floats
     addend: Floats | Doubles | None = None
     clip: float = 1.0
+    learning_rate: float | None = None
 
 
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
@@ -67,7 +69,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             state=state,
             gradient=change.gradient,
             scale=change.scale * change.clip,
-            rate=rate,
+            rate=rate if change.learning_rate is None else change.learning_rate,
             step=step,
             bounded=slice_.bounded and (norm is None or norm < BOUND),
             momentum=momentum,

@@ -178,6 +178,13 @@ class RunSpec(FrozenModel):
         """The optimizer that the recipe configures: the workers' if they have one, else the table's."""
         return self.local_optimizer if self.local_optimizer is not None else self.table.optimizer
 
+    def shard_rate(self, fixed_rate: float | None) -> float | None:
+        """Return the learning rate that a push asks for, given the one that an operator has set.
+
+        The result of a local optimizer already includes the rate.
+        """
+        return fixed_rate if self.local_optimizer is None else None
+
     @property
     def pretraining_epochs(self) -> int:
         """The number of epochs before the whole model is trained."""

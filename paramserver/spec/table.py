@@ -184,20 +184,23 @@ class Optimizer(Hyperparameters, FrozenModel):
         phase = self.phase_at(update) if self.phases else None
         return (self, update) if phase is None else (phase, update - phase.first)
 
-    def rate_at(self, update: int) -> float:
-        """Return the learning rate of a server update (counted from 0)."""
-        schedule, since = self._schedule_at(update)
-        return rate_at(schedule.learning_rate, since, schedule.warmup)
+    def rate_at(self, update: int, fixed_rate: float | None = None) -> float:
+        """Return the learning rate of a server update (counted from 0), or ``fixed_rate`` if given."""
+        return self.hyperparameters_at(update, fixed_rate)[0]
 
-    def hyperparameters_at(self, update: int) -> tuple[float, float, int]:
+    def hyperparameters_at(
+        self, update: int, fixed_rate: float | None = None
+    ) -> tuple[float, float, int]:
         """Return the learning rate, momentum and optimizer step of a server update (counted from 0).
 
         The optimizer step counts from 1 since the state was last zeroed, as Adam's bias correction
-        needs.
+        needs. A ``fixed_rate`` replaces the scheduled rate and its warm-up.
         """
         schedule, since = self._schedule_at(update) if self.phases else (self, update)
         return (
-            rate_at(schedule.learning_rate, since, schedule.warmup),
+            rate_at(schedule.learning_rate, since, schedule.warmup)
+            if fixed_rate is None
+            else fixed_rate,
             piecewise_value_at(schedule.momentum, since),
             1 + (since if self.reset_every is None else since % self.reset_every),
         )

@@ -8,7 +8,7 @@ from paramserver.base.spans import Span
 
 
 class Window(NamedTuple):
-    """Consecutive steps with the same minibatch size and number of microbatches.
+    """Consecutive steps with the same minibatch size, number of microbatches and rate setting.
 
     Attributes:
         step: The first step.
@@ -17,6 +17,7 @@ class Window(NamedTuple):
         stop: End position, exclusive. Only the last step of an epoch may be short.
         stride: Examples per step.
         microbatches: Microbatches per step.
+        learning_rate: The rate that an operator has set, or None to follow the schedule.
     """
 
     step: int
@@ -25,6 +26,7 @@ class Window(NamedTuple):
     stop: int
     stride: int
     microbatches: int
+    learning_rate: float | None = None
 
     @property
     def end(self) -> int:

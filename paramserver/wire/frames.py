@@ -24,7 +24,7 @@ import xxhash
 
 from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 
-PROTOCOL = 11
+PROTOCOL = 12
 MAGIC = b"PS"
 _WITHOUT_CRC = struct.Struct("<6sBBIIIQQ")
 _HEADER = struct.Struct("<6sBBIIIQQI")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from nodes.data import permutation
 from nodes.worker.compute import ModelCompute
 from nodes.worker.options import LocalTraining
 from paramserver.base.spans import Span
+from paramserver.scheduler.run import Run
 from paramserver.spec.table import optimizer_spec
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of, recipe_of, train
@@ -59,6 +61,37 @@ async def test_delta_mode_converges_with_concurrent_workers(tmp_path: Path) -> N
     assert result.pushes["applied"] == result.steps
     assert result.accuracy is not None
     assert result.accuracy > 0.8
+
+
+@pytest.mark.parametrize(
+    ("mode", "consistency", "shards"),
+    [
+        ("gradient", "bsp", 2),
+        ("gradient", "ssp", 1),
+        ("gradient", "ssp", 2),
+        ("average", "bsp", 1),
+        ("delta", "bsp", 1),
+        ("delta", "asp", 1),
+        ("downpour", "asp", 1),
+    ],
+)
+async def test_operators_learning_rate_acts_like_the_recipes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, consistency: str, shards: int
+) -> None:
+    async def weights(name: str, **settings: Any) -> bytes:
+        steps = {"epochs": 1, "batch_size": 200, "local_steps": 1 if mode == "gradient" else 2}
+        recipe = recipe_of(mode=mode, consistency=consistency, staleness=0, train=steps | settings)
+        result, found = await train(recipe, tmp_path / name, shards=shards, workers=1)
+        assert result.status == "done"
+        return found.tobytes()
+
+    def start_at_another_rate(run: Run, now: float) -> None:
+        run.set_learning_rate(0.03, now)
+        start(run, now)
+
+    expected, start = await weights("recipe", learning_rate=0.03), Run.start_training
+    monkeypatch.setattr(Run, "start_training", start_at_another_rate)
+    assert await weights("operator", learning_rate=[[0, 0.1], [2, 0.2]], warmup=3) == expected
 
 
 async def test_diverged_local_training_is_reported(tmp_path: Path) -> None:

@@ -83,6 +83,7 @@ class Shards:
         microbatches: int,
         into: Weights | None,
         early: bool,
+        learning_rate: float | None,
     ) -> StepOutcome:
         now = virtual_loop().time
         started, subtrees = now(), [item.microbatches for item in sums]
@@ -125,7 +126,7 @@ class Device:
     iteration: int | None = None
 
     async def train(self, *args: Any) -> StepResult:
-        _, _, span, batches, _, out, info = args
+        _, _, span, batches, _, out, _, info = args
         if not cast(MicrobatchInfo, info).discarded:
             self.batches.append([len(batch) for batch in batches])
         await asyncio.sleep(self.seconds * len(span))

@@ -32,6 +32,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "stragglers": {},
         "evicted": {},
         "left": [],
+        "disabled": [],
         "waits_for": None,
         **changes,
     }

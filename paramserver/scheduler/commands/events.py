@@ -16,6 +16,8 @@ from paramserver.wire.messages.scheduler import (
     RequestPull,
     ResumeRun,
     SetBatchSize,
+    SetLearningRate,
+    SetWorkerEnabled,
     SolverStepDone,
     StopRun,
     TakeSnapshot,
@@ -100,5 +102,7 @@ Event = (
     | RequestCheckpoint
     | CheckpointDone
     | SetBatchSize
+    | SetLearningRate
+    | SetWorkerEnabled
     | SolverStepDone
 )

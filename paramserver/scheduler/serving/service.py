@@ -77,6 +77,8 @@ from paramserver.wire.messages.scheduler import (
     ResumeRun,
     RunStatus,
     SetBatchSize,
+    SetLearningRate,
+    SetWorkerEnabled,
     SnapshotAt,
     SolverStepDone,
     StepLoss,
@@ -98,6 +100,8 @@ ControlRequest = (
     | RequestCheckpoint
     | CheckpointDone
     | SetBatchSize
+    | SetLearningRate
+    | SetWorkerEnabled
     | SolverStepDone
 )
 """Requests from the driver or an operator that are passed to the run unchanged, as events."""

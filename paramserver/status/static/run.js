@@ -165,16 +165,18 @@ function renderCurves(run) {
 function renderWorkers(run, status) {
   const stragglers = map(run.stragglers);
   const left = new Set(list(run.left));
+  const disabled = new Set(list(run.disabled));
   const working = entries(run.workers).map(([name, worker]) => {
     let state = run.phase !== "finished" ? "working" : run.status === "done" ? "done" : "ended";
-    if (Object.hasOwn(stragglers, name)) state = `straggling: ${text(stragglers[name])}`;
+    if (disabled.has(name)) state = "disabled";
+    else if (Object.hasOwn(stragglers, name)) state = `straggling: ${text(stragglers[name])}`;
     else if (run.phase !== "finished" && worker.seconds_since_contact > UNRESPONSIVE_AFTER) state = `unresponsive for ${duration(worker.seconds_since_contact)}`;
     return { name, worker, state };
   });
   const absent = Object.entries(map(run.evicted)).map(([name, reason]) => ({
     name,
     worker: {},
-    state: left.has(name) ? "left" : `evicted: ${text(reason)}`,
+    state: (disabled.has(name) ? "disabled, " : "") + (left.has(name) ? "left" : `evicted: ${text(reason)}`),
   }));
   table(
     "workers",

@@ -312,7 +312,9 @@ class BspTrainer:
         batches = span.split(-(-examples * self._spec.local_steps // window.stride))
         self._meter.start_microbatch(len(span), self._to_compute, self._now())
         weights = self._prefetcher.weights()
-        result = await self._thread.train(weights, window.epoch, span, batches, step, out, info)
+        result = await self._thread.train(
+            weights, window.epoch, span, batches, step, out, window.learning_rate, info
+        )
         typical = examples == min(window.stride, self._spec.examples)
         return result, self._meter.end_microbatch(self._now(), typical=typical)
 
@@ -326,7 +328,12 @@ class BspTrainer:
             self._last_early = max(self._last_early, step)
         into = None if self._spec.uses_solver else self._prefetcher.back_buffer()
         push = self._table.push_sums(
-            sums, step=step, microbatches=window.microbatches, into=into, early=early
+            sums,
+            step=step,
+            microbatches=window.microbatches,
+            into=into,
+            early=early,
+            learning_rate=self._spec.shard_rate(window.learning_rate),
         )
         started = self._now()
         tainted, self._buffers_in_flight, self._pushing = self._buffers_in_flight, True, True

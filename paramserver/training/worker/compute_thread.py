@@ -50,6 +50,7 @@ class ComputeThread:
         batches: Sequence[Span],
         update: int,
         out: Floats,
+        fixed_rate: float | None,
         info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
         """Compute the push for a span of the epoch: its gradient, or the result of local steps.
@@ -61,13 +62,14 @@ class ComputeThread:
             batches: The minibatches of the local steps.
             update: Optimizer updates in ``weights``, which select the scheduled learning rate.
             out: Receives the push, float32 [size].
+            fixed_rate: If given, the local steps use it instead of the scheduled learning rate.
             info: The microbatch's position within its BSP step.
         """
         optimizer = self._spec.local_optimizer
         if optimizer is None:
             where = epoch, span.start, span.stop, out, info
             return await self.run(self.compute.gradient, weights, *where)
-        rate, momentum, _ = optimizer.hyperparameters_at(update)
+        rate, momentum, _ = optimizer.hyperparameters_at(update, fixed_rate)
         return await self.run(
             self.compute.train_locally, weights, epoch, batches, rate, out, momentum
         )

@@ -47,8 +47,13 @@ class Downpour:
         self._steps_until_pull = 0
         self._pushes_since_pull = 0
 
-    async def train(self, epoch: int, batches: Sequence[Span], out: Floats) -> StepResult:
-        """Take one step per minibatch, and write the sum of their mean gradients to ``out``."""
+    async def train(
+        self, epoch: int, batches: Sequence[Span], out: Floats, fixed_rate: float | None = None
+    ) -> StepResult:
+        """Take one step per minibatch, and write the sum of their mean gradients to ``out``.
+
+        A ``fixed_rate`` replaces the scheduled learning rate.
+        """
         result: StepResult | None = None
         missing = max(self._local_steps - len(batches), 0)
         while batches:
@@ -60,7 +65,7 @@ class Downpour:
             now, batches = batches[: self._steps_until_pull], batches[self._steps_until_pull :]
             self._steps_until_pull -= len(now)
             rate = self._optimizer.rate_at(
-                int(prefetcher.front.versions.min()) + self._pushes_since_pull
+                int(prefetcher.front.versions.min()) + self._pushes_since_pull, fixed_rate
             )
             more = result is not None
             found = await self._accumulate(prefetcher.weights(), epoch, now, rate, out, more)

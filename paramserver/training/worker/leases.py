@@ -169,7 +169,7 @@ class LeaseTrainer:
         size = max(work.batch_size // self._spec.local_steps, 1)
         batches = [Span(at, min(at + size, span.stop)) for at in range(span.start, span.stop, size)]
         if self._downpour is not None:
-            result = await self._downpour.train(work.epoch, batches, out)
+            result = await self._downpour.train(work.epoch, batches, out, work.learning_rate)
         else:
             await prefetcher.next(step)
             if self._prefetches and not self._pushing:  # otherwise `train` starts it after the push
@@ -177,7 +177,13 @@ class LeaseTrainer:
             updates = int(prefetcher.front.versions.min())
             with self._stopwatch.measure("compute"):
                 result = await self._thread.train(
-                    prefetcher.weights(), work.epoch, span, batches, updates, out
+                    prefetcher.weights(),
+                    work.epoch,
+                    span,
+                    batches,
+                    updates,
+                    out,
+                    work.learning_rate,
                 )
         return Update(result, out, prefetcher.front.versions.tolist())
 
@@ -191,7 +197,7 @@ class LeaseTrainer:
         self._pushing = True
         try:
             with self._stopwatch.measure("network"):
-                outcome = await self._send(update, len(span))
+                outcome = await self._send(update, len(span), minibatch.work.learning_rate)
         except NonFinite as error:
             reporter.pending.refused += 1
             reporter.pending.non_finite_error = str(error)
@@ -209,7 +215,7 @@ class LeaseTrainer:
         )
         return True
 
-    async def _send(self, update: Update, examples: int) -> PushResult:
+    async def _send(self, update: Update, examples: int, fixed_rate: float | None) -> PushResult:
         """Send a push, retrying for ``recovery_timeout`` seconds.
 
         Giving up while the update is still replicating over a slow link would train its examples
@@ -222,6 +228,7 @@ class LeaseTrainer:
                     scale=1.0 / examples if self._spec.mode == "gradient" else 1.0,
                     computed_from=update.versions,
                     finite=True,
+                    learning_rate=self._spec.shard_rate(fixed_rate),
                     timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
                 )
         except TimeoutError:

@@ -62,7 +62,9 @@ class ValidationEnd(JournalEntry):
     best: bool
 
 
-WorkerEventKind = Literal["preparing", "joined", "left", "evicted", "straggling", "recovered"]
+WorkerEventKind = Literal[
+    "preparing", "joined", "left", "evicted", "straggling", "recovered", "disabled", "enabled"
+]
 
 
 class WorkerEvent(JournalEntry):
@@ -99,6 +101,15 @@ class BatchSizeEvent(JournalEntry):
     batch_size: int
 
 
+class LearningRateEvent(JournalEntry):
+    """An operator set the learning rate, from BSP step `first_step`; None in SSP and ASP."""
+
+    kind: Literal["learning_rate"]
+    message: str
+    learning_rate: float
+    first_step: int | None
+
+
 class MicrobatchesEvent(JournalEntry):
     """A step now has `microbatches` microbatches, or more than that would be faster."""
 
@@ -107,7 +118,7 @@ class MicrobatchesEvent(JournalEntry):
     microbatches: int
 
 
-Notice = WorkerEvent | PhaseEvent | BatchSizeEvent | MicrobatchesEvent
+Notice = WorkerEvent | PhaseEvent | BatchSizeEvent | LearningRateEvent | MicrobatchesEvent
 """The events that are not periodic; the status page lists their messages."""
 JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | Notice
 
@@ -215,6 +226,7 @@ class RunDocument(TypedDict):
         stragglers: Why each straggling worker is making no progress, by name.
         evicted: Why each absent worker was removed from the run, by name.
         left: The names in `evicted` of the workers that shut down gracefully.
+        disabled: The names of the workers that an operator has disabled, present or not.
     """
 
     run: str
@@ -256,6 +268,7 @@ class RunDocument(TypedDict):
     stragglers: dict[str, str]
     evicted: dict[str, str]
     left: list[str]
+    disabled: list[str]
 
 
 def epoch_ends(run: RunDocument) -> list[EpochEnd]:

@@ -1,4 +1,4 @@
-"""Messages between a run's scheduler and its workers, driver and operators (kinds 96 to 127).
+"""Messages between a run's scheduler and its workers, driver and operators (kinds 95 to 127).
 
 In requests, `run` is the run's name, and `worker` and `incarnation` identify the sender. Example
 positions index the epoch's permutation, and ranges are half-open.
@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field, SkipValidation
 
+from paramserver.spec.rates import RateValue
 from paramserver.spec.run import Sums
 from paramserver.spec.window import Window
 from paramserver.wire.messages.run_document import RunDocument, Validation
@@ -78,6 +79,7 @@ class TrainRange:
     Attributes:
         batch_size: Examples per push.
         step: The worker's step as counted by the scheduler.
+        learning_rate: The rate that an operator has set, or None to follow the schedule.
     """
 
     lease: int
@@ -86,6 +88,7 @@ class TrainRange:
     stop: int
     batch_size: int
     step: int
+    learning_rate: float | None = None
 
 
 @message(102)
@@ -502,6 +505,23 @@ class SetBatchSize(RequestMessage[Ack]):
 
     run: str
     batch_size: int
+
+
+@message(127)
+class SetLearningRate(RequestMessage[Ack]):
+    """Replace a run's schedule with a constant rate, starting with the next window or lease."""
+
+    run: str
+    learning_rate: RateValue
+
+
+@message(95)
+class SetWorkerEnabled(RequestMessage[Ack]):
+    """Stop or resume giving work to every incarnation of the worker called `name`."""
+
+    run: str
+    name: str
+    enabled: bool
 
 
 @message(117)

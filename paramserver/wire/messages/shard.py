@@ -1,4 +1,4 @@
-"""Messages between clients and shards: pulls, pushes and checkpoints. Kinds 64 to 95.
+"""Messages between clients and shards: pulls, pushes and checkpoints. Kinds 64 to 94.
 
 A request lists each slice that it touches with that slice's chain version. A body concatenates the
 slices' float32 data in the order of ``slices``. Out-of-range values are rejected during decoding.
@@ -10,6 +10,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
+from paramserver.spec.rates import RateValue
 from paramserver.wire.handshake import MAX_NAME
 from paramserver.wire.registry import RequestMessage, message
 
@@ -130,6 +131,7 @@ class Push(RequestMessage[PushReply]):
         first: True if this push cannot have been applied before. A shard expires long-idle workers
             and rejects their pushes as possible retries; if that happens to a first attempt, the
             worker resends it with this flag.
+        learning_rate: If given, it replaces the scheduled rate for this update.
     """
 
     table: str
@@ -140,6 +142,7 @@ class Push(RequestMessage[PushReply]):
     scale: Scale
     slices: list[PushedSlice]
     first: bool = False
+    learning_rate: RateValue | None = None
 
 
 @message(70)
@@ -179,6 +182,7 @@ class PushSums(RequestMessage[PushSumsReply]):
         measure: With global-norm clipping, True to reply as soon as the slices' squares are known,
             unless the request covers the whole table, so that the shard knows the norm itself.
         norm: The norm of the step's summed gradient, from the squares of all slices.
+        learning_rate: If given, it replaces the scheduled rate; the same in all pushes of a step.
     """
 
     lends_body = True
@@ -195,6 +199,7 @@ class PushSums(RequestMessage[PushSumsReply]):
     return_weights: bool = False
     measure: bool = False
     norm: Magnitude | None = None
+    learning_rate: RateValue | None = None
 
 
 @message(73)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from paramserver.base.arrays import Floats
 from paramserver.coordination.store.messages import Transact, TransactReply
 from paramserver.shard.table import ShardTable
 from paramserver.spec.run import RunSpec
@@ -141,14 +142,18 @@ class InvariantChecker:
                 )
 
 
-def check_final_state(outcome: RunOutcome, *, fault_free: bool) -> None:
+def check_final_state(
+    outcome: RunOutcome, *, fault_free: bool, applied: Floats | None = None
+) -> None:
     """Check a run's final state and weights; ``fault_free`` means that no report can be lost.
+
+    ``applied`` is how often each example was applied, if the learning rate was not always 1.
 
     Raises:
         Broken: An example was lost, or applied more often than the run reports.
     """
     spec, state = outcome.spec, outcome.state
-    applied = counts(spec, outcome.weights)
+    applied = counts(spec, outcome.weights) if applied is None else applied
     expected = spec.examples * spec.epochs
     if state["status"] != "done" or state["epochs"] != spec.epochs:
         raise InvariantViolation(

@@ -19,6 +19,7 @@ from typing import Any
 from paramserver.base.wording import suppress_echo
 from paramserver.wire.messages.run_document import RunDocument
 from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.controls import Controls
 from tests.harness.simulation.faults import inject
 from tests.harness.simulation.invariants import InvariantChecker, check_final_state
 from tests.harness.simulation.loop import START_TIME, InvariantViolation, SimulatedLoop
@@ -152,6 +153,9 @@ async def _run_scenario(
     training = loop.create_task(driver.run(), context=cluster.host.process.context.copy())
     started = loop.time()
     chaos = [asyncio.create_task(inject(cluster, fault)) for fault in scenario.faults]
+    controls = Controls(cluster, driver) if scenario.controlled else None
+    if controls is not None:
+        chaos.append(loop.create_task(controls.run(), context=cluster.host.process.context.copy()))
     library, using = None, None
     if scenario.resizes:
         crashes = any(fault.kind == "crash" for fault in scenario.faults)
@@ -164,7 +168,8 @@ async def _run_scenario(
             f"the run did not finish within {RUN_TIMEOUT:g} s: {_describe_state(driver.state)}"
         )
     outcome = training.result()
-    check_final_state(outcome, fault_free=scenario.is_fault_free)
+    applied = controls.check(outcome) if controls is not None else None
+    check_final_state(outcome, fault_free=scenario.is_fault_free, applied=applied)
     if scenario.keeps_a_replica and outcome.spec.attempt > 1:
         raise InvariantViolation(
             f"attempt {outcome.spec.attempt - 1} was lost, although a replica survived"

@@ -39,6 +39,8 @@ RESIZE_EVERY = 11
 """One in this many seeds has late shards, drains, and a client's table."""
 BLOBS_EVERY = 7
 """In one of this many seeds, unless it is fault-free, workers fetch blobs from the driver."""
+CONTROLS_EVERY = 3
+"""In one of this many seeds, unless it is fault-free, an operator changes the run's settings."""
 MOVES_DURATION = 1.5
 """Seconds after a shard joins or starts to drain in which faults are likely to hit a move."""
 MAX_WORK = 0.3
@@ -60,6 +62,7 @@ class Scenario:
         replicas: Target number of replicas per slice.
         joins: The (seconds into the run, name) of the members that start late.
         drains: The (seconds into the run, name) of the members that an operator drains.
+        controlled: Whether an operator changes the learning rate and disables workers.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -72,6 +75,7 @@ class Scenario:
     replicas: int
     joins: tuple[tuple[float, str], ...] = ()
     drains: tuple[tuple[float, str], ...] = ()
+    controlled: bool = False
 
     @property
     def is_fault_free(self) -> bool:
@@ -126,6 +130,7 @@ class Scenario:
             + ("; ".join(map(str, self.faults)) or "no faults")
             + "".join(f"; {name} joins at {at:.2f}" for at, name in self.joins)
             + "".join(f"; {name} drains at {at:.2f}" for at, name in self.drains)
+            + "; controlled" * self.controlled
         )
 
 
@@ -140,6 +145,8 @@ def generate_scenario(seed: int) -> Scenario:
     if seed % BLOBS_EVERY == BLOBS_EVERY - 1 and not scenario.is_fault_free:
         recipe = SimulatedData(4, relayed=seed % 2 == 0).recipe()
         scenario = replace(scenario, spec=scenario.spec.model_copy(update={"recipe": recipe}))
+    if seed % CONTROLS_EVERY == CONTROLS_EVERY - 1 and not scenario.is_fault_free:
+        scenario = replace(scenario, controlled=True)
     kind, rest = seed % RUN_VARIANTS, seed // RUN_VARIANTS
     consistency = scenario.spec.table.consistency
     if kind == 0 and consistency == "bsp":

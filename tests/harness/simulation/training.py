@@ -21,7 +21,7 @@ from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive, latest_resume
 from paramserver.training.result import Result
 from paramserver.training.task import RunSolver, SolverOutcome
-from paramserver.wire.messages.run_document import RunDocument
+from paramserver.wire.messages.run_document import JournalEvent, RunDocument
 from tests.harness.simulation.blobs import SimulatedData
 
 MAX_RESTARTS = 1000
@@ -116,6 +116,7 @@ class SimulatedRun:
 
     Attributes:
         state: The latest state that the driver has received.
+        events: The journal's events that it has received, by attempt and sequence number.
     """
 
     def __init__(self, peer: Peer, spec: RunSpec, output: Path, interval: float) -> None:
@@ -123,6 +124,11 @@ class SimulatedRun:
         self._plan = Plan(ArithmeticTask(spec, output), spec.name, interval, keep_checkpoints=2)
         self._driver: Driver | None = None
         self.state: RunDocument | None = None
+        self.events: dict[tuple[int, int], JournalEvent] = {}
+
+    def _receive(self, state: RunDocument) -> None:
+        self.state = state
+        self.events.update({(state["attempt"], event["seq"]): event for event in state["events"]})
 
     @property
     def spec(self) -> RunSpec:
@@ -143,9 +149,7 @@ class SimulatedRun:
         spec = plan.spec(
             workers=given.workers, min_workers=given.min_workers, min_shards=given.min_shards
         )
-        driver = Driver(
-            plan, spec, self._peer, self._output, lambda new: setattr(self, "state", new)
-        )
+        driver = Driver(plan, spec, self._peer, self._output, self._receive)
         result = Result(spec.name, "simulation")
         await drive(
             driver, result, lambda new: setattr(self, "_driver", new), restarts=MAX_RESTARTS

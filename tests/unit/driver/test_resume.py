@@ -23,7 +23,8 @@ def stored(**changes: Any) -> Any:
         del layer["type"]
     del recipe["model"]["input_shape"], recipe["device"]["memory"], recipe["device"]["tune"]
     recipe["train"].update(changes)
-    return SimpleNamespace(spec=SimpleNamespace(recipe=recipe), directory=Path("somewhere"))
+    spec, run = SimpleNamespace(recipe=recipe), {"learning_rate": None}
+    return SimpleNamespace(spec=spec, run=run, directory=Path("somewhere"))
 
 
 def test_missing_keys_get_their_defaults() -> None:
@@ -44,6 +45,14 @@ def test_training_keys_may_change_and_are_reported() -> None:
         assert one in description
     assert "timeout" not in description, "cluster settings are not training changes"
     assert changes(stored(), recipe_of(stored(), [], {})) == ""
+
+
+def test_operators_learning_rate_replaces_the_schedule_unless_overridden() -> None:
+    given = stored(learning_rate=0.1, warmup=5)
+    given.run["learning_rate"] = 0.5
+    train = recipe_of(given, [], {}).train
+    assert (train.learning_rate, train.warmup) == (0.5, 0)
+    assert recipe_of(given, ["train.learning_rate=0.1"], {}).train.learning_rate == 0.1
 
 
 def test_local_peers_override_stored_zookeeper() -> None:

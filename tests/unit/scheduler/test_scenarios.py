@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 11, "2a300337fe7e22b6e1a152ccd4a9d8f11e1e042297e4f2db3f0bd3047a35cde8"
+STATES = 12, "98edf9ed56e171eb161652cf044c93601c4331533d971c5c9331502217ab4e7d"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
