@@ -53,7 +53,7 @@ def _dispatch(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list
         raise layer.error("a masked input is not supported")
     converter = _time_distributed if layer.kind == "TimeDistributed" else CONVERTERS[layer.kind]
     y = converter(net, layer, inputs[0])
-    if y.mask and net.version >= 3 and layer.kind in ("TimeDistributed", "Bidirectional"):
+    if y.mask and net.version >= 3 and layer.kind in ("TimeDistributed", *recurrent.CONVERTERS):
         y = replace(y, mask=UNCERTAIN_MASK)
     return [y]
 

@@ -41,7 +41,7 @@ def _direction(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     """Add one recurrent layer, whose output is in the order of its input."""
     if x.mask == UNCERTAIN_MASK:
         raise layer.error(
-            "a mask that passes through Bidirectional or TimeDistributed is not supported: not "
+            "a mask that passes through a recurrent layer or TimeDistributed is not supported: not "
             "every release of Keras 3 applies it"
         )
     options, (steps, features) = layer.options, x.shape

@@ -56,6 +56,8 @@ def recorded(model: Path) -> tuple[npt.NDArray[Any], npt.NDArray[Any]] | None:
     if not path.exists():
         return None
     with importlib.import_module("h5py").File(path) as file:
+        if "predictions" not in file:
+            return None
         (x,), (y,) = file["inputs"].values(), file["predictions"].values()
         return x[()], flat(y[()])
 

@@ -46,7 +46,8 @@ def sequences(keras: Any) -> Any:
     )
 
 
-def wrappers_pass_masks(keras: Any) -> bool:
+def passes_masks(keras: Any) -> bool:
+    """Return whether recurrent layers pass their mask on, which Keras 3.16 does not."""
     return bool(keras.__version__.startswith("2."))
 
 
@@ -54,17 +55,17 @@ def masked_ids(keras: Any) -> Any:
     nn, ids = keras.layers, keras.Input((6,))
     x = nn.Dropout(0.1)(nn.Embedding(5, 3, mask_zero=True)(ids))
     both = nn.Bidirectional(nn.LSTM(2, return_sequences=True))(x)
-    source = both if wrappers_pass_masks(keras) else x
+    source = both if passes_masks(keras) else x
     back = nn.GRU(2, return_sequences=True, go_backwards=True)(nn.Dense(3)(source))
-    last = nn.Bidirectional(nn.GRU(2))(back)
+    last = nn.Bidirectional(nn.GRU(2))(back if passes_masks(keras) else x)
     return keras.Model(ids, [both, back, last])
 
 
 def masked_steps(keras: Any) -> Any:
     nn, steps = keras.layers, keras.Input((6, 2))
     x = nn.Masking(1.0)(nn.Rescaling(2.0, 1.0)(steps))
-    dense = nn.TimeDistributed(nn.Dense(3)) if wrappers_pass_masks(keras) else nn.Dense(3)
-    x = nn.LSTM(2, return_sequences=True)(dense(x))
+    if passes_masks(keras):
+        x = nn.LSTM(2, return_sequences=True)(nn.TimeDistributed(nn.Dense(3))(x))
     return keras.Model(steps, nn.SimpleRNN(2, return_sequences=True)(nn.BatchNormalization()(x)))
 
 

@@ -124,7 +124,7 @@ def test_a_masked_average_is_refused() -> None:
 
 
 def test_a_mask_that_depends_on_the_release_of_keras_3_is_refused() -> None:
-    with pytest.raises(ModelError, match="a mask that passes through Bidirectional"):
+    with pytest.raises(ModelError, match="a mask that passes through a recurrent"):
         from_keras(read(SAVED / "masked_ids.keras")._replace(version="3.16.0"))
 
 
