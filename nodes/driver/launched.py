@@ -74,7 +74,9 @@ async def train_on_launched_peers(
     peer = Peer(driver_config(recipe, host), new_identity("launcher"), secret, candidate=False)
     async with peer.running(), page.attach(peer):
         bootstrap = BootstrapInfo(secret.hex(), peer.address, remote=recipe.launch.on != "local")
-        supervisor = Supervisor(launcher, peers.job, peers.workers, bootstrap)
+        supervisor = Supervisor(
+            launcher, peers.job, peers.workers, bootstrap, recovery_timeout=cluster.recovery_timeout
+        )
         least = {"min_workers": cluster.worker_count, "min_shards": cluster.shard_count}
         spec = plan.spec(workers=cluster.worker_count, **least)
         if not spec.elastic_microbatches:  # leave a microbatch for each peer that may come

@@ -44,6 +44,8 @@ class Supervisor:
         workers: The names of the peers of which the run needs at least one.
         bootstrap: What the peers need to join.
         report: Called with each message for the user.
+        recovery_timeout: Seconds for which a new leader waits for missing replicas before it
+            declares them lost. After an engine starts a replacement, the run waits that much longer.
 
     Attributes:
         gone: The peers that will not be restarted, each with the error that ended it.
@@ -61,10 +63,12 @@ class Supervisor:
         workers: Collection[str],
         bootstrap: BootstrapInfo,
         report: Callable[[str], None] = echo,
+        recovery_timeout: float = 0.0,
     ) -> None:
         self._launcher, self._job, self._bootstrap = launcher, job, bootstrap
         self._workers = frozenset(workers)
-        self._report = report
+        self._report, self._recovery_timeout = report, recovery_timeout
+        self._recovering_until = -math.inf
         self.gone: dict[str, ParamserverError] = {}
         self.replaced = 0
         self.run_started = False
@@ -148,6 +152,12 @@ class Supervisor:
         self._responding, self._statuses = True, statuses
         for name, status in statuses.items():
             if status.state == "running":
+                if (
+                    name not in self._running_since
+                    and self._crashes[name]
+                    and self._bootstrap.remote
+                ):
+                    self._recovering_until = now + self._recovery_timeout
                 self._running_since.setdefault(name, now)
                 if not self.run_started:
                     self._show_progress(name)
@@ -156,6 +166,8 @@ class Supervisor:
                     self._handle_exit(name, status, now)
                 if self._restart_at.get(name, math.inf) <= now:
                     self._restart(name, now)
+        if now < self._recovering_until:
+            self._progressed = True
         if self._workers <= self.gone.keys():
             raise [*self.gone.values()][-1]
         self._watch_queue(statuses, now)
@@ -178,7 +190,8 @@ class Supervisor:
             return
         reason = failure_reason(output) if code is not None and code > 0 else None
         what = f"{name} {status.describe_exit()}" + (f" ({reason})" if reason else "")
-        if now - self._running_since.pop(name, now) >= MIN_UPTIME:
+        # A peer that cannot reach its driver takes long to fail, but has never worked.
+        if now - self._running_since.pop(name, now) >= MIN_UPTIME and code != NotReady.exit_code:
             self._crashes[name] = 0
         self._schedule_restart(name, what, error, now)
 

@@ -228,7 +228,7 @@ def test_preemption_and_the_time_limit_drain_a_peer(slurm: Slurm, tmp_path: Path
 
 @pytest.mark.long
 def test_restart_waits_for_a_replacement_that_is_queued(slurm: Slurm, tmp_path: Path) -> None:
-    options = ("--cpus=2", "--set=cluster.recovery_timeout=15")
+    options = ("--cpus=2", "--set=cluster.recovery_timeout=25")
     with submit(slurm, tmp_path, *ENDLESS, *options) as running:
         wait_for_training(running)
         blocker = slurm.call("sbatch", "--parsable", "--exclusive", "--wrap=sleep infinity")

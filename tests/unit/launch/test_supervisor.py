@@ -35,7 +35,7 @@ class ScriptedLauncher:
         config = LaunchConfig.model_validate({"on": on, "queue_timeout": 100.0})
         job = Job("run", commands, min_peers, config, directory)
         bootstrap = BootstrapInfo("00", "host:1", remote=on != "local")
-        self.supervisor = Supervisor(self, job, commands, bootstrap, self.reports.append)
+        self.supervisor = Supervisor(self, job, commands, bootstrap, self.reports.append, 60.0)
 
     def connect(self) -> str:
         return "host"
@@ -181,6 +181,25 @@ def test_restarted_attempt_waits_in_the_queue_for_its_peers(tmp_path: Path) -> N
         supervisor.needed = needed
         supervisor.poll(0)
         assert supervisor.check() is waits
+
+
+def test_replacement_gets_time_to_declare_the_slices_lost(tmp_path: Path) -> None:
+    launcher, supervisor = training(tmp_path, "slurm")
+    supervisor.needed = 1, 1
+    launcher.statuses["peer-1"] = exited(None)
+    for second, waits in ((0, False), (1, True), (60, True), (62, False)):
+        supervisor.poll(second)
+        assert supervisor.check() is waits
+
+
+def test_replacement_that_slowly_fails_to_join_is_given_up(tmp_path: Path) -> None:
+    launcher, supervisor = training(tmp_path, "slurm")
+    for death in range(MAX_CRASHES):
+        for second in (0, 1):
+            supervisor.poll(100 * death + second)
+        launcher.statuses["peer-1"] = exited(NotReady.exit_code)
+        supervisor.poll(100 * death + 2 * MIN_UPTIME)
+    assert [*supervisor.gone] == ["peer-1"]
 
 
 def test_spare_worker_does_not_stand_in_for_a_queued_shard(tmp_path: Path) -> None:
