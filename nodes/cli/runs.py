@@ -9,7 +9,7 @@ import re
 import shlex
 import time
 from pathlib import Path
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, get_args
 
 import typer
 from pydantic import BaseModel, ConfigDict
@@ -21,6 +21,7 @@ from paramserver.base.files import open_file
 from paramserver.base.wording import echo, format_columns, pluralize
 from paramserver.checkpoint.files import CHECKPOINTS_DIR
 from paramserver.config.documents import MAX_DOCUMENT_BYTES, Key, leaves, read_document
+from paramserver.config.launch import EngineName
 from paramserver.errors import ConfigurationError, UserError
 from paramserver.training.driver.directory import LOCK_FILE, RUNS, is_locked
 from paramserver.training.events.event_log import EVENTS_FILE
@@ -31,6 +32,7 @@ RUN_FILES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)
 TAIL_BYTES = 64 << 10
 """Bytes read from the end of an event log to find the last event."""
 AUTH_KEY = tuple(AUTH_FILE.split("."))
+REMOTE_ENGINES = tuple(name for name in get_args(EngineName) if name != "local")
 RUN_NAME = re.compile(r"(.+)-\d{8}-\d{6}-[0-9a-f]+")
 """Matches a generated run name; group 1 is the recipe name."""
 
@@ -121,6 +123,8 @@ def _row(path: Path) -> Row:
         AUTH_KEY
     ):  # credentials are never taken from a checkpoint
         command += f" --set {AUTH_FILE}=FILE"
+    if command is not None and (engine := recipe.get(("launch", "on"))) in REMOTE_ENGINES:
+        command += f" --on {engine}  # and your options for {engine}"
     if not running and outcome.status != "done" and _mtime(path / JOURNAL_FILE):
         command = f"paramserver search --resume {shlex.quote(str(path))}"
     return Row(when, cells, command)

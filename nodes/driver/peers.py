@@ -40,14 +40,30 @@ def count_flags(key: str, value: object) -> dict[str, object]:
     return {f"cluster.{key}": int(match[1]), **most}
 
 
+def count_options(cluster: ClusterConfig, most: int | None) -> tuple[str, ...]:
+    """Return the command-line options for the number of peers; ``most`` is ``launch.max_peers``."""
+    count = f"{cluster.worker_count}:{most}" if most else str(cluster.worker_count)
+    if cluster.dedicated:
+        return "--workers", count, "--shards", str(cluster.shard_count)
+    return "--peers", count
+
+
 def launch_options(config: LaunchConfig) -> tuple[str, ...]:
-    """Return the command-line options for the keys of ``config`` that differ from the defaults."""
-    values = config.model_dump(mode="json", exclude_defaults=True)
-    options = ["--on", values.pop("on")] if "on" in values else []
+    """Return the command-line options for the keys of ``config`` that differ from the defaults.
+
+    ``max_peers`` is left to `count_options`.
+    """
+    values = config.model_dump(mode="json", exclude_defaults=True, exclude={"max_peers"})
+    if (size := config.memory) and not size % (1 << 20):
+        values["memory"] = f"{size >> 20}M" if size % (1 << 30) else f"{size >> 30}G"
+    options = []
+    for key in ("on", "cpus", "gpus", "memory"):
+        if key in values:
+            options += [f"--{key}", str(values.pop(key)).removesuffix(".0")]
     for section, value in values.items():
         inner = value.items() if isinstance(value, dict) else [(None, value)]
-        for key, setting in inner:
-            name = f"launch.{section}.{key}" if key is not None else f"launch.{section}"
+        for inner_key, setting in inner:
+            name = f"launch.{section}.{inner_key}" if inner_key else f"launch.{section}"
             text = setting if isinstance(setting, str) else toml_value(setting)
             options += ["--set", f"{name}={text}"]
     return tuple(options)
@@ -155,6 +171,16 @@ def plan_peers(recipe: Recipe, run: str, directory: Path, slot: int = 0) -> Peer
         commands[name] = Command("nodes", options, environment(threads), pinned, launch.gpus)
     job = Job(run, commands, cluster.worker_count + shards, launch, directory, cluster.advertise)
     return Peers(job, frozenset(workers))
+
+
+def check_reserved_gpus(recipe: Recipe) -> list[str]:
+    """Return a warning if the workers on an engine select a GPU that was not requested.
+
+    It is no error, because an option of ``sbatch`` or a pod template may reserve one.
+    """
+    if recipe.launch.on == "local" or recipe.launch.gpus or recipe.device.select != "gpu":
+        return []
+    return [f"warning: --device gpu reserves no GPU on {recipe.launch.on}: add --gpus 1"]
 
 
 def _selection(recipe: Recipe) -> str:

@@ -13,9 +13,15 @@ from typing import TYPE_CHECKING
 from nodes.data import Dataset, load_dataset
 from nodes.data.remote.shared_cache import SharedCache
 from nodes.data.schema import Schema
-from nodes.driver.peers import Peers, peer_config, plan_peers, with_peer_per_gpu
+from nodes.driver.peers import (
+    Peers,
+    check_reserved_gpus,
+    peer_config,
+    plan_peers,
+    with_peer_per_gpu,
+)
 from nodes.driver.remote_run import RemoteOutput
-from nodes.driver.resume import changes, resume_plan
+from nodes.driver.resume import changes, engine_note, resume_plan
 from nodes.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.driver.solving.checks import check_solver
 from nodes.driver.task import RecipeTask
@@ -239,7 +245,7 @@ class TrainingSession:
                 )
         solves = recipe.train.solver is not None  # a solver's batch size is only an upper bound
         notes = check_data(dataset, recipe.train.batch_size if not solves else dataset.examples)
-        notes += check_schedule(recipe.train, dataset.examples)
+        notes += check_schedule(recipe.train, dataset.examples) + check_reserved_gpus(recipe)
         solver_notes = check_solver(recipe, model, dataset) if solves else []
         notes += solver_notes if checkpoint is None else []  # the stored recipe has every key
         plan = task.plan(result.run, self._join)
@@ -251,6 +257,7 @@ class TrainingSession:
             plan = resume_plan(checkpoint, plan, self.directory)
             changed = changes(checkpoint, recipe)
             notes += [f"changed in this attempt: {changed}"] if changed else []
+            notes += engine_note(checkpoint) if local else []
         if info is not None:
             result.device = info.label
             echo(f"device: {info}")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from nodes.data import Dataset
 from nodes.data.blocks.serving import BlockFiles
 from nodes.data.images.augmentation import with_augmentation
-from nodes.driver.peers import launch_options
+from nodes.driver.peers import count_options, launch_options
 from nodes.driver.sanity_checks import MAX_PROBED_PARAMETERS, sample_loss, untrained_loss
 from nodes.errors import DataError, ModelError
 from nodes.inference.baseline import find_warnings
@@ -75,7 +75,10 @@ class RecipeTask:
         options = ("--join", join) if join is not None else tuple[str, ...]()
         if (auth_file := self.recipe.cluster.zookeeper.auth_file) is not None:
             options += ("--set", f"{AUTH_FILE}={auth_file}")
-        options += launch_options(self.recipe.launch)
+        cluster, launch = self.recipe.cluster, self.recipe.launch
+        options += launch_options(launch)
+        if launch.max_peers and join is None and cluster.zookeeper.address is None:
+            options += count_options(cluster, launch.max_peers)  # a checkpoint has only the minimum
         checkpoint = self.recipe.checkpoint
         return Plan(self, run, checkpoint.every, checkpoint.keep, cluster_options=options)
 

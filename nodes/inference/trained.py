@@ -65,9 +65,10 @@ def load(path: str | Path) -> TrainedModel:
         return _download(file if file.key.endswith(".safetensors") else file / MODEL_FILE)
     if file.is_dir():
         if not (file / MODEL_FILE).is_file():
+            other = min(file.glob("*.safetensors"), default=None)  # a search has only its best
             raise ModelError(
                 f"{file}: contains no {MODEL_FILE}: pass the directory of a finished run or a "
-                "checkpoint, or a .safetensors file"
+                "checkpoint, or a .safetensors file" + (f", such as {other}" if other else "")
             )
         file = file / MODEL_FILE
     elif file.suffix and infer_source(file) is not None and file.is_file():

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodes.driver.peers import launch_options, with_peer_per_gpu
+from nodes.driver.peers import count_options, launch_options, with_peer_per_gpu
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import parse_path
@@ -229,11 +229,9 @@ class SearchSession:
         trials = ranked(self._journal.trials.values(), maximize=variants.maximize)
         result.trials = list(map(row_of, trials))
         if self._ended < settings.trials:
-            count = recipe.cluster.workers or recipe.cluster.peers
-            option = "--workers" if recipe.cluster.dedicated else "--peers"
-            shards = ("--shards", str(recipe.cluster.shards)) if recipe.cluster.dedicated else ()
+            counts = count_options(recipe.cluster, recipe.launch.max_peers)
             words = ["paramserver", "search", "--resume", str(self.directory)]
-            words += ["--parallel", str(self._parallel), option, str(count), *shards]
+            words += ["--parallel", str(self._parallel), *counts]
             result.resume = shlex.join([*words, *launch_options(recipe.launch)])
         try:
             if trials:

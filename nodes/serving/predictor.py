@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from nodes.data.pipeline.values import Report
+from nodes.data.readers.tabular.parsing import SKIP_ADVICE
 from nodes.data.tables.model_inputs import load_pipeline
 from nodes.errors import DataError, ModelError
 from nodes.inference.inputs import MAX_BATCH_VALUES
@@ -131,8 +132,8 @@ class Predictor:
             data = self._select_columns(rows)
             with suppress_echo():
                 outputs = self._trained.compute_outputs(data, self._forward)
-        except UserError as error:
-            return error
+        except UserError as error:  # a client cannot change the recipe
+            return DataError(str(error).removesuffix(f": fix it, or {SKIP_ADVICE}"))
         return self._format(self._trained.postprocess(outputs))
 
     def _select_columns(self, rows: Rows) -> Rows:

@@ -246,8 +246,11 @@ class Supervisor:
             )
         if now >= self._notice_at:
             self._notice_at = now + NOTICE_INTERVAL
+            least = self._job.min_peers
+            elastic = not self.run_started and least < len(self._job.commands)
             self._report(
                 f"waiting for {self.waits_for}; {len(running)} running after {waited:.0f} s"
+                + (f", and the run starts with {least}" if elastic else "")
             )
 
     def _save_logs(self, name: str) -> str:

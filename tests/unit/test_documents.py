@@ -13,6 +13,7 @@ from paramserver.config.sections import PeerConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
+FILE_SUFFIXES = (".py", ".safetensors", ".npz", ".parquet")
 
 
 def anchors(document: Path) -> set[str]:
@@ -63,7 +64,7 @@ def test_configuration_keys_exist() -> None:
         for key in re.findall(
             r"`(?:--set )?([a-z_]+(?:\.[a-z_]+)+)(?: = [^`]*|=[^`]*)?`", document.read_text()
         )
-        if key.partition(".")[0] in sections and not key.endswith((".py", ".safetensors"))
+        if key.partition(".")[0] in sections and not key.endswith(FILE_SUFFIXES)
     }
     assert len(named) > 40
     assert [

@@ -30,6 +30,14 @@ def listed(capsys: pytest.CaptureFixture[str], folder: Path) -> list[list[str]]:
     return [[cell.strip() for cell in line.split("  ") if cell.strip()] for line in lines]
 
 
+def test_resume_command_names_the_engine(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    write(tmp_path / "one", 0)
+    (tmp_path / "one/recipe.toml").write_text('launch.on = "slurm"\n')
+    assert listed(capsys, tmp_path)[1][0].endswith("one --on slurm")
+
+
 def test_runs_are_listed_by_time_with_status(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

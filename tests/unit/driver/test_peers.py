@@ -11,6 +11,7 @@ import pytest
 from nodes.driver import peers
 from nodes.driver.launched import driver_config
 from nodes.driver.peers import (
+    check_reserved_gpus,
     count_flags,
     launch_options,
     max_local_peers,
@@ -23,6 +24,7 @@ from paramserver.errors import ConfigurationError, NotReady, UserError
 from paramserver.launch.children import partition_cores
 from paramserver.launch.engines import create_launcher
 from paramserver_kernels.engine.device_info import DeviceInfo
+from tests.harness.cluster import plan_of
 
 
 def test_peer_limit_depends_on_cores_and_memory() -> None:
@@ -63,6 +65,13 @@ def test_engine_peer_uses_a_gpu_only_if_it_reserved_one(
     sets: list[str], device: str, tmp_path: Path
 ) -> None:
     assert devices(digits("launch.on=ray", *sets), tmp_path) == [device] * 2
+
+
+def test_gpu_that_is_selected_but_not_reserved_gets_a_warning() -> None:
+    (warning,) = check_reserved_gpus(digits("device.select=gpu", "launch.on=slurm"))
+    assert warning.endswith("add --gpus 1")
+    assert not check_reserved_gpus(digits("device.select=gpu", "launch.on=slurm", "launch.gpus=1"))
+    assert not check_reserved_gpus(digits("device.select=gpu"))
 
 
 def test_range_requests_the_maximum_and_needs_the_minimum(tmp_path: Path) -> None:
@@ -106,11 +115,22 @@ def test_memory_units_are_binary(text: str, size: int) -> None:
 
 
 def test_resume_options_reproduce_the_launch_settings() -> None:
-    recipe = digits("launch.on=slurm", "launch.memory=4G", "launch.slurm.partition=7")
-    on, engine, *options = launch_options(recipe.launch)
-    assert (on, set(options[::2])) == ("--on", {"--set"})
-    assert digits(f"launch.on={engine}", *options[1::2]).launch == recipe.launch
+    sets = ("on=slurm", "cpus=4", "gpus=1", "memory=1.5G", "slurm.partition=7")
+    recipe = digits(*(f"launch.{one}" for one in sets))
+    options = launch_options(recipe.launch)
+    assert " ".join(options) == (
+        "--on slurm --cpus 4 --gpus 1 --memory 1536M --set launch.slurm.partition=7"
+    )
     assert launch_options(digits().launch) == ()
+
+
+@pytest.mark.parametrize(
+    ("key", "count", "options"),
+    [("peers", "1:3", "--peers 1:3"), ("workers", "2:4", "--workers 2:4 --shards 1")],
+)
+def test_resume_options_repeat_a_range(key: str, count: str, options: str) -> None:
+    recipe = load_recipe("digits", flags=count_flags(key, count), environ={}).config
+    assert " ".join(plan_of(recipe).cluster_options) == options
 
 
 def test_engine_does_not_change_the_model_file() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from nodes.driver.resume import changes, recipe_of
+from nodes.driver.resume import changes, engine_note, recipe_of
 from nodes.recipe.loading import load_recipe
 from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.training.driver.plan import Plan
@@ -60,6 +60,15 @@ def test_local_peers_override_stored_zookeeper() -> None:
     given.spec.recipe["cluster"]["zookeeper"] = {"address": "zoo:2181"}
     assert recipe_of(given, [], {}).cluster.zookeeper.address == "zoo:2181"
     assert recipe_of(given, [], {"cluster.peers": 2}).cluster.zookeeper.address is None
+
+
+def test_engine_is_not_taken_from_a_checkpoint_but_named() -> None:
+    given = stored()
+    assert engine_note(given) == []
+    given.spec.recipe["launch"]["on"] = "slurm"
+    assert recipe_of(given, [], {}).launch.on == "local"
+    (note,) = engine_note(given)
+    assert "add --on slurm" in note
 
 
 def test_credentials_are_not_taken_from_a_checkpoint() -> None:

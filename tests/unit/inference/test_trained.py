@@ -313,6 +313,10 @@ def test_output_overflow_is_an_error(tmp_path: Path) -> None:
 
 
 def test_directory_without_a_model_error(tmp_path: Path) -> None:
+    (tmp_path / "search").mkdir()
+    (tmp_path / "search/best.safetensors").touch()
+    with pytest.raises(ModelError, match=r"such as .*search/best\.safetensors$"):
+        nodes.load(tmp_path / "search")
     with pytest.raises(ModelError, match=r"contains no model\.safetensors: pass the directory"):
         nodes.load(tmp_path)
 

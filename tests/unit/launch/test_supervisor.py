@@ -166,6 +166,15 @@ def test_queue_is_shown_and_bounded(tmp_path: Path) -> None:
         launcher.supervisor.poll(101)
 
 
+def test_queue_of_a_range_names_the_minimum(tmp_path: Path) -> None:
+    launcher = ScriptedLauncher(tmp_path, "slurm", min_peers=1)
+    launcher.statuses = dict.fromkeys(launcher.statuses, QUEUED)
+    for second in (0, 2):
+        launcher.supervisor.poll(second)
+    (report,) = launcher.reports
+    assert report.endswith("2 peers (Resources); 0 running after 2 s, and the run starts with 1")
+
+
 def test_peers_beyond_the_minimum_may_stay_queued(tmp_path: Path) -> None:
     launcher = ScriptedLauncher(tmp_path, "slurm", min_peers=1)
     launcher.statuses["peer-1"] = QUEUED

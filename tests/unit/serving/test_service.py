@@ -130,6 +130,7 @@ async def test_bad_requests_get_one_line(
         ]:
             actual, answer = await post(client, body)
             assert (actual, text in answer["error"]) == (status, True), answer
+            assert "on_error" not in answer["error"]
         assert (await post(client, ROW, headers={"Host": "evil.example"}))[0] == 403
         assert (await client.get("/predict")).status == 405
         assert (await post(client, ROW))[0] == 200
