@@ -18,6 +18,7 @@ from nodes.models.graph import INPUT_VERTEX, feature_indices
 from nodes.models.layers.dense import Dense
 from nodes.models.layers.merging import Slice
 from nodes.models.layers.sequences import Embedding
+from nodes.models.layers.wrappers import unwrap
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
 from paramserver.base.files import regular_file_size
@@ -115,6 +116,11 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
     if axes and (new := [repr(name) for name in classes if name not in known]):
         noun = "characters" if model.positions > 1 else "classes"
         text += f"; new {noun}: {join_first(new, MAX_LISTED_NAMES)}"
+    if not axes and any(known.get(name, index) != index for index, name in enumerate(classes)):
+        text += (
+            "; the classes are in another order than in that file, and are matched by position, "
+            "because the output layer is not dense"
+        )
     if unscaled := _rescale(model, weights, names, old, schema.transform):
         text += (
             f"; features are scaled differently than in that file for {_format_layers(unscaled)}: "
@@ -172,7 +178,7 @@ def _class_axes(model: Model) -> dict[str, int]:
     """Return the axis that is indexed by class, for each tensor that has one."""
     axes: dict[str, int] = {}
     for index, vertex in enumerate(model.vertices):
-        tensors, layer = model.vertex_tensors[index], vertex.layer
+        tensors, layer = model.vertex_tensors[index], unwrap(vertex.layer)
         if isinstance(layer, Dense) and index in model.output_vertices:
             axes |= {tensor.name: len(tensor.shape) - 1 for tensor in tensors}
         elif isinstance(layer, Embedding) and model.positions > 1:

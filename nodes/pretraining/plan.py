@@ -12,8 +12,9 @@ from nodes.errors import ModelError
 from nodes.models import Model, ModelConfig
 from nodes.models.graph import INPUT_VERTEX, Vertex
 from nodes.models.layers.dense import Dense
-from nodes.models.layers.elementwise import Gelu
+from nodes.models.layers.elementwise import Gelu, Nonlinear, Softmax
 from nodes.models.layers.interface import Weight
+from nodes.models.layers.wrappers import WithoutWeights
 from nodes.models.model import TensorSpec
 from nodes.pretraining.config import Method, PretrainConfig, UnitType
 from paramserver.base.arrays import Floats
@@ -122,7 +123,7 @@ class Pretraining:
             return
         dense = _dense_layers(self.model)
         pretrained = _pretrained_layers(self.model, dense, unroll=pretrain.unroll)
-        _check_layers(self.model, pretrained)
+        _check_layers(self.model, pretrained, dense if pretrain.unroll else pretrained)
         frozen = [
             self.model.vertices[index].name
             for index in pretrained
@@ -228,9 +229,10 @@ def _merge_spans(tensors: Iterable[TensorSpec]) -> tuple[tuple[int, int], ...]:
 
 def _dense_layers(model: Model) -> list[int]:
     """Return the vertex indices of the dense layers that are not time-distributed."""
+    layers = (one.layer if isinstance(one, WithoutWeights) else one for one in model.layers)
     return [
         index
-        for index, layer in enumerate(model.layers)
+        for index, layer in enumerate(layers)
         if isinstance(layer, Dense) and layer.steps is None
     ]
 
@@ -257,21 +259,27 @@ def _pretrained_layers(model: Model, dense: Sequence[int], *, unroll: bool) -> l
     return list(dense[:half])
 
 
-def _check_layers(model: Model, pretrained: Sequence[int]) -> None:
-    """Raise ModelError if there are too many layers to pretrain, or one has an unsupported key."""
+def _check_layers(model: Model, pretrained: Sequence[int], biased: Sequence[int]) -> None:
+    """Raise ModelError if there are too many layers to pretrain, or one has an unsupported key.
+
+    The vertices `biased` are those whose bias pretraining uses.
+    """
     if len(pretrained) > MAX_LAYERS:
         raise ModelError(f"pretrain: {len(pretrained)} layers exceed the limit of {MAX_LAYERS}")
-    gelu_inputs = {
-        source.vertex
+    for vertex in (model.vertices[index] for index in biased):
+        if isinstance(vertex.layer, WithoutWeights):
+            raise ModelError(f"pretrain: layer {vertex.name} needs a bias: remove bias = false")
+    unfused = {
+        source.vertex: vertex.name.rpartition(".")[2]
         for vertex in model.vertices
-        if isinstance(vertex.layer, Gelu)
+        if isinstance(vertex.layer, Gelu | Nonlinear | Softmax)
         for source in vertex.sources
     }
     for index in pretrained:
         vertex = model.vertices[index]
         has_max_norm = isinstance(vertex.layer, Dense) and vertex.layer.max_norm is not None
-        if index in gelu_inputs or has_max_norm:
-            key = "max_norm" if has_max_norm else 'activation = "gelu"'
+        if index in unfused or has_max_norm:
+            key = "max_norm" if has_max_norm else f'activation = "{unfused[index]}"'
             raise ModelError(f"pretrain: layer {vertex.name} has {key}, which is not supported")
 
 

@@ -95,7 +95,7 @@ def parse(entry: Any, version: int) -> KerasLayer:
     """Parse a serialized layer or model, without its weights."""
     kind, config = str(entry["class_name"]), entry["config"]
     options: dict[str, Any] = {"layers": config} if isinstance(config, list) else dict(config)
-    module = str(entry.get("module") or "keras")
+    module = str(entry.get("module", "keras") or "__main__")  # a script's or a notebook's is null
     if module.partition(".")[0] not in ("keras", "tf_keras"):  # even if it has a built-in's name
         kind = f"{module}.{kind}"
     kind = _CLASS_ALIASES.get(kind, kind)
@@ -118,6 +118,8 @@ def parse(entry: Any, version: int) -> KerasLayer:
         inner = options.pop("layer")
         layer.layers.append(parse(inner, version))
         if kind == "Bidirectional":
+            if layer.layers[0].layers:  # each level of nesting would double the work
+                raise layer.error(f"is not supported around a {layer.layers[0].kind}")
             backward = options.pop("backward_layer", None)
             layer.layers.append(parse(backward or inner, version))
             if not backward:

@@ -80,8 +80,8 @@ def _convert(
     assign_weights(keras, file)
     inputs = _inputs(net, keras, input_shapes)
     results = convert(net, keras, inputs)
-    names = [ref.layer for ref in references(keras.options.get("output_layers", []))]
-    losses = [keras_loss(file.training, name, i) for i, name in enumerate(names or [""])]
+    names = _output_names(keras)
+    losses = [keras_loss(file.training, names, index) for index in range(len(names))]
     net.scope = "output"
     outputs = [
         add_output(net, y, loss, alone=len(results) == 1)
@@ -110,6 +110,15 @@ def _convert(
     model = Model(recipe.model, shape, width)
     schema = Schema(recipe.data.task, shape, width, tuple(class_names))
     return Imported(model, schema, _pack(model, net), document, list(dict.fromkeys(net.notes)))
+
+
+def _output_names(keras: KerasLayer) -> list[str]:
+    """Return the names by which `compile` refers to the outputs: their keys, or their layers'."""
+    outputs = keras.options.get("output_layers", [])
+    layers = [ref.layer for ref in references(outputs)]
+    if isinstance(outputs, dict) and "class_name" not in outputs and len(outputs) == len(layers):
+        return sorted(outputs)
+    return layers or [""]
 
 
 def _inputs(net: Network, keras: KerasLayer, given: Sequence[Shape]) -> list[Tensor]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -45,12 +46,13 @@ class Output:
     loss: Loss
 
 
-def keras_loss(training: Any, name: str, index: int) -> KerasLoss:
-    """Return the loss of the output `name`, which is number `index`."""
+def keras_loss(training: Any, names: Sequence[str], index: int) -> KerasLoss:
+    """Return the loss of output number `index`; `names` are the outputs' keys in `compile`."""
 
     def select(value: Any) -> Any:
         if isinstance(value, dict) and "class_name" not in value:
-            return value.get(name, next(iter(value.values())) if len(value) == 1 else None)
+            is_alone = len(value) == len(names) == 1
+            return next(iter(value.values())) if is_alone else value.get(names[index])
         return value[index] if isinstance(value, list) else value
 
     loss, weight = (select((training or {}).get(key)) for key in ("loss", "loss_weights"))
@@ -94,6 +96,7 @@ def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> Out
         net.notes.append(f"{reason}: the recipe trains with {loss}")
     ignored = [key for key in ("label_smoothing", "ignore_class") if given.options.get(key)]
     ignored += ["the reduction sum"] * (given.options.get("reduction") == "sum")
+    ignored += [f"its weight {given.weight:g}"] * (alone and given.weight != 1)
     ignored += ["the mask"] * bool(y.mask)
     if ignored:
         net.notes.append(f"the loss ignores {', '.join(ignored)}")

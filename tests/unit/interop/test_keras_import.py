@@ -87,12 +87,35 @@ def test_models_by_other_people_match(data_dir: Path) -> None:
 def test_everything_unsupported_is_listed_at_once() -> None:
     custom = layer("Dense", "mine", units=1) | {"module": "my_package"}
     layers = layer("Lambda"), layer("GRU", stateful=True, novel=1), layer("Conv3D"), custom
+    notebooks = layer("ReLU") | {"module": None}
     with pytest.raises(ModelError) as caught:
-        from_keras(sequential([3], *layers))
+        from_keras(sequential([3], *layers, notebooks))
     assert str(caught.value) == (
         "not supported: Lambda, whose code is never run (in lambda); GRU with stateful=true (in gru);"
-        " GRU with novel=1 (in gru); Conv3D (in conv3d); my_package.Dense (in mine)"
+        " GRU with novel=1 (in gru); Conv3D (in conv3d); my_package.Dense (in mine);"
+        " __main__.ReLU (in relu)"
     )
+
+
+def test_nested_bidirectional_layers_are_refused_at_once() -> None:
+    nested = layer("GRU")
+    for _ in range(60):
+        nested = layer("Bidirectional", layer=nested)
+    with pytest.raises(ModelError, match="not supported around a Bidirectional"):
+        from_keras(sequential([3, 2], nested))
+
+
+@pytest.mark.parametrize(
+    ("outputs", "key"),
+    [([["a", 0, 0], ["b", 0, 0]], "b"), ({"second": ["b", 0, 0], "first": ["a", 0, 0]}, "second")],
+)
+def test_a_loss_weight_applies_only_to_the_output_that_it_names(outputs: Any, key: str) -> None:
+    layers = [layer("InputLayer", "x", batch_input_shape=[None, 2])]
+    layers += [layer("ReLU", name) | {"inbound_nodes": [[["x", 0, 0]]]} for name in "ab"]
+    model = layer("Model", layers=layers, input_layers=[["x", 0, 0]], output_layers=outputs)
+    training = {"loss": "mse", "loss_weights": {key: 0.25}}
+    imported = from_keras(KerasFile("2.2.4", False, False, model, training, []))
+    assert [head.weight for head in imported.model.heads] == [1, 0.25]
 
 
 def test_a_shared_layer_is_refused() -> None:
@@ -184,7 +207,8 @@ def test_training_data_reaches_the_model_unchanged(tmp_path: Path) -> None:
     path, names = write_h5(tmp_path / "model.h5", classifier()), ("owl", "cat", "dog")
     trained = paramserver.import_keras(path, tmp_path / "out", class_names=names)
     assert trained.class_names == names
-    x, y = RNG.integers(0, 256, (6, 4, 5, 3)).astype(np.uint8), ["cat", "owl"] * 3
+    x = np.random.default_rng(0).integers(0, 256, (6, 4, 5, 3)).astype(np.uint8)
+    y = ["cat", "owl"] * 3
     np.savez(tmp_path / "last.npz", x=x, y=y)
     np.savez(tmp_path / "first.npz", x=np.moveaxis(x, 3, 1), y=y)
     rows = [",".join(map(str, [*row.ravel(), label])) for row, label in zip(x, y, strict=True)]

@@ -89,3 +89,14 @@ def test_characters_are_matched_by_name(tmp_path: Path, vocabulary: str) -> None
     np.testing.assert_allclose(logits(new, weights, vocabulary), logits(old, trained, "abcd"))
     assert "randomly initialized: none" in message
     assert message.endswith("new characters: '!'") == ("!" in vocabulary)
+
+
+@pytest.mark.parametrize("is_dense", [True, False])
+def test_reordered_classes_are_matched_or_reported(tmp_path: Path, is_dense: bool) -> None:
+    layers = [{"bias": False}] if is_dense else [{"units": 2}, {"type": "scale", "factor": 1.0}]
+    model = Model(ModelConfig.model_validate({"layers": layers}), (3,), 2)
+    path, saved, weights = tmp_path / "old", model.initial_weights(1), model.initial_weights(2)
+    write_model(path, saved, model, Schema("classification", (3,), 2, ("a", "b")), "{}")
+    line = warm_start(model, path, weights, Schema("classification", (3,), 2, ("b", "a")))
+    assert ("matched by position" in line) != is_dense
+    np.testing.assert_array_equal(weights, saved.reshape(3, 2)[:, ::-1].flat if is_dense else saved)

@@ -98,6 +98,8 @@ def test_unrolled_decoder_starts_as_transposed_encoder() -> None:
     ("layers", "keys", "text"),
     [
         ([{}], {}, "pretrain: the model has no hidden dense layer"),
+        ([{"units": 3, "activation": "silu"}, {}], {}, 'layer 0 has activation = "silu"'),
+        ([{"units": 3, "bias": False}, {"units": 3}, {}], {}, "layer 0 needs a bias"),
         ([{"units": 3}, {}], {"epochs": [1, 2]}, "pretrain.epochs: has 2 values for 1 layers"),
         ([{"units": 3}, {}], {"visible": "continuous"}, '"continuous" units expect values in'),
         (
