@@ -93,16 +93,16 @@ def predict(
             metavar="DATA", help="Table (.csv, .jsonl, .parquet), .npz, .npy or images."
         ),
     ] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option("--output", "-o", help="Output file (.csv or .npy). Default: CSV on stdout."),
+    ] = None,
     listen: Annotated[
         str | None,
         typer.Option(
             metavar="[HOST:]PORT",
             help="Serve predictions over HTTP instead. Default host: loopback.",
         ),
-    ] = None,
-    output: Annotated[
-        Path | None,
-        typer.Option("--output", "-o", help="Output file (.csv or .npy). Default: CSV on stdout."),
     ] = None,
     label: Label = None,
     header: Header = None,

@@ -44,6 +44,11 @@ UNSUPPORTED_SUFFIXES = {
     **dict.fromkeys((".xlsx", ".xlsm", ".xls"), "an Excel workbook: save it as CSV"),
     ".ods": "a spreadsheet: save it as CSV",
     ".zip": "a zip archive: extract it",
+    ".keras": "a Keras model: convert it with `paramserver import`",
+    **dict.fromkeys(
+        (".h5", ".hdf5"),
+        "an HDF5 file: convert a Keras model with `paramserver import`, or save arrays as .npz",
+    ),
 }
 """Suffixes of unsupported data formats, each with a description and advice for the user."""
 COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz")

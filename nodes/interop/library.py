@@ -47,14 +47,19 @@ def import_keras(
         ModelError: The file is corrupt or unsafe, or the model is not supported. The message lists
             all unsupported layers and options.
         NotReady: The extra ``keras`` is not installed, or the files cannot be written.
-        UserError: ``output`` already holds a model or a recipe.
+        UserError: ``output`` already holds a model or a recipe, or an argument has the wrong type.
     """
     path, directory = parse_path(model), parse_path(output)
     weights_file, recipe_file = directory / MODEL_FILE, directory / RECIPE_FILE
     for file in (weights_file, recipe_file):
         if file.exists():
             raise UserError(f"{file} already exists: remove it, or choose another directory")
-    shapes = [tuple(map(int, shape)) for shape in input_shapes]
+    if isinstance(class_names, str):
+        raise UserError('class_names: expected a list, such as ["cat", "dog"]')
+    try:
+        shapes = [tuple(map(int, shape)) for shape in input_shapes]
+    except (TypeError, ValueError):
+        raise UserError("input_shapes: expected one shape per input, such as [(100, 8)]") from None
     try:
         imported = from_keras(read_isolated(path), shapes, list(class_names))
     except ModelError as error:

@@ -228,6 +228,8 @@ def read_model(path: Path) -> SavedModel:
     except OSError as error:
         raise ModelError(f"{path}: cannot be read: {error.strerror or error}") from None
     except SafetensorError as error:
+        if path.suffix.lower() in (".keras", ".h5", ".hdf5"):
+            raise ModelError(f"{path}: convert a Keras model with `paramserver import`") from None
         raise ModelError(f"{path}: corrupt, or not a safetensors file: {error}") from None
 
 

@@ -112,6 +112,7 @@ def _validate_arrays(data: object) -> dict[str, npt.NDArray[Any]]:
             "data: expected (x, y), (x, y, x_test, y_test) or a Dataset, "
             f"not {type(data).__name__}"
             + (f" of {len(data)}" if isinstance(data, list | tuple) else "")
+            + (": pass a file as data__path=" if isinstance(data, str | Path) else "")
         )
     return {name: to_array(given, name) for name, given in zip(ARRAY_NAMES, data, strict=False)}
 

@@ -110,7 +110,8 @@ class ModelInputs:
     ) -> None:
         known = schema.table or _unnamed_numbers(schema.features)
         self._names, found = match_columns(table, known, label)
-        self._known = [column.name for column in known.columns]
+        # Only a pipeline needs the training names; without one, errors show the table's own.
+        self._known = [column.name for column in known.columns] if schema.table else self._names
         if labeled and found is None:
             name = f" {known.label!r}" if known.named and label is None else ""
             raise DataError(f"{table.name}: has no label column{name}, which evaluation requires")

@@ -155,6 +155,11 @@ def _match_positions(
     elif len(matched) < len(layout):
         used = join_first(matched)
         echo(f"{table.name}: using columns {used} of {len(table.names)}, as in training")
+    elif table.named and found is not None:  # the extra column may instead be an ID in front
+        echo(
+            f"{table.name}: the model has no column names; taking {list_names(matched)} as its "
+            f"features and {found!r} as the label"
+        )
     return matched, found
 
 

@@ -197,6 +197,8 @@ class _TrainingTable:
             )
         except DataError as error:
             raise DataError(f"{self.table.name}: {error}") from None
+        if config.example_shape and not config.pipeline and not (base and base.table):
+            _require_numbers(self.table.name, pipeline)
         notes = list(pipeline.notes)
         if base is not None and base.table is not None:
             steps = {name: first_step(name, config.pipeline) for name in sample.column_names}
@@ -293,6 +295,17 @@ class _TrainingTable:
         config = self.config
         test, validation = config.test_path is None, config.validation_path is None
         return Splitter(self.name, config, self.counts, test=test, validation=validation)
+
+
+def _require_numbers(table: str, pipeline: FittedPipeline) -> None:
+    """Raise `DataError` if a column would get an encoding that a pretrained model has never seen."""
+    for column in pipeline.inputs:
+        if column.kind in ("category", "text", "tokens", "date"):
+            raise DataError(
+                f"{table}: column {column.name!r} has the type {column.kind}, but the model expects "
+                "numbers: encode it as the model was trained, add it to data.drop, or, if it has "
+                'numeric IDs, add a step { type = "cast", to = "number" } for it to data.pipeline'
+            )
 
 
 def _find_classes(

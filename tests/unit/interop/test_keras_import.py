@@ -203,6 +203,52 @@ def test_the_optimizer_is_carried_over_and_the_rest_is_reported() -> None:
     ]
 
 
+def import_regression(directory: Path) -> Any:
+    """Import a model that adds its three features."""
+    file = sequential([3], layer("Dense", units=1), dense=[np.ones((3, 1)), [0]])
+    return paramserver.import_keras(write_h5(directory / "model.h5", file), directory)
+
+
+def test_prediction_names_the_columns_of_the_table(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    trained, table = import_regression(tmp_path), tmp_path / "rows.csv"
+    table.write_text("id,a,b,c\n1,2,3,4\n")
+    trained.predict(table)
+    assert "taking 'id', 'a', 'b' as its features and 'c' as the label" in capsys.readouterr().err
+    table.write_text("a,b,c\n1,,3\n")
+    with pytest.raises(DataError, match="column 'b' is missing"):
+        trained.predict(table)
+
+
+def test_categories_are_not_encoded_for_an_imported_model(tmp_path: Path) -> None:
+    import_regression(tmp_path)
+    table = tmp_path / "rows.csv"
+
+    def load(text: str, *steps: object) -> Any:
+        table.write_text(text)
+        flags = {"data.path": str(table), "data.pipeline": list(steps)}
+        return load_dataset(load_recipe(tmp_path / "recipe.toml", flags=flags).config.data)
+
+    with pytest.raises(DataError, match="column 'color' has the type category"):  # as wide, one-hot
+        load("a,color,y\n" + "1.5,red,1\n2.5,blue,2\n" * 10)
+    ids = "a,b,item_id,y\n" + "".join(f"1.5,2,{row % 100},{row}\n" for row in range(1000))
+    assert load(ids, {"type": "cast", "to": "number", "columns": ["item_id"]}).schema.shape == (3,)
+
+
+def test_typical_mistakes_get_advice(tmp_path: Path) -> None:
+    path = write_h5(tmp_path / "model.h5", classifier())
+    with pytest.raises(ModelError, match="with `paramserver import`"):
+        paramserver.load(path)
+    with pytest.raises(ConfigurationError, match="with `paramserver import`"):
+        load_recipe(path)
+    with pytest.raises(UserError, match="class_names: expected a list"):
+        paramserver.import_keras(path, tmp_path, class_names="abc")
+    flat: Any = (4, 5, 3)
+    with pytest.raises(UserError, match="one shape per input"):
+        paramserver.import_keras(path, tmp_path, input_shapes=flat)
+
+
 def test_training_data_reaches_the_model_unchanged(tmp_path: Path) -> None:
     path, names = write_h5(tmp_path / "model.h5", classifier()), ("owl", "cat", "dog")
     trained = paramserver.import_keras(path, tmp_path / "out", class_names=names)
