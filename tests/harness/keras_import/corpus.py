@@ -42,7 +42,11 @@ def example_for(trained: TrainedModel) -> npt.NDArray[Any]:
 
 def error(trained: TrainedModel, expected: npt.NDArray[Any], x: Any = None) -> float:
     """Return the largest difference from Keras's outputs, relative to them if they exceed 1."""
-    actual = trained.predict(example_for(trained) if x is None else x)
+    x = example_for(trained) if x is None else x
+    actual = trained.predict(x)
+    classes = trained.schema.task == "classification" and actual.shape == expected.shape
+    if classes and not np.allclose(expected.sum(axis=1), 1):  # trained with from_logits=True
+        actual = trained.compute_outputs(x)
     if trained.schema.outputs == 2 and expected.shape[1] == 1:  # a sigmoid unit
         actual = actual[:, 1:]
     if actual.shape != expected.shape:
