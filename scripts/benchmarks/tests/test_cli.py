@@ -19,7 +19,7 @@ BENCH = (sys.executable, "-m", "scripts.benchmarks")
 FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"}
 SUITES = (
     "gemm, conv, step, optimizers, wire, latency, scheduler, train, scaling, checkpoint, "
-    "replication, memory, faults, start, tables, data, engines"
+    "replication, memory, faults, start, tables, data, engines, serving"
 )
 
 
