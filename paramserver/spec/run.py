@@ -116,6 +116,7 @@ class RunSpec(FrozenModel):
             every ``pull_every`` minibatches, updating their own weights in between (Downpour SGD,
             Dean et al. 2012).
         epochs: The total number of epochs, including pretraining.
+        max_steps: If set (BSP only), training ends after this many steps, even within an epoch.
         pretraining: The layers that are pretrained, in order, during the first epochs.
         examples: The size of the training set.
         test_examples: The size of the test set.
@@ -144,6 +145,7 @@ class RunSpec(FrozenModel):
     local_optimizer: Optimizer | None = None
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
+    max_steps: Count | None = None
     pretraining: Annotated[tuple[PretrainedLayer, ...], Field(max_length=64)] = ()
     examples: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
     test_examples: Annotated[int, Field(ge=0, le=MAX_EXAMPLES)] = 0

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
+from paramserver.spec.groups import ParameterGroup
 from paramserver.spec.run import RunSpec
 
 if TYPE_CHECKING:  # slow to import, and models import this module
@@ -44,6 +45,8 @@ class MicrobatchInfo(NamedTuple):
         examples: Number of examples in the whole step.
         discarded: True if the microbatch only measures the worker's speed. Its weights may be from
             another step, and it must have no side effects.
+        assigned: This worker's ranges ``(start, stop)`` of microbatches in the step. They rarely
+            change from one step to the next, so they tell which data to prefetch.
     """
 
     step: int = 0
@@ -51,6 +54,7 @@ class MicrobatchInfo(NamedTuple):
     microbatches: int = 1
     examples: int = 0
     discarded: bool = False
+    assigned: tuple[tuple[int, int], ...] = ()
 
 
 FULL_BATCH = MicrobatchInfo()
@@ -65,15 +69,26 @@ class StepResult:
         examples: Number of examples in the minibatches.
         sums: Metrics summed over the examples, by name: "loss" and whatever else the task
             measures, such as "accuracy" (the number of correct predictions). Runs report each sum
-            divided by the number of examples. `paramserver.spec.run.Sums` has the limits.
+            divided by the summed ``weight``. `paramserver.spec.run.Sums` has the limits.
         finite: False if the loss, or the update to be pushed, contains NaN or infinity.
         measured: Task-defined statistics of test examples, passed to the driver unchanged.
+        weight: What the gradient and ``sums`` are summed over, such as the number of tokens; may be
+            0. None means ``examples``. A step's gradient is divided by its summed weight.
+        unused: Ascending ranges ``(start, stop)`` of trainable elements that got no gradient, and are
+            zero in the output. The optimizer skips those that no microbatch of the step used.
+        groups: The step's hyperparameters, the same in all its microbatches. Empty means the table's
+            optimizer and schedule.
+
+    In training, ``weight``, ``unused`` and ``groups`` require BSP with an optimizer on the shards.
     """
 
     examples: int
     sums: Mapping[str, float]
     finite: bool = True
     measured: bytes = b""
+    weight: float | None = None
+    unused: tuple[tuple[int, int], ...] = ()
+    groups: tuple[ParameterGroup, ...] = ()
 
     def __add__(self, other: StepResult) -> StepResult:
         """Return the combined result of both minibatches, without `measured`."""

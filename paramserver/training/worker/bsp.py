@@ -307,7 +307,8 @@ class BspTrainer:
     ) -> tuple[StepResult, float]:
         """Compute a microbatch into ``out``; return its result and the seconds that it took."""
         span, examples = window.microbatch(step, index), len(window.minibatch(step))
-        info = MicrobatchInfo(step, index, window.microbatches, examples, discarded)
+        assigned = () if discarded else tuple(self._ranges(step))
+        info = MicrobatchInfo(step, index, window.microbatches, examples, discarded, assigned)
         # The last step of an epoch has fewer local steps rather than smaller ones.
         batches = span.split(-(-examples * self._spec.local_steps // window.stride))
         self._meter.start_microbatch(len(span), self._to_compute, self._now())
