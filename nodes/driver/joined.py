@@ -16,6 +16,7 @@ from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import NotReady
 from paramserver.peer.peer import Peer
+from paramserver.spec.run import RECIPE_TASK
 from paramserver.training.driver.directory import run_directory
 from paramserver.training.driver.driver import Driver, StateListener
 from paramserver.training.driver.plan import Plan
@@ -58,10 +59,12 @@ async def train_on_cluster(
     )
     async with peer.running(), page.attach(peer):
         members = peer.coordinator.members
-        page.waits_for = lambda: missing_peers(members.current.values(), cluster.min_workers, 1)
+        page.waits_for = lambda: missing_peers(
+            members.current.values(), plan.run, RECIPE_TASK, cluster.min_workers, 1
+        )
         await _wait_for_peers(peer, plan)
         present = [member for member in members.current.values() if not member.leaving]
-        workers = sum("worker" in member.roles for member in present)
+        workers = sum(member.serves(plan.run, RECIPE_TASK) for member in present)
         spec = plan.spec(workers=workers, min_workers=cluster.min_workers, min_shards=1)
         result.peers = sum(bool(member.roles) for member in present)
         driver = Driver(plan, spec, peer, output, listener)
@@ -111,17 +114,20 @@ async def _wait_for_peers(peer: Peer, plan: Plan[RecipeTask]) -> None:
     """
     members, cluster = peer.coordinator.members, plan.task.recipe.cluster
 
-    def count(role: str) -> int:
-        return sum(role in one.roles and not one.leaving for one in members.current.values())
+    def workers() -> int:
+        return sum(one.serves(plan.run, RECIPE_TASK) for one in members.current.values())
+
+    def shards() -> int:
+        return sum("shard" in one.roles and not one.leaving for one in members.current.values())
 
     def enough() -> bool:
-        return count("worker") >= cluster.min_workers and count("shard") > 0
+        return workers() >= cluster.min_workers and shards() > 0
 
     deadline = asyncio.get_running_loop().time() + cluster.recovery_timeout
     timeout = FIRST_NOTICE_AFTER
     while not await peer.coordinator.changes.until(enough, timeout):
         left = deadline - asyncio.get_running_loop().time()
-        lacks, remedy = missing(plan, peer.join, count("worker"), count("shard"))
+        lacks, remedy = missing(plan, peer.join, workers(), shards())
         if left <= 0:
             raise NotReady(
                 f"{lacks} after {cluster.recovery_timeout:g} s (cluster.recovery_timeout): {remedy}"

@@ -9,7 +9,7 @@ from functools import reduce
 from paramserver.cluster.failover import lost_chains, repair_chains
 from paramserver.cluster.map import ClusterMap, RunEntry
 from paramserver.cluster.moves import rebalance
-from paramserver.cluster.view import LeaderView, available_shards, is_registered, workers_of
+from paramserver.cluster.view import LeaderView, available_shards, is_registered, workers_for
 from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
 from paramserver.spec.table import TableSpec
 
@@ -168,10 +168,10 @@ def _end_or_start_run(view: LeaderView) -> Decision:
 
 def _start_run(view: LeaderView) -> Decision:
     """Start the first queued run for which enough shards and workers are available."""
-    shards, workers = available_shards(view), workers_of(view)
+    shards = available_shards(view)
     for name in view.queued_runs:
         spec = view.runs[name]
-        if len(shards) >= spec.min_shards and len(workers) >= spec.min_workers:
+        if len(shards) >= spec.min_shards and len(workers_for(view, spec)) >= spec.min_workers:
             return Decision(map=view.map.with_run(spec, shards, replicas=view.replicas))
     return Decision()
 

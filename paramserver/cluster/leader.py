@@ -42,7 +42,7 @@ from paramserver.errors import (
     StoreError,
     ValueTooLarge,
 )
-from paramserver.spec.run import RunSpec
+from paramserver.spec.run import RunSpec, WorkerScope
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.cluster import GetMap
@@ -310,6 +310,7 @@ class Leader:
                 Member(name=info.name, incarnation=info.incarnation, address=info.address),
                 tuple(info.roles),
                 info.leaving,
+                WorkerScope(info.task, info.run),
             )
             for info in self._coordinator.members.current.values()
         }

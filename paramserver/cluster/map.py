@@ -23,7 +23,7 @@ from paramserver.cluster.placement import place
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, VersionMismatch
 from paramserver.spec.rates import MAX_SAFE_INTEGER
-from paramserver.spec.run import Attempt, RunSpec
+from paramserver.spec.run import RECIPE_TASK, Attempt, RunSpec, TaskKind
 from paramserver.spec.table import FrozenModel, TableSpec
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
@@ -177,6 +177,7 @@ class RunEntry(FrozenModel):
     Attributes:
         tables: The names of the tables that are created and dropped with the run. The scheduler has
             as many replicas as the first.
+        task: The kind of task, which tells workers whether they can compute for the run.
     """
 
     name: str
@@ -185,6 +186,7 @@ class RunEntry(FrozenModel):
     chain: tuple[int, ...]
     chain_version: NonNegativeInt64
     joining: int | None = None
+    task: TaskKind = RECIPE_TASK
 
 
 class ClusterMap(FrozenModel):
@@ -332,6 +334,7 @@ class ClusterMap(FrozenModel):
             tables=(spec.table_name,),
             chain=chain,
             chain_version=cluster_map.revision,
+            task=spec.task,
         )
         return cluster_map.model_copy(update={"runs": {**self.runs, spec.name: run}})
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from paramserver.base.identity import PeerId
 from paramserver.cluster.map import ClusterMap, Member
-from paramserver.spec.run import RunSpec
+from paramserver.spec.run import RunSpec, WorkerScope
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +18,7 @@ class Registration:
     member: Member
     roles: tuple[str, ...]
     leaving: bool = False
+    scope: WorkerScope = field(default_factory=WorkerScope)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +87,13 @@ def available_shards(view: LeaderView) -> list[Member]:
     )
 
 
-def workers_of(view: LeaderView) -> list[Member]:
-    """Return the registered, non-draining workers, sorted by name."""
-    members = [p.member for p in view.present.values() if "worker" in p.roles and not p.leaving]
-    return sorted(members, key=lambda member: member.name)
+def workers_for(view: LeaderView, spec: RunSpec) -> list[str]:
+    """Return the sorted names of the non-draining workers that can compute for a run."""
+    return sorted(
+        name
+        for name, peer in view.present.items()
+        if "worker" in peer.roles and not peer.leaving and peer.scope.covers(spec.name, spec.task)
+    )
 
 
 def is_registered(view: LeaderView, peer: tuple[str, int] | None) -> bool:

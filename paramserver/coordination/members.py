@@ -34,6 +34,7 @@ from paramserver.errors import (
     NoNode,
     Unavailable,
 )
+from paramserver.spec.run import RECIPE_TASK, WorkerScope
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +55,8 @@ class MemberInfo:
         device: Description of the compute device, if any.
         driver: True for a driver, which is a member only during its run.
         leaving: True while the peer drains: it hands off its slices and is assigned no new ones.
+        task: The kind of task that a worker computes; see `WorkerScope`.
+        run: The only run that a worker computes for, if it is pinned to one.
     """
 
     name: str
@@ -64,6 +67,8 @@ class MemberInfo:
     device: str = ""
     driver: bool = False
     leaving: bool = False
+    task: str = RECIPE_TASK
+    run: str | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "roles", tuple(self.roles))
@@ -72,6 +77,11 @@ class MemberInfo:
     def id(self) -> PeerId:
         """The peer's name and incarnation."""
         return PeerId(self.name, self.incarnation)
+
+    def serves(self, run: str, task: str) -> bool:
+        """Return True if the peer is a worker that is not draining and can compute for this run."""
+        scope = WorkerScope(self.task, self.run)
+        return "worker" in self.roles and not self.leaving and scope.covers(run, task)
 
     def dump(self) -> dict[str, object]:
         """Return the fields as a JSON-serializable dict."""
@@ -108,6 +118,8 @@ class _MemberSchema(BaseModel):
     device: str = ""
     driver: bool = False
     leaving: bool = False
+    task: str = RECIPE_TASK
+    run: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,6 +42,7 @@ from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.applier import Applier
 from paramserver.shard.service import Shard
 from paramserver.shard.store import SliceStore
+from paramserver.spec.run import WorkerScope
 from paramserver.status.server import StatusServer, StatusServerFactory
 from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.network import Listener, Network
@@ -324,6 +325,7 @@ class Peer:
     async def _join_members(self) -> None:
         members = self.coordinator.members
         await verify_membership(self.me, members, self.pool, timeout=self._timeout)
+        scope = self._role.scope if self._role is not None else WorkerScope(task="")
         info = MemberInfo(
             name=self.me.name,
             incarnation=self.me.incarnation,
@@ -332,6 +334,8 @@ class Peer:
             status=self.status_address,
             device=self._role.device if self._role is not None else "",
             driver=not self._candidate,
+            task=scope.task,
+            run=scope.run,
         )
         await register(info, members)
 

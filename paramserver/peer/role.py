@@ -8,6 +8,7 @@ from paramserver.base.identity import PeerId
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.coordination.coordinator import Coordinator
 from paramserver.scheduler.host import SchedulerHost
+from paramserver.spec.run import WorkerScope
 from paramserver.transport.pool import ConnectionPool
 
 
@@ -51,6 +52,7 @@ class Role(Protocol):
     """A service that a peer runs besides storing slices, such as the training worker."""
 
     name: str
+    scope: WorkerScope
 
     @property
     def device(self) -> str:

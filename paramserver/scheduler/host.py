@@ -24,7 +24,7 @@ from paramserver.errors import ParamserverError, StoreError, UnknownTable, Unsup
 from paramserver.scheduler.replicated.replica import RunReplica
 from paramserver.scheduler.report import RunSummary
 from paramserver.scheduler.serving.service import SchedulerService
-from paramserver.spec.run import RunSpec
+from paramserver.spec.run import RunSpec, WorkerScope
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler, HandlerResult, Request
 from paramserver.wire.messages.scheduler import WatchRun
@@ -243,11 +243,11 @@ class SchedulerHost:
             return spec if spec is not None and spec.attempt == run.attempt else None
         return None
 
-    async def next_run(self, other_than: tuple[str, int] | None) -> RunEntry:
-        """Wait for a run in the cluster map whose (name, attempt) differs from `other_than`."""
+    async def next_run(self, scope: WorkerScope, other_than: tuple[str, int] | None) -> RunEntry:
+        """Wait for an active run in ``scope`` whose (name, attempt) differs from `other_than`."""
 
         def new_runs() -> list[RunEntry]:
-            runs = self._view.map.runs.values()
+            runs = [run for run in self._view.map.runs.values() if scope.covers(run.name, run.task)]
             return [run for run in runs if (run.name, run.attempt) != other_than]
 
         while not (runs := new_runs()):

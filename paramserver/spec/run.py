@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal, NamedTuple, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
@@ -29,6 +29,26 @@ OVERFLOW_LOSS = 1e300
 Count = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
 Attempt = Annotated[int, Field(ge=0, le=MAX_ATTEMPTS)]
 """The attempt number of a run. Frame headers store it in 32 bits; the limit leaves room for retries."""
+
+RECIPE_TASK = "recipe"
+"""The kind of task that ``paramserver train`` submits and ``paramserver worker`` computes."""
+TaskKind = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_-]{0,39}$")]
+
+
+class WorkerScope(NamedTuple):
+    """The runs that a worker can compute for.
+
+    Attributes:
+        task: The `RunSpec.task` that its backend implements.
+        run: The name of the only run that it works for; None for any run of that task.
+    """
+
+    task: str = RECIPE_TASK
+    run: str | None = None
+
+    def covers(self, run: str, task: str) -> bool:
+        """Return True if the worker can compute for the run with this name and kind of task."""
+        return self.task == task and self.run in (None, run)
 
 
 MAX_METRICS = 16
@@ -104,6 +124,7 @@ class RunSpec(FrozenModel):
     Attributes:
         name: Identifies the run in the cluster.
         attempt: Increases each time the run is resumed or restarted.
+        task: The kind of task, such as "recipe" or "script". Only workers of that kind join the run.
         seed: Seeds the initial weights, the shuffling and all other random numbers.
         table: The table that holds the weights.
         staleness: In SSP, the number of steps that a worker may be ahead of the slowest worker.
@@ -124,7 +145,7 @@ class RunSpec(FrozenModel):
         early_stopping: When to stop before the last epoch.
         untrained_loss: The loss of an untrained model. A training loss far above it means divergence.
         data_fingerprint: A hash of the data set, to check that all workers loaded the same data.
-        workers: The number of workers in the cluster when the run was submitted.
+        workers: The number of workers that could compute for the run when it was submitted.
         min_workers: The number of workers required to start.
         min_shards: The number of shards required to start.
         timeout: ``cluster.timeout``, in seconds.
@@ -136,6 +157,7 @@ class RunSpec(FrozenModel):
 
     name: Annotated[str, Field(max_length=128, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]*$")]
     attempt: Attempt = 1
+    task: TaskKind = RECIPE_TASK
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     table: TableSpec
     staleness: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 4

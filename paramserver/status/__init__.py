@@ -23,8 +23,8 @@ any other key being missing or null.
   ``frames`` and ``bytes`` that it has sent to other processes.
 - ``coordinator``: ``kind state leader`` (a peer's name) ``term is_leader``, and ``faults``, the
   errors of invalid documents in the coordinator, by path.
-- ``members``: by name, ``incarnation roles address device driver``, and ``status``, the host:port
-  of the member's status server.
+- ``members``: by name, ``incarnation roles address device driver``; ``status``, the host:port
+  of the member's status server; and a worker's ``task`` and the only ``run`` it works for, or null.
 - ``map``: the cluster map's ``revision``, and ``tables`` by name: ``size`` in float32 values,
   ``slices``, ``replicas`` (the minimum over slices), ``target_replicas``, and ``local_slices``,
   the number for which this peer is the primary. If it has any, also ``step applied duplicate

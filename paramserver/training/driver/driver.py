@@ -129,8 +129,8 @@ class Driver:
             return "an unreachable peer"
         if self.started:
             return None
-        members = self._peer.coordinator.members.current.values()
-        missing = missing_peers(members, self._spec.min_workers, self._spec.min_shards)
+        spec, members = self._spec, self._peer.coordinator.members.current.values()
+        missing = missing_peers(members, spec.name, spec.task, spec.min_workers, spec.min_shards)
         return missing or "the cluster to start it"
 
     async def run(self, result: Result) -> Result:

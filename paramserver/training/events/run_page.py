@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Collection
 
 from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
 from paramserver.base.wording import echo, pluralize
@@ -107,13 +106,20 @@ class RunPage:
             await server.close()
 
 
-def missing_peers(members: Iterable[MemberInfo], workers: int, shards: int) -> str | None:
-    """Describe the shortfall of `members` against the required numbers of workers and shards.
+def missing_peers(
+    members: Collection[MemberInfo], run: str, task: str, workers: int, shards: int
+) -> str | None:
+    """Describe the shortfall of `members` against the numbers of workers and shards that a run needs.
+
+    Only the workers that can compute for the run with this name and kind of task count.
 
     Returns:
         A text such as "2 workers, has 1", or None if there are enough of both.
     """
-    present = Counter(role for member in members if not member.leaving for role in member.roles)
+    present = {
+        "worker": sum(member.serves(run, task) for member in members),
+        "shard": sum("shard" in member.roles and not member.leaving for member in members),
+    }
     missing = [
         f"{pluralize(required, role)}, has {present[role]}"
         for role, required in (("worker", workers), ("shard", shards))

@@ -16,7 +16,7 @@ from paramserver.blobs.client import BlobClient
 from paramserver.client.table import TableClient
 from paramserver.errors import Banned, ParamserverError, TryAgain
 from paramserver.peer.role import RoleHost
-from paramserver.spec.run import RunSpec
+from paramserver.spec.run import RECIPE_TASK, RunSpec, WorkerScope
 from paramserver.training.task import Backend, Compute
 from paramserver.training.worker.loop import RunWorker
 from paramserver.training.worker.reporter import Reporter
@@ -38,11 +38,14 @@ class WorkerRole:
 
     Args:
         backend: The device and the kind of model that this worker computes with.
+        task: The `RunSpec.task` of the runs that ``backend`` can compute for.
+        run: The name of the only run to work for; None for any run of that task.
     """
 
     name = "worker"
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, task: str = RECIPE_TASK, run: str | None = None) -> None:
+        self.scope = WorkerScope(task, run)
         self._backend = backend
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compute")
         self._opening: asyncio.Future[None]
@@ -99,7 +102,7 @@ class WorkerRole:
     async def _work_on_runs(self, peer: RoleHost) -> None:
         done: tuple[str, int] | None = None
         while True:
-            run = await peer.runs.next_run(other_than=done)
+            run = await peer.runs.next_run(self.scope, other_than=done)
             if self._leaving:
                 return
             if (spec := await peer.runs.spec(run)) is not None:

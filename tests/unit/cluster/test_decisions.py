@@ -10,7 +10,7 @@ from paramserver.cluster.decisions import add_table, decide, drop_table
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.view import LeaderView, Registration
 from paramserver.errors import NotReady, Rejected, TableExists
-from paramserver.spec.run import RunSpec
+from paramserver.spec.run import RunSpec, WorkerScope
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
 
@@ -42,6 +42,25 @@ def test_run_starts_once_enough_members_are_registered() -> None:
     assert cluster_map.default_run is not None
     assert [one.name for one in cluster_map.members] == ["a", "c"]
     assert decide(LeaderView(enough.present, cluster_map, runs)).map is None
+
+
+@pytest.mark.parametrize(
+    ("scope", "starts"),
+    [
+        (WorkerScope("recipe"), False),
+        (WorkerScope("script", "other"), False),
+        (WorkerScope("script", "r"), True),
+        (WorkerScope("script"), True),
+    ],
+)
+def test_only_workers_that_can_compute_for_a_run_count(scope: WorkerScope, starts: bool) -> None:
+    here = {
+        name: replace(one, scope=scope)
+        for name, one in present(a="shard worker", b="worker").items()
+    }
+    runs = {"r": RUN.model_copy(update={"task": "script"})}
+    cluster_map = decide(LeaderView(here, ClusterMap(), runs)).map
+    assert (cluster_map is not None and "r" in cluster_map.runs) == starts
 
 
 def test_runs_start_in_order_and_ended_runs_do_not_restart() -> None:
