@@ -23,6 +23,7 @@ from paramserver.launch.lifeline import read_bootstrap_info, watch_lifeline
 from paramserver.peer.peer import Peer
 from paramserver.peer.role import Role
 from paramserver.peer.watchdog import watch_coordinator, watch_driver
+from paramserver.storage.directory import open_storage
 from paramserver.training.events.peer_log import log_cluster_events
 from paramserver.transport.tcp.sockets import is_local
 from paramserver_kernels.factory import open_optimizer_device
@@ -79,6 +80,8 @@ def run_peer(
         open_optimizer_device=partial(
             open_optimizer_device, config.device.select, config.device.target_cpu
         ),
+        # A launcher's cluster ends with its run, and must not take over a standing cluster's state.
+        storage=open_storage(config.cluster) if info is None else None,
     )
     with name_listen_in_errors(listen):
         signals = run_loop(_serve(peer, monitor, on_ready, lifeline=lifeline, embedded=embedded))

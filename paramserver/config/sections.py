@@ -175,6 +175,9 @@ class ClusterConfig(Section):
         shared_cache: A directory or an object store URL that the driver and the workers can reach.
             `train` copies its prepared data there, and workers then fetch it from there instead of
             from the driver. A worker's own setting overrides the run's.
+        storage: A folder that all shards share, or an object store URL such as ``s3://bucket/prefix``,
+            for the cluster's durable state. The cluster writes under ``STORAGE/NAME``. Set it on
+            every shard of a standing cluster, or on none; peers that ``train`` starts ignore it.
         zookeeper: An external coordinator.
         generation: Increase this after wiping the coordinator, so that leader terms keep increasing.
     """
@@ -195,6 +198,7 @@ class ClusterConfig(Section):
     secret_file: FilePath | None = None
     insecure: bool = False
     shared_cache: Annotated[Text, AfterValidator(reject_credentials)] | None = None
+    storage: Annotated[Text, AfterValidator(reject_credentials)] | None = None
     zookeeper: ZooKeeperConfig = Field(default_factory=ZooKeeperConfig)
     generation: PositiveInt = 1
 

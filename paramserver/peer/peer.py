@@ -44,6 +44,7 @@ from paramserver.shard.service import Shard
 from paramserver.shard.store import SliceStore
 from paramserver.spec.run import WorkerScope
 from paramserver.status.server import StatusServer, StatusServerFactory
+from paramserver.storage.directory import Directory
 from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.network import Listener, Network
 from paramserver.transport.pool import ConnectionPool
@@ -73,6 +74,7 @@ class Peer:
         network: The transport; TCP by default.
         clock: Returns monotonic seconds.
         open_page: Creates the status server; HTTP by default.
+        storage: The cluster's durable storage, from `paramserver.storage.directory.open_storage`.
 
     Raises:
         ValueError: ``shard`` is set without ``open_optimizer_device``.
@@ -92,7 +94,9 @@ class Peer:
         network: Network | None = None,
         clock: Clock = time.monotonic,
         open_page: StatusServerFactory = StatusServer,
+        storage: Directory | None = None,
     ) -> None:
+        self.storage = storage
         self.config = config
         self.me = me
         self.view = MapView()
@@ -209,6 +213,8 @@ class Peer:
         stack.push_async_callback(self._probe_pool.close)
         stack.push_async_callback(self.blob_pool.close)
         if self._applier is not None:
+            if self.storage is not None:
+                await asyncio.get_running_loop().run_in_executor(None, self.storage.check)
             await self._applier.prepare()
         if self._role is not None:
             await self._role.prepare()
