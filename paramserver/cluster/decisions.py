@@ -48,6 +48,8 @@ def decide(view: LeaderView) -> Decision:
             decision.map = repaired
         if decision.map is None and (rebalanced := rebalance(view)) is not view.map:
             decision.map = rebalanced
+        if decision.map is None and view.map_conflict:  # peers only accept a higher revision
+            decision.map = view.map.model_copy(update={"revision": view.map.revision + 1})
     decision.expired_outcomes = sorted(
         view.outcomes - set(view.runs) - set(view.invalid_runs) | view.stale_outcomes
     )

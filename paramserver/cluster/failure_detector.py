@@ -35,7 +35,7 @@ from paramserver.coordination.coordinator import Coordinator
 from paramserver.errors import Fenced, NotReady, ParamserverError, RequestFailed, StoreError
 from paramserver.transport.network import Channel
 from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.cluster import Probe
+from paramserver.wire.messages.cluster import Probe, ProbeReply
 
 log = logging.getLogger(__name__)
 
@@ -56,8 +56,9 @@ class FailureDetector:
         hosts_coordinator: True if this peer hosts the coordinator, so all members can reach it.
 
     Attributes:
-        changes: Notified when `unreachable` changes, and when an `unconfirmed` peer responds, which
-            a chain repair may be waiting for.
+        changes: Notified when `unreachable` changes, when a peer's first probe ends, and when an
+            `unconfirmed` peer responds, which a chain repair may be waiting for.
+        replies: The reply of each member that responded to its latest probe.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class FailureDetector:
         self._missed: dict[PeerId, int] = {}  # consecutive missed probes
         self._reported: frozenset[PeerId] = frozenset()
         self.changes = Notifier()
+        self.replies: dict[PeerId, ProbeReply] = {}
 
     def __repr__(self) -> str:
         return f"<FailureDetector of {self._me}, monitoring {len(self._watched)} peers>"
@@ -109,6 +111,11 @@ class FailureDetector:
         """The members that have not responded to this leader's most recent probe."""
         others = self._members().keys() - {self._me}
         return frozenset(peer for peer in others if self._missed.get(peer) != 0)
+
+    @property
+    def has_probed_all(self) -> bool:
+        """True once every other member has responded to a probe of this leader, or missed one."""
+        return self._members().keys() - {self._me} <= self._missed.keys()
 
     def _peers_that_missed(self, missed: int) -> set[PeerId]:
         """Return the peers that missed at least ``missed`` consecutive probes."""
@@ -163,6 +170,7 @@ class FailureDetector:
                     self._watched.pop(peer)[1].cancel()
                     self._refusing.discard(peer)
                     self._missed.pop(peer, None)
+                    self.replies.pop(peer, None)
                     self._reported -= {peer}
                 for peer, address in targets.items():
                     self._watch(peer, address)
@@ -223,9 +231,11 @@ class FailureDetector:
                     responded = probe.result() if probe.done() else False
                     if probe.done():
                         probe = None
+                    if not responded:
+                        self.replies.pop(peer, None)
                     if responded is not None:
                         self._missed[peer] = 0 if responded else (before or 0) + 1
-                        if responded and before != 0:
+                        if before is None or (responded and before != 0):
                             self.changes.notify()
                     if self._missed.get(peer) == MAX_MISSED_PROBES:
                         level = logging.WARNING if peer in self._seen_alive else logging.DEBUG
@@ -244,7 +254,7 @@ class FailureDetector:
     async def _send_probe(self, peer: PeerId, address: str) -> bool | None:
         """Return whether a peer responds to a probe, or None if it cannot be probed now."""
         try:
-            await self._pool.request(address, Probe(), timeout=self._timeout)
+            self.replies[peer] = await self._pool.request(address, Probe(), timeout=self._timeout)
         except RequestFailed:
             return False
         except ParamserverError as error:

@@ -4,6 +4,10 @@ Every write is fenced by a version check on the leader's election node in the sa
 deposed leader cannot change anything. A dead leader is deposed by
 `paramserver.cluster.failure_detector`, any other when its session expires. The decision logic is in
 `paramserver.cluster.decisions`.
+
+The coordinator may lose the map or roll it back, possibly before a watch has delivered it to the
+leader. So the leader compares the stored map with the last one that it read or wrote, and with
+those that the members report when they are probed, and restores the newest.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from dataclasses import replace
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import ChainOwner, PeerId
-from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
+from paramserver.base.timing import POLL_INTERVAL, PROBE_INTERVAL, PROBE_TIMEOUT
 from paramserver.base.waiting import Notifier
 from paramserver.cluster.decisions import add_table, decide, drop_table
 from paramserver.cluster.failover import finish_catch_up, remove_unreachable, unreachable_replicas
@@ -30,6 +34,7 @@ from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.cluster.view import LeaderView, Registration, is_registered
 from paramserver.coordination.coordinator import ABSENT, Coordinator
+from paramserver.coordination.election import Term
 from paramserver.coordination.layout import is_name
 from paramserver.coordination.members import MemberInfo
 from paramserver.coordination.store.interface import MAX_ZNODE_BYTES
@@ -63,6 +68,7 @@ class Leader:
         view: The newest cluster map known to this peer.
         stored: Reads and serializes the coordinator's map.
         detector: Reports unreachable members.
+        adopt: Applies a map to ``view`` and to this peer's components, if it is newer.
         replicas: Replication factor of new tables.
         recovery_timeout: Seconds to wait for a driver to resubmit a run that the coordinator lost.
         rejoin_grace: Seconds from now in which peers that know an earlier map may still rejoin.
@@ -76,6 +82,7 @@ class Leader:
         view: MapView,
         stored: StoredMap,
         detector: FailureDetector,
+        adopt: Callable[[ClusterMap], None],
         *,
         replicas: int,
         recovery_timeout: float,
@@ -86,6 +93,9 @@ class Leader:
         self._snapshot_rejects: set[tuple[PeerId, ChainOwner]] = set()
         self._broken_links = BrokenLinks()
         self._view = view
+        self._adopt = adopt
+        self._last_stored = ClusterMap()  # the newest map read from or written to the coordinator
+        self._probed_term: Term | None = None
         self._replicas = replicas
         self._clock = clock
         self._rejoin_deadline = clock() + rejoin_grace
@@ -298,8 +308,14 @@ class Leader:
         Raises:
             InvalidDocument: The stored map is invalid.
         """
+        await self._fetch_newer_maps()
         document = await self._coordinator.records.map_document()
-        cluster_map, known = self._stored.read(document), self._view.map
+        cluster_map = self._stored.read(document)
+        if cluster_map.revision < self._last_stored.revision:
+            self._adopt(self._last_stored)
+        else:
+            self._last_stored = cluster_map
+        known = self._view.map
         if document is None and not known.revision:
             cluster_map = initial_map(time.time())
         map_lost = cluster_map.revision < known.revision
@@ -325,6 +341,7 @@ class Leader:
                 name: reason for name, reason in self._specs.invalid_runs.items() if is_name(name)
             },
             map_lost=map_lost,
+            map_conflict=self._has_conflict(cluster_map.revision),
             quiesced=self._coordinator.quiesced,
             removed=self._coordinator.removals.removed,
             suspects=self._coordinator.removals.suspects,
@@ -343,6 +360,29 @@ class Leader:
         finished = [run for run in preemptible if await self._has_finished(view.map, run)]
         view = replace(view, finished=frozenset(finished))
         return view, document.version if document is not None else ABSENT
+
+    async def _fetch_newer_maps(self) -> None:
+        """Adopt the maps of members that are ahead of the coordinator, because it rolled back.
+
+        A new leader first waits for one round of probes. Otherwise it could write a different map
+        under a revision that some members already follow.
+        """
+        detector, term = self._detector, self._coordinator.election.term
+        if term != self._probed_term:
+            await detector.changes.until(lambda: detector.has_probed_all, PROBE_INTERVAL)
+            self._probed_term = term
+        reported = {peer: reply.map_revision for peer, reply in detector.replies.items()}
+        known = max(self._view.map.revision, self._last_stored.revision)
+        if (newest := max(reported.values(), default=0)) <= known:
+            return
+        if self._stored.read(await self._coordinator.records.map_document()).revision < newest:
+            members = self._members_by_id().items()
+            await self._fetch_maps(m for peer, m in members if reported.get(peer) == newest)
+
+    def _has_conflict(self, revision: int) -> bool:
+        """Return True if some peer follows a map with this revision that is not the stored one."""
+        maps = [(r.map_revision, r.map_conflict) for r in self._detector.replies.values()]
+        return (revision, True) in (*maps, (self._view.map.revision, self._view.conflict))
 
     async def _outcomes(self, runs: Mapping[str, RunSpec]) -> tuple[frozenset[str], frozenset[str]]:
         """Return the runs that have ended, and the runs whose outcome is from an earlier attempt.
@@ -394,6 +434,7 @@ class Leader:
         if version == ABSENT and not self._view.map.revision:
             await self._check_no_map_exists()
         await self._coordinator.records.put_map(cluster_map.dump(), version)
+        self._last_stored = cluster_map
         self.wake()
 
     async def _check_no_map_exists(self) -> None:
@@ -454,7 +495,7 @@ class Leader:
                     member.address, GetMap(0, 0.0), timeout=PROBE_TIMEOUT
                 )
                 if reply.document is not None:
-                    self._view.update(parse_map(reply.document))
+                    self._adopt(parse_map(reply.document))
                 responded.add(member.id)
             except ParamserverError as error:
                 log.debug("cannot fetch the cluster map from %s: %s", member.name, error)

@@ -36,12 +36,15 @@ class MapView:
     Attributes:
         map: The cached map.
         lost: True if the coordinator has lost the map or rolled back to an older one.
+        conflict: True if the coordinator has a different map with the same revision: after a
+            rollback, a leader wrote it without knowing of this one.
         changes: Notified when ``map`` is replaced.
     """
 
     def __init__(self) -> None:
         self.map = ClusterMap()
         self.lost = False
+        self.conflict = False
         self.changes = Notifier()
 
     def __repr__(self) -> str:
@@ -62,6 +65,7 @@ class MapView:
         """Replace the cached map if ``cluster_map`` is newer, and return whether it was."""
         if cluster_map.revision <= self.map.revision:
             return False
+        self.conflict = False
         self.map = cluster_map
         self.changes.notify()
         return True

@@ -1,8 +1,9 @@
 """Reconciles the cluster map stored in the coordinator with this peer's cached map.
 
 The cached map remains in effect while the stored one is invalid, older or missing. The leader
-overwrites an older or missing map with the cached one. It leaves an invalid map for an operator to
-resolve, because a newer release may have written it and overwriting would lose its tables.
+overwrites an older or missing map with the newest one that any member knows. It leaves an invalid
+map for an operator to resolve, because a newer release may have written it and overwriting would
+lose its tables.
 """
 
 from __future__ import annotations
@@ -61,6 +62,9 @@ class StoredMap:
             )
             return None
         self._view.lost = cluster_map.revision < known
+        self._view.conflict = (
+            cluster_map.revision == known and cluster_map.dump() != self._view.map.dump()
+        )
         if not self._view.lost:
             self._report(None)
         elif document is None:

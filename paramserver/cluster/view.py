@@ -34,6 +34,7 @@ class LeaderView:
         invalid_runs: The validation error of each run with an invalid configuration.
         stale_outcomes: Names of the runs whose stored outcome is from an earlier attempt.
         map_lost: True if the coordinator's map is missing or older than the last known one.
+        map_conflict: True if a member follows a different map with the revision of ``map``.
         run_abandoned: True if the coordinator also lost an active run, and its driver did not
             resubmit it in time.
         finished: Names of the active runs whose scheduler reports that they have finished.
@@ -56,6 +57,7 @@ class LeaderView:
     invalid_runs: Mapping[str, str] = field(default_factory=dict)
     stale_outcomes: frozenset[str] = frozenset()
     map_lost: bool = False
+    map_conflict: bool = False
     run_abandoned: bool = False
     finished: frozenset[str] = frozenset()
     quiesced: bool = True

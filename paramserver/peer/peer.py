@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
@@ -19,7 +20,7 @@ from paramserver.base.waiting import root_cause
 from paramserver.blobs.relay import BlobRelay
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.leader import Leader
-from paramserver.cluster.map import initial_map, removed_members
+from paramserver.cluster.map import ClusterMap, initial_map, removed_members
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.cluster.sender import LinkMonitor
 from paramserver.cluster.stored_map import StoredMap
@@ -295,6 +296,7 @@ class Peer:
                 self.view,
                 stored,
                 detector,
+                partial(self._adopt_map, group),
                 replicas=self.config.cluster.replicas,
                 recovery_timeout=self.config.cluster.recovery_timeout,
                 rejoin_grace=self._rejoin_grace,
@@ -348,17 +350,23 @@ class Peer:
     async def _follow_map(self, stored: StoredMap, group: asyncio.TaskGroup) -> None:
         """Watch the coordinator, and apply each newer cluster map to this peer's components."""
         async for document in self.coordinator.records.watch_map():
-            cluster_map = stored.read_if_newer(document)
-            if cluster_map is None:
-                continue
-            if self._shard is not None and self._replicator is not None:
-                self._shard.apply_map(cluster_map)
-                self._replicator.apply_map(cluster_map)
-            for member in removed_members(self.view.map, cluster_map):
-                if member.id != self.me:  # fail its requests, so that they are rerouted
-                    group.create_task(self.pool.drop(member.address))
-            self.view.update(cluster_map)
-            self.runs.reconcile(cluster_map, group)
+            if (cluster_map := stored.read_if_newer(document)) is not None:
+                self._apply_map(group, cluster_map)
+
+    def _adopt_map(self, group: asyncio.TaskGroup, cluster_map: ClusterMap) -> None:
+        """Apply a map that the leader recovered, unless this peer has a newer one."""
+        if cluster_map.revision > self.view.map.revision:
+            self._apply_map(group, cluster_map)
+
+    def _apply_map(self, group: asyncio.TaskGroup, cluster_map: ClusterMap) -> None:
+        if self._shard is not None and self._replicator is not None:
+            self._shard.apply_map(cluster_map)
+            self._replicator.apply_map(cluster_map)
+        for member in removed_members(self.view.map, cluster_map):
+            if member.id != self.me:  # fail its requests, so that they are rerouted
+                group.create_task(self.pool.drop(member.address))
+        self.view.update(cluster_map)
+        self.runs.reconcile(cluster_map, group)
 
     def _leader_address(self) -> str | None:
         leader = self.coordinator.leader()

@@ -86,7 +86,7 @@ class RequestRouter:
 
     @handles(Probe)
     def _probe(self, request: Request[Probe]) -> Response:
-        return Response(ProbeReply(name=self._me.name, incarnation=self._me.incarnation))
+        return Response(ProbeReply(*self._me, self._view.map.revision, self._view.conflict))
 
     @handles(GetMap)
     async def _get_map(self, request: Request[GetMap]) -> Response:

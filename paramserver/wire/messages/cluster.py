@@ -50,10 +50,19 @@ class CreateTable(RequestMessage[TablesChanged]):
 
 @message(133)
 class ProbeReply:
-    """Reply to `Probe`: the responding peer's identity."""
+    """Reply to `Probe`: the responding peer's identity, and the cluster map that it follows.
+
+    Attributes:
+        name: The peer's name.
+        incarnation: The peer's incarnation.
+        map_revision: The revision of its cached map.
+        map_conflict: True if the coordinator has a different map with the same revision.
+    """
 
     name: str
     incarnation: int
+    map_revision: int
+    map_conflict: bool
 
 
 @message(132)
