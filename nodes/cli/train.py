@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -26,7 +27,7 @@ from paramserver.training.result import Result
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
 if TYPE_CHECKING:
-    from nodes.driver.session import TrainingSession
+    from nodes.driver.session import Session
 
 
 def train(
@@ -72,74 +73,95 @@ def train(
     """Train a model on peers that this command starts, or on a running cluster."""
     from nodes.driver.remote_run import open_run
     from nodes.driver.resume import recipe_of, without_operators_rate
-    from nodes.driver.session import TrainingSession, record_outcome
+    from nodes.driver.session import TrainingSession
     from paramserver.training.driver.plan import new_run_name
 
     name = recipe_name(recipe) if recipe else "resumed"
     result = Result(run=new_run_name(name), recipe=name)
-    signals: list[Signals] = []
-    try:
-        with (
-            record_outcome(result),
-            suppress_echo(progress is ProgressMode.NONE),
-            contextlib.ExitStack() as stack,
-        ):
-            flags = {
-                "seed": seed,
-                "consistency": consistency,
-                "staleness": staleness,
-                "train.epochs": epochs,
-                "train.batch_size": batch_size,
-                "train.learning_rate": learning_rate,
-                "train.optimizer": optimizer,
-                **options.peer_flags(on, peers, workers, shards, cpus, gpus, memory, device),
-                "cluster.zookeeper.address": zookeeper,
-                "cluster.secret_file": str(secret_file) if secret_file is not None else None,
-                **options.data_flags(data, label),
-            }
-            if join is not None and zookeeper is not None:
-                raise UserError("pass either --join or --zookeeper, not both")
-            if (recipe is None) == (resume is None):
-                raise UserError("pass either a RECIPE or --resume with a run directory")
+    with foreground(result, json_=json_, progress=progress) as command:
+        flags = {
+            "seed": seed,
+            "consistency": consistency,
+            "staleness": staleness,
+            "train.epochs": epochs,
+            "train.batch_size": batch_size,
+            "train.learning_rate": learning_rate,
+            "train.optimizer": optimizer,
+            **options.peer_flags(on, peers, workers, shards, cpus, gpus, memory, device),
+            "cluster.zookeeper.address": zookeeper,
+            "cluster.secret_file": str(secret_file) if secret_file is not None else None,
+            **options.data_flags(data, label),
+        }
+        if join is not None and zookeeper is not None:
+            raise UserError("pass either --join or --zookeeper, not both")
+        if (recipe is None) == (resume is None):
+            raise UserError("pass either a RECIPE or --resume with a run directory")
+        with interruptible():
+            target, checkpoint = command.stack.enter_context(open_run(result, output, resume))
+        if checkpoint is not None:
+            config = recipe_of(checkpoint, set_ or (), flags)
+            checkpoint = without_operators_rate(checkpoint)
+            result.run, result.recipe = checkpoint.spec.name, config.name
+        else:
+            config = load_recipe(str(recipe), sets=set_ or (), flags=flags).config
+        check_join(join)
+        session = TrainingSession(result, output=target, join=join, checkpoint=checkpoint)
+        command.run(session, lambda: session.prepare(config), linger=config.status.linger)
+
+
+class Foreground:
+    """Runs a session in the terminal; see `foreground`.
+
+    Attributes:
+        stack: Contexts that end after the session, and before its result is printed.
+        signals: The handler of signals, once the session runs.
+    """
+
+    def __init__(self, stack: contextlib.ExitStack, progress: ProgressMode, watched: bool) -> None:
+        self.stack, self._progress, self._watched = stack, progress, watched
+        self.signals: Signals | None = None
+
+    def run(self, session: Session[Any], prepare: Callable[[], None], *, linger: float) -> None:
+        """Prepare and run a session, which stops gracefully on a signal.
+
+        Its status page stays open for ``linger`` seconds if someone is watching.
+        """
+        if linger and self._watched:
+            call_at_exit(lambda: session.linger(linger))
+        with session:
             with interruptible():
-                target, checkpoint = stack.enter_context(open_run(result, output, resume))
-            if checkpoint is not None:
-                config = recipe_of(checkpoint, set_ or (), flags)
-                checkpoint = without_operators_rate(checkpoint)
-                result.run, result.recipe = checkpoint.spec.name, config.name
-            else:
-                config = load_recipe(str(recipe), sets=set_ or (), flags=flags).config
-            check_join(join)
-            session = TrainingSession(result, output=target, join=join, checkpoint=checkpoint)
-            watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
-            if config.status.linger and watched:
-                call_at_exit(lambda: session.linger(config.status.linger))
-            with session:
-                with interruptible():
-                    session.prepare(config)
-                run_loop(_run_session(session, open_progress(progress), signals))
+                prepare()
+            run_loop(self._run(session, open_progress(self._progress)))
+
+    async def _run(self, session: Session[Any], progress: Progress) -> None:
+        self.signals = Signals(session.stop, progress.close)
+        self.signals.install()
+        await session.run(progress)
+
+
+@contextlib.contextmanager
+def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterator[Foreground]:
+    """The body of a command that trains: print and save its result, and exit as the run ended."""
+    from nodes.driver.session import record_outcome
+
+    watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
+    command = Foreground(contextlib.ExitStack(), progress, watched)
+    try:
+        with record_outcome(result), suppress_echo(progress is ProgressMode.NONE), command.stack:
+            yield command
     finally:
+        signaled = command.signals is not None and command.signals.received is not None
         try:
             if json_:
                 print(result.to_json(), flush=True)
-            elif result.steps or any(handler.received for handler in signals):
+            elif result.steps or signaled:
                 _print_result(result)
-                if result.status == "failed" and any(handler.received for handler in signals):
+                if result.status == "failed" and signaled:
                     echo(str(result.error))  # the process exits by signal before raising it
         finally:
-            for handler in signals:  # even if the result cannot be printed, e.g. after SIGHUP
-                handler.reraise()
+            if command.signals is not None:  # even if printing fails, e.g. after SIGHUP
+                command.signals.reraise()
     result.raise_if_stopped()
-
-
-async def _run_session(
-    session: TrainingSession, progress: Progress, signals: list[Signals]
-) -> None:
-    """Run a session that stops gracefully on a signal; append the handler to ``signals``."""
-    handler = Signals(session.stop, progress.close)
-    signals.append(handler)
-    handler.install()
-    await session.run(progress)
 
 
 def _print_result(result: Result) -> None:

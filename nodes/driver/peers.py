@@ -4,26 +4,57 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
 from pathlib import Path
+from typing import NamedTuple, Protocol
 
 from nodes.recipe.config import Recipe
+from nodes.recipe.loading import AUTH_FILE
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.address import is_loopback
 from paramserver.config.documents import toml_value
 from paramserver.config.launch import MIN_PEER_BYTES, LaunchConfig
-from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.config.sections import ClusterConfig, DeviceConfig, PeerConfig, StatusConfig
 from paramserver.errors import UserError
 from paramserver.launch.children import partition_cores
 from paramserver.launch.engines.local import LOOPBACK
-from paramserver.launch.launcher import Command, Job
+from paramserver.launch.launcher import Command, Job, Launcher
 from paramserver_kernels.device.selection import select_all, select_gpus, selects_all
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 PEERS_PER_CORE = 16
 """Each peer needs about 3 s of CPU time to start, and a run waits 60 s for its workers."""
+
+
+class _Restarts(Protocol):
+    @property
+    def max_restarts(self) -> int | None: ...
+
+
+class RunSettings(Protocol):
+    """The sections that say where a run trains. A `Recipe` has them, and so does a script's run."""
+
+    @property
+    def cluster(self) -> ClusterConfig:
+        """The peers, replication and timeouts."""
+
+    @property
+    def launch(self) -> LaunchConfig:
+        """The engine that starts the peers, and their resources."""
+
+    @property
+    def device(self) -> DeviceConfig:
+        """The OpenCL device."""
+
+    @property
+    def status(self) -> StatusConfig:
+        """The status page."""
+
+    @property
+    def train(self) -> _Restarts:
+        """The section with ``max_restarts``."""
 
 
 def count_flags(key: str, value: object) -> dict[str, object]:
@@ -69,10 +100,19 @@ def launch_options(config: LaunchConfig) -> tuple[str, ...]:
     return tuple(options)
 
 
-def peer_config(recipe: Recipe) -> PeerConfig:
+def resume_options(settings: RunSettings, join: str | None) -> tuple[str, ...]:
+    """Return the options that a resume command needs, because a checkpoint does not supply them."""
+    cluster, launch = settings.cluster, settings.launch
+    options = ("--join", join) if join is not None else tuple[str, ...]()
+    if (auth_file := cluster.zookeeper.auth_file) is not None:
+        options += ("--set", f"{AUTH_FILE}={auth_file}")
+    return options + launch_options(launch)
+
+
+def peer_config(settings: RunSettings) -> PeerConfig:
     """Return the configuration of the driver's peer in an existing cluster; it binds any free port."""
-    cluster = recipe.cluster.model_copy(update={"port": 0})
-    return PeerConfig(cluster=cluster, status=recipe.status)
+    cluster = settings.cluster.model_copy(update={"port": 0})
+    return PeerConfig(cluster=cluster, status=settings.status)
 
 
 def loopback_host(cluster: ClusterConfig) -> str:
@@ -111,6 +151,14 @@ class Peers:
         return frozenset(self.job.commands.keys() - self.workers) or self.workers
 
 
+class Launch(NamedTuple):
+    """A run's peers, their connected launcher, and the host that `Launcher.connect` returned."""
+
+    peers: Peers
+    launcher: Launcher
+    host: str
+
+
 def with_peer_per_gpu(recipe: Recipe) -> Recipe:
     """Return the recipe with one local peer per GPU, if it selects "all" and sets no peer count.
 
@@ -146,19 +194,10 @@ def plan_peers(recipe: Recipe, run: str, directory: Path, slot: int = 0) -> Peer
     cluster, launch = recipe.cluster, recipe.launch
     local, count = launch.on == "local", launch.max_peers or cluster.worker_count
     shards = cluster.shard_count if cluster.dedicated else 0
-    if local:
-        _check_count(count + shards)
-        if launch.memory is not None:
-            raise UserError(
-                "--memory (launch.memory) reserves memory on an engine: add --on, or limit a local "
-                "worker's arrays with device.memory"
-            )
-    common, select = tuple(_common_options(recipe)), _selection(recipe)
-    commands = {}
-    for name in (f"shard-{index}" for index in range(shards)):
-        own = select if local or select == "numpy" else "cpu"  # a shard reserves no GPU
-        options = ("start", "--name", name, f"--set=device.select={own}", *common)
-        commands[name] = Command("paramserver", options, environment(1))
+    check_local_resources(launch, count + shards)
+    common, select = tuple(common_options(recipe)), _selection(recipe)
+    own = select if local or select == "numpy" else "cpu"  # a shard reserves no GPU
+    commands = shard_commands(shards, own, common)
     role, prefix = ("worker", "worker") if cluster.dedicated else ("shard,worker", "peer")
     workers = [f"{prefix}-{index}" for index in range(count)]
     gpus = _local_gpus(recipe, (slot + 1) * count) if local else []
@@ -171,6 +210,26 @@ def plan_peers(recipe: Recipe, run: str, directory: Path, slot: int = 0) -> Peer
         commands[name] = Command("nodes", options, environment(threads), pinned, launch.gpus)
     job = Job(run, commands, cluster.worker_count + shards, launch, directory, cluster.advertise)
     return Peers(job, frozenset(workers))
+
+
+def check_local_resources(launch: LaunchConfig, count: int) -> None:
+    """Raise `UserError` if ``count`` peers are to run on this machine, and cannot."""
+    if launch.on == "local":
+        _check_count(count)
+        if launch.memory is not None:
+            raise UserError(
+                "--memory (launch.memory) reserves memory on an engine: add --on, or limit a local "
+                "worker's arrays with device.memory"
+            )
+
+
+def shard_commands(count: int, select: str, common: Sequence[str]) -> dict[str, Command]:
+    """Return the commands of dedicated shards on the device ``select``, by name."""
+    commands = {}
+    for name in (f"shard-{index}" for index in range(count)):
+        options = ("start", "--name", name, f"--set=device.select={select}", *common)
+        commands[name] = Command("paramserver", options, environment(1))
+    return commands
 
 
 def check_reserved_gpus(recipe: Recipe) -> list[str]:
@@ -204,11 +263,12 @@ def _local_gpus(recipe: Recipe, workers: int) -> list[str]:
     return [str(info.index) for info in found if info.type != "numpy"]
 
 
-def _common_options(recipe: Recipe) -> Iterator[str]:
-    cluster, device = recipe.cluster, recipe.device
+def common_options(settings: RunSettings) -> Iterator[str]:
+    """Yield the options that all of a run's launched peers get."""
+    cluster, device = settings.cluster, settings.device
     for key in ("name", "timeout", "session_timeout", "recovery_timeout", "replicas"):
         yield f"--set=cluster.{key}={getattr(cluster, key)}"
-    if recipe.launch.on == "local":
+    if settings.launch.on == "local":
         yield f"--set=cluster.host={loopback_host(cluster)}"
     if device.memory is not None:
         yield f"--set=device.memory={device.memory}"

@@ -16,7 +16,7 @@ from nodes.data.config import SOURCE_KEYS
 from nodes.data.readers.arrays import SAVED_DATA_FILES
 from nodes.data.remote.run_files import show_transfer
 from nodes.driver.resume import latest
-from nodes.recipe.config import Recipe
+from nodes.recipe.config import CheckpointConfig, Recipe
 from nodes.recipe.loading import RECIPE_FILE, parse_path
 from paramserver.base.files import open_atomic, write_atomic
 from paramserver.base.wording import echo
@@ -47,7 +47,7 @@ _OTHER_URL = re.compile(r"([a-z][a-z0-9+]+):/")
 def open_run(
     result: Result, output: str | Path | None, resume: Path | None = None
 ) -> Iterator[tuple[Path | RemoteOutput | None, Checkpoint | None]]:
-    """Yield the output and the checkpoint for a `TrainingSession`; either may be given as a URL.
+    """Yield the output and the checkpoint for a `Session`; either may be given as a URL.
 
     If the output is in an object store, the context ends with the final upload.
 
@@ -118,14 +118,16 @@ class RemoteOutput:
                     unstarted.pop_all()
                     self._finish(self._uploader, failed=failed)
 
-    def start(self, recipe: Recipe, on_lost: Callable[[str], None]) -> None:
-        """Start uploading; ``on_lost`` is called on another thread if a driver takes over."""
+    def link_saved_data(self, recipe: Recipe) -> None:
+        """Add the in-memory data that an earlier attempt saved in another directory to the upload."""
         home = owning_directory(self._checkpoint) if self._checkpoint is not None else None
         for path in (getattr(recipe.data, key) for key in SOURCE_KEYS):
             saved = home is not None and path is not None and path.parent == home.absolute()
             if saved and path.name in SAVED_DATA_FILES and home != self.directory:
                 link(path, self.directory / path.name)
-        settings = recipe.checkpoint
+
+    def start(self, settings: CheckpointConfig, on_lost: Callable[[str], None]) -> None:
+        """Start uploading; ``on_lost`` is called on another thread if a driver takes over."""
         uploader = Uploader(self._lock, self.directory, FILES, settings.keep, on_lost)
         uploader.start(self._stored)
         self._uploader, self._timeout = uploader, settings.upload_timeout

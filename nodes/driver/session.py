@@ -1,20 +1,23 @@
-"""One run from recipe to result; shared by the ``train`` command and `paramserver.train`."""
+"""One run from its settings to its result; shared by the commands and `paramserver.train`."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterator
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from nodes.data import Dataset, load_dataset
 from nodes.data.remote.shared_cache import SharedCache
 from nodes.data.schema import Schema
 from nodes.driver.peers import (
+    Launch,
     Peers,
+    RunSettings,
     check_reserved_gpus,
     peer_config,
     plan_peers,
@@ -28,7 +31,7 @@ from nodes.driver.task import RecipeTask
 from nodes.driver.tracking import create_trackers
 from nodes.models.file import MODEL_FILE, read_table_schema
 from nodes.models.warm_start import warm_start
-from nodes.recipe.config import Recipe
+from nodes.recipe.config import CheckpointConfig, Recipe, TrackingConfig
 from nodes.recipe.loading import RECIPE_FILE
 from nodes.reports.bottleneck import explain_speed
 from paramserver.base.files import write_atomic
@@ -46,14 +49,15 @@ from paramserver.errors import (
     error_class,
 )
 from paramserver.launch.engines import create_launcher
-from paramserver.launch.launcher import Launcher
 from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
 from paramserver.training.driver.plan import Plan
 from paramserver.training.events.history import History
 from paramserver.training.events.progress import Progress
 from paramserver.training.events.stream import EventStream, Sink
 from paramserver.training.result import RESULT_FILE, Result
+from paramserver.training.task import Task
 from paramserver.training.tracking.tracker import Tracker
+from paramserver.wire.messages.run_document import TimeBreakdownDocument
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.errors import KernelError
 
@@ -61,6 +65,7 @@ if TYPE_CHECKING:
     from paramserver.training.driver.driver import Driver
     from paramserver.training.events.run_page import RunPage
 
+T = TypeVar("T", bound=Task)
 
 RECIPE_HEADER = "# The recipe of run "
 """The start of a generated recipe file. A file without it belongs to the user and is not
@@ -96,8 +101,8 @@ def _publish(dataset: Dataset, location: str) -> None:
         echo(f"cluster.shared_cache: {error}; the workers fetch the data from this machine instead")
 
 
-class TrainingSession:
-    """One run: `prepare` it, `run` it on an event loop, and `stop` or `cancel` it from that loop.
+class Session(ABC, Generic[T]):
+    """One run: prepare it, `run` it on an event loop, and `stop` or `cancel` it from that loop.
 
     Use it as a context manager: it locks the run's directory, and stops leftover peers on exit.
 
@@ -105,7 +110,7 @@ class TrainingSession:
         result: Updated as the run progresses.
         output: The run's directory; defaults to the checkpoint's, or a new one under ``runs/``.
             For a URL, pass what `nodes.driver.remote_run.open_run` yields.
-        join: Address of a running cluster's coordinator. Without it the run uses the recipe's
+        join: Address of a running cluster's coordinator. Without it the run uses the configured
             ZooKeeper if there is one, and otherwise launches its own peers.
         checkpoint: The checkpoint to resume from.
     """
@@ -129,21 +134,152 @@ class TrainingSession:
         self._resuming = home is not None and home.resolve() == self.directory.resolve()
         self._directory = RunDirectory(self.directory, resuming=self._resuming)
         self._exit_stack = contextlib.ExitStack()
-        self._plan: Plan[RecipeTask] | None = None
-        self._launched: tuple[Peers, Launcher, str] | None = None
+        self._plan: Plan[T] | None = None
+        self._launched: Launch | None = None
         self._driver: Driver | None = None
         self._page: RunPage | None = None
         self._trackers: list[Tracker] = []
         self._task: asyncio.Task[object] | None = None
         self._stop_requested = False
+        self._remedy: tuple[str, ...] = ()  # options for the resume command
 
-    def __enter__(self) -> TrainingSession:
+    def __enter__(self) -> Self:
         self._exit_stack.enter_context(self._directory)
         return self
 
     def __exit__(self, *_: object) -> None:
         self._plan = None
         self._exit_stack.close()
+
+    def track_file(self, path: Path) -> None:
+        """Register a new file in the run's directory for removal if the run fails to start."""
+        self._directory.track(path)
+
+    def _connect(self, peers: Peers) -> None:
+        launcher = create_launcher(peers.job)
+        logs = [self.directory / f"{name}.log" for name in peers.job.commands]
+        self._exit_stack.callback(self._directory.track, *(log for log in logs if not log.exists()))
+        self._exit_stack.callback(launcher.stop)
+        self._launched = Launch(peers, launcher, launcher.connect())
+
+    def _track(self, config: TrackingConfig, settings: Mapping[str, object]) -> None:
+        """Create the trackers; ``settings`` are the hyperparameters that they record."""
+        self._trackers = create_trackers(config, settings, self.result.run, self._checkpoint)
+        for tracker in self._trackers:  # closed last: a slow one must not hold on to the peers
+            self._exit_stack.callback(tracker.close)
+
+    def _joins(self, settings: RunSettings) -> bool:
+        """Return True if the run uses an existing cluster, whose secret is then checked early."""
+        if self._join is None and settings.cluster.zookeeper.address is None:
+            return False
+        if settings.launch.on != "local":
+            raise UserError(
+                f"--on {settings.launch.on} starts a new cluster: omit it, or --join and --zookeeper"
+            )
+        read_secret(peer_config(settings), self._join)
+        return True
+
+    def _commit(self, plan: Plan[T], config: CheckpointConfig) -> Plan[T]:
+        """Adopt a plan: the run's directory now stays, and is uploaded if the output is a URL."""
+        self._directory.keep()
+        self.result.output = str(self.directory)
+        if self._remote is not None:
+            plan = replace(plan, url=str(self._remote.url))
+            self._remote.start(config, self._stop_from_thread)
+        self._plan = plan
+        return plan
+
+    @abstractmethod
+    async def _train(self, stream: EventStream, page: RunPage) -> None:
+        """Drive the run to its end, and pass each of its states to ``stream``."""
+
+    @abstractmethod
+    def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
+        """Return the result's ``bottleneck``."""
+
+    async def run(self, progress: Progress, *sinks: Sink) -> None:
+        """Train to the end, on the launched peers or on the cluster.
+
+        A requested stop is not an error: the result's status is then "stopped".
+
+        Args:
+            progress: Displays the run's events.
+            *sinks: Also receive the events, on the event loop, so they must not block.
+
+        Raises:
+            ParamserverError: The run failed, or could not start.
+        """
+        result = self.result
+        # Imported here so that the local peers start in parallel with these slow imports.
+        from paramserver.training.events.event_log import EVENTS_FILE, EventLog
+        from paramserver.training.events.run_page import RunPage
+
+        self._task = asyncio.current_task()
+        page = self._page = RunPage(result)
+        history = History()
+        if (checkpoint := self._checkpoint) is not None:
+            history.load(run_directory("", checkpoint) / EVENTS_FILE, checkpoint.run["epochs_done"])
+        with EventLog(self.directory / EVENTS_FILE) as events, progress, nonblocking_echo():
+            if not self._resuming:  # a resumed run keeps its old result until it starts
+                (self.directory / RESULT_FILE).unlink(missing_ok=True)
+
+            stream = EventStream(events, history, page, progress, *self._trackers, *sinks)
+            try:
+                await self._train(stream, page)
+                if result.status == "failed":
+                    raise error_class(result.exit_code)(result.error or "the run failed")
+            except asyncio.CancelledError:
+                if not self._stop_requested:
+                    raise
+                begun = self._driver is not None and (self._driver.started or result.restarts > 0)
+                how = (
+                    "immediately, so the last steps are lost" if begun else "before the run started"
+                )
+                result.status, result.error = "stopped", f"stopped {how}"
+            except (ParamserverError, KernelError) as error:
+                result.status, result.error = "failed", str(error)
+                raise
+            finally:
+                if result.status != "done" and self._plan is not None:
+                    result.resume = self._plan.resume_command(self.directory, *self._remedy)
+                result.history = history.columns()
+                if result.time_breakdown is not None and result.status != "failed":
+                    result.bottleneck = self._explain_speed(result.time_breakdown)
+                stream.end(result)
+
+    def stop(self, reason: str) -> None:
+        """Stop gracefully: finish the current step, then save the model and a checkpoint."""
+        echo("stopping gracefully; interrupt again to stop immediately")
+        self._stop_requested = True
+        if self._driver is not None and self._driver.started:
+            self._driver.stop(reason)
+        elif self._task is not None:
+            self._task.cancel()
+
+    def _stop_from_thread(self, reason: str) -> None:
+        if self._task is not None and not self._task.done():
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                self._task.get_loop().call_soon_threadsafe(self.stop, reason)
+
+    def cancel(self) -> None:
+        """Abort the run immediately, together with its local peers."""
+        self._stop_requested = True
+        if self._task is not None:
+            self._task.cancel()
+
+    def linger(self, seconds: float) -> None:
+        """Keep serving the status page for ``seconds`` after the run has ended."""
+        if self._page is not None:
+            self._page.linger(seconds)
+
+    def _on_driver(self, driver: Driver) -> None:
+        self._driver = driver
+        if self._page is not None:
+            self._page.waits_for = driver.waits_for
+
+
+class TrainingSession(Session[RecipeTask]):
+    """The run of a recipe; see `Session` for the arguments."""
 
     def prepare(
         self,
@@ -166,34 +302,21 @@ class TrainingSession:
             NotReady: The extra of a tracker is not installed.
             KernelError: No device matches the configuration.
         """
-        self._trackers = create_trackers(recipe, self.result.run, self._checkpoint)
-        for tracker in self._trackers:  # closed last: a slow one must not hold on to the peers
-            self._exit_stack.callback(tracker.close)
-        if self._join is not None or recipe.cluster.zookeeper.address is not None:
-            if recipe.launch.on != "local":
-                raise UserError(
-                    f"--on {recipe.launch.on} starts a new cluster: omit it, or --join and --zookeeper"
-                )
-            read_secret(peer_config(recipe), self._join)  # fail early on a bad secret
-        else:  # first: an engine may be unreachable, and local peers are slow to import
+        self._track(recipe.tracking, recipe.dump_for_model())
+        # First: an engine may be unreachable, and local peers are slow to import.
+        if not self._joins(recipe):
             recipe = with_peer_per_gpu(recipe)
             self._connect(plan_peers(recipe, self.result.run, self.directory, slot))
         local = self._launched is not None and recipe.launch.on == "local"
-        self._plan = self._build_plan(recipe, schema, dataset, local=local)
+        plan = self._build_plan(recipe, schema, dataset, local=local)
         if not local and recipe.cluster.shared_cache is not None:
-            _publish(self._plan.task.dataset, recipe.cluster.shared_cache)
+            _publish(plan.task.dataset, recipe.cluster.shared_cache)
         self.result.settings = recipe.dump()
         if self._checkpoint is None:
             self._write_recipe(recipe)
-        self._directory.keep()
-        self.result.output = str(self.directory)
         if self._remote is not None:
-            self._plan = replace(self._plan, url=str(self._remote.url))
-            self._remote.start(recipe, self._stop_from_thread)
-
-    def track_file(self, path: Path) -> None:
-        """Register a new file in the run's directory for removal if the run fails to start."""
-        self._directory.track(path)
+            self._remote.link_saved_data(recipe)
+        self._commit(plan, recipe.checkpoint)
 
     def _write_recipe(self, recipe: Recipe) -> None:
         """Save the explicitly set keys as the run's recipe file, unless the user's own file is
@@ -210,13 +333,6 @@ class TrainingSession:
             return
         text = to_toml(recipe.model_dump(mode="json", exclude_unset=True))
         write_atomic(path, f"{RECIPE_HEADER}{self.result.run}.\n{text}".encode())
-
-    def _connect(self, peers: Peers) -> None:
-        launcher = create_launcher(peers.job)
-        logs = [self.directory / f"{name}.log" for name in peers.job.commands]
-        self._exit_stack.callback(self._directory.track, *(log for log in logs if not log.exists()))
-        self._exit_stack.callback(launcher.stop)
-        self._launched = peers, launcher, launcher.connect()
 
     def _build_plan(
         self, recipe: Recipe, schema: Schema | None, dataset: Dataset | None, *, local: bool
@@ -280,109 +396,33 @@ class TrainingSession:
             echo(f"resuming from {checkpoint.directory}, after {pluralize(done, 'epoch')}{over}")
         return plan
 
-    async def run(self, progress: Progress, *sinks: Sink) -> None:
-        """Train to the end, on the launched peers or on the cluster.
-
-        A requested stop is not an error: the result's status is then "stopped".
-
-        Args:
-            progress: Displays the run's events.
-            *sinks: Also receive the events, on the event loop, so they must not block.
-
-        Raises:
-            ParamserverError: The run failed, or could not start.
-        """
+    async def _train(self, stream: EventStream, page: RunPage) -> None:
         plan, result = self._plan, self.result
         if plan is None:
             raise ValueError("prepare the session first")
-        # Imported here so that the local peers start in parallel with these slow imports.
-        from nodes.driver.best_weights import restore_best_weights
+        from nodes.driver.best_weights import restore_best_weights  # slow to import
         from nodes.driver.joined import train_on_cluster
-        from nodes.driver.launched import train_on_launched_peers
-        from paramserver.training.events.event_log import EVENTS_FILE, EventLog
-        from paramserver.training.events.run_page import RunPage
+        from nodes.driver.launched import LaunchedPeers, new_cluster
 
-        self._task = asyncio.current_task()
-        page = self._page = RunPage(result)
-        history = History()
-        if (checkpoint := self._checkpoint) is not None:
-            history.load(run_directory("", checkpoint) / EVENTS_FILE, checkpoint.run["epochs_done"])
-        with EventLog(self.directory / EVENTS_FILE) as events, progress, nonblocking_echo():
-            if not self._resuming:  # a resumed run keeps its old result until it starts
-                (self.directory / RESULT_FILE).unlink(missing_ok=True)
+        task, recipe = plan.task, plan.task.recipe
+        if self._launched is not None:
+            async with new_cluster(recipe, plan.run, self._launched.host, page) as cluster:
+                peers = LaunchedPeers(recipe, self._launched, *cluster)
+                async with peers.running(result):
+                    await peers.train(plan, result, self.directory, stream, self._on_driver, page)
+        else:
+            await train_on_cluster(
+                plan, result, self.directory, stream, self._on_driver, page, self._join
+            )
+        diverged = result.status == "failed" and result.exit_code == ParamserverError.exit_code
+        if diverged and stream.run is not None:
+            found = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)
+            self._remedy = ("--set", found)
+        if result.status == "done" and recipe.early_stopping.restore_best:
+            await restore_best_weights(task, result, self.directory)
 
-            stream = EventStream(events, history, page, progress, *self._trackers, *sinks)
-            remedy: tuple[str, ...] = ()
-            try:
-                if self._launched is not None:
-                    await train_on_launched_peers(
-                        plan, result, self.directory, stream, self._on_driver, page, *self._launched
-                    )
-                else:
-                    await train_on_cluster(
-                        plan, result, self.directory, stream, self._on_driver, page, self._join
-                    )
-                if result.status == "failed":
-                    if stream.run is not None and result.exit_code == ParamserverError.exit_code:
-                        # Training diverged.
-                        settings = plan.task.recipe.pretrain
-                        found = suggest_learning_rate(
-                            stream.run, plan.task.untrained_loss, settings
-                        )
-                        remedy = ("--set", found)
-                    raise error_class(result.exit_code)(result.error or "the run failed")
-                if result.status == "done" and plan.task.recipe.early_stopping.restore_best:
-                    await restore_best_weights(plan.task, result, self.directory)
-            except asyncio.CancelledError:
-                if not self._stop_requested:
-                    raise
-                begun = self._driver is not None and (self._driver.started or result.restarts > 0)
-                how = (
-                    "immediately, so the last steps are lost" if begun else "before the run started"
-                )
-                result.status, result.error = "stopped", f"stopped {how}"
-            except (ParamserverError, KernelError) as error:
-                result.status, result.error = "failed", str(error)
-                raise
-            finally:
-                if result.status != "done":
-                    result.resume = plan.resume_command(self.directory, *remedy)
-                result.history = history.columns()
-                if result.time_breakdown is not None and result.status != "failed":
-                    result.bottleneck = explain_speed(
-                        result.time_breakdown,
-                        plan.task.recipe,
-                        parameters=plan.task.model.size,
-                        local=self._launched is not None and plan.task.recipe.launch.on == "local",
-                    )
-                stream.end(result)
-
-    def stop(self, reason: str) -> None:
-        """Stop gracefully: finish the current step, then save the model and a checkpoint."""
-        echo("stopping gracefully; interrupt again to stop immediately")
-        self._stop_requested = True
-        if self._driver is not None and self._driver.started:
-            self._driver.stop(reason)
-        elif self._task is not None:
-            self._task.cancel()
-
-    def _stop_from_thread(self, reason: str) -> None:
-        if self._task is not None and not self._task.done():
-            with contextlib.suppress(RuntimeError):  # the loop has closed
-                self._task.get_loop().call_soon_threadsafe(self.stop, reason)
-
-    def cancel(self) -> None:
-        """Abort the run immediately, together with its local peers."""
-        self._stop_requested = True
-        if self._task is not None:
-            self._task.cancel()
-
-    def linger(self, seconds: float) -> None:
-        """Keep serving the status page for ``seconds`` after the run has ended."""
-        if self._page is not None:
-            self._page.linger(seconds)
-
-    def _on_driver(self, driver: Driver) -> None:
-        self._driver = driver
-        if self._page is not None:
-            self._page.waits_for = driver.waits_for
+    def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
+        assert self._plan is not None
+        task = self._plan.task
+        local = self._launched is not None and task.recipe.launch.on == "local"
+        return explain_speed(time, task.recipe, parameters=task.model.size, local=local)

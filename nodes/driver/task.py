@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from nodes.data import Dataset
 from nodes.data.blocks.serving import BlockFiles
 from nodes.data.images.augmentation import with_augmentation
-from nodes.driver.peers import count_options, launch_options
+from nodes.driver.peers import count_options, resume_options
 from nodes.driver.sanity_checks import MAX_PROBED_PARAMETERS, sample_loss, untrained_loss
 from nodes.errors import DataError, ModelError
 from nodes.inference.baseline import find_warnings
@@ -20,7 +20,6 @@ from nodes.inference.metrics import compute_metrics
 from nodes.models.file import DATA_KEY, read_model, write_model
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
-from nodes.recipe.loading import AUTH_FILE
 from nodes.worker.class_weights import resolve_class_weights
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import Checkpoint
@@ -72,11 +71,8 @@ class RecipeTask:
 
     def plan(self, run: str, join: str | None = None) -> Plan[RecipeTask]:
         """Return the plan of a new run; ``join`` is the coordinator's address, if one was given."""
-        options = ("--join", join) if join is not None else tuple[str, ...]()
-        if (auth_file := self.recipe.cluster.zookeeper.auth_file) is not None:
-            options += ("--set", f"{AUTH_FILE}={auth_file}")
+        options = resume_options(self.recipe, join)
         cluster, launch = self.recipe.cluster, self.recipe.launch
-        options += launch_options(launch)
         if launch.max_peers and join is None and cluster.zookeeper.address is None:
             options += count_options(cluster, launch.max_peers)  # a checkpoint has only the minimum
         checkpoint = self.recipe.checkpoint
