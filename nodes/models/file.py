@@ -58,7 +58,6 @@ import numpy.typing as npt
 import xxhash
 from pydantic import Field, ValidationError, model_validator
 from safetensors import SafetensorError, safe_open
-from safetensors.numpy import save
 
 from nodes.data import Schema, Transform
 from nodes.data.config import Task
@@ -70,7 +69,8 @@ from nodes.models.config import CLASSIFICATION_LOSSES, ModelConfig
 from nodes.models.layers.interface import Weight
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
-from paramserver.base.files import regular_file_size, write_atomic
+from paramserver.base.files import regular_file_size
+from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import PositiveInt, Section, field_error
 
 FORMAT = "paramserver-model/8"
@@ -196,15 +196,7 @@ def write_model(
         "recipe": recipe,
         "checksum": _checksum(tensors, info, recipe),
     }
-    write_atomic(path, _with_metadata(save(tensors), {**metadata, **(extra_metadata or {})}))
-
-
-def _with_metadata(file: bytes, metadata: Mapping[str, str]) -> bytes:
-    """Insert metadata into a safetensors file in a fixed order; the library's order is random."""
-    end = 8 + int.from_bytes(file[:8], "little")
-    header = json.dumps({"__metadata__": metadata, **json.loads(file[8:end])}).encode()
-    header += b" " * (-len(header) % 8)  # aligns the tensors
-    return len(header).to_bytes(8, "little") + header + file[end:]
+    write_safetensors(path, tensors, {**metadata, **(extra_metadata or {})})
 
 
 def read_model(path: Path) -> SavedModel:

@@ -16,7 +16,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-import math
 import os
 import re
 import shutil
@@ -320,11 +319,7 @@ def _check_tensors(directory: Path, table: TableSpec) -> list[str]:
     names = [f"state.{index}" for index in range(state_count(table.optimizer.name))]
     if _float_tensors(directory / STATE_FILE) != {name: [table.size] for name in names}:
         raise BadCheckpoint(f"checkpoint {directory}: {STATE_FILE} does not match the run's table")
-    weights = sum(math.prod(shape) for shape in _float_tensors(directory / MODEL_FILE).values())
-    if weights != table.size:
-        raise BadCheckpoint(
-            f"checkpoint {directory}: {MODEL_FILE} has {weights:,} weights, not {table.size:,}"
-        )
+    _float_tensors(directory / MODEL_FILE)  # only the run's task knows which tensors it must have
     return names
 
 

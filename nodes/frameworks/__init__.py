@@ -1,0 +1,1 @@
+"""Training scripts written for other frameworks, as the workers of a run."""

@@ -1,0 +1,255 @@
+"""What a script trains: all that the driver knows about it, and all that its copies must share."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+from itertools import zip_longest
+from typing import Annotated, Literal, NamedTuple, Self
+
+from pydantic import Field, model_validator
+
+from paramserver.config.sections import MAX_MICROBATCHES
+from paramserver.spec.run import MAX_EPOCHS, MAX_EXAMPLES, Count, EarlyStoppingSpec
+from paramserver.spec.table import FrozenModel, Optimizer
+
+ALIGNMENT = 16
+"""Parameters start at multiples of this many elements: 64 bytes, like PyTorch's own allocations."""
+MAX_TENSORS = 4096
+MAX_TABLE_SIZE = 1 << 40
+TOLERANCE = 0.02
+"""The relative difference up to which two machines' floating-point examples count as equal."""
+
+Name = Annotated[str, Field(max_length=500)]
+Role = Literal["parameter", "buffer", "counter", "constant"]
+
+
+class TensorInfo(FrozenModel):
+    """One tensor of a model.
+
+    Attributes:
+        names: Its names in the model; tied weights have several.
+        shape: Its shape.
+        dtype: The name of its element type in the script. The table stores float32.
+        role: A "parameter" is trained. A "buffer" and an integer "counter" are updated by the
+            forward pass. A "constant", such as a frozen parameter, is neither stored nor sent.
+        checksum: The hash of a constant's content.
+    """
+
+    names: Annotated[tuple[Name, ...], Field(min_length=1, max_length=MAX_TENSORS)]
+    shape: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(max_length=32)]
+    dtype: Name = "float32"
+    role: Role = "parameter"
+    checksum: Name = ""
+
+    @property
+    def size(self) -> int:
+        """The number of elements."""
+        return math.prod(self.shape)
+
+    def __str__(self) -> str:
+        return f"{self.role} {' = '.join(self.names)} ({self.dtype}{list(self.shape)})"
+
+
+class Probe(FrozenModel):
+    """The summary of one example. Floats are not hashed, because processors round differently.
+
+    Attributes:
+        index: The example's index in the dataset.
+        checksum: The hash of its structure, and of its content other than floats.
+        norm: The Euclidean norm of its floats.
+        projection: Their dot product with a fixed random vector of signs.
+    """
+
+    index: int
+    checksum: Name
+    norm: float
+    projection: float
+
+    def matches(self, other: Probe) -> bool:
+        """Return True if both summarize the same example, up to rounding."""
+        error = max(abs(self.norm - other.norm), abs(self.projection - other.projection))
+        return self.checksum == other.checksum and error <= TOLERANCE * self.norm
+
+
+class DataInfo(FrozenModel):
+    """A map-style dataset, and how it is batched.
+
+    Attributes:
+        length: The number of examples.
+        batch_size: Examples per step for training, and per call for validation.
+        shuffle: True if each epoch has its own random order.
+        drop_last: True if an epoch's incomplete last batch is left out.
+        probes: Summaries of some evenly spaced examples.
+    """
+
+    length: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
+    batch_size: Count
+    shuffle: bool = False
+    drop_last: bool = False
+    probes: Annotated[tuple[Probe, ...], Field(max_length=256)] = ()
+
+    @property
+    def examples(self) -> int:
+        """The number of examples in an epoch."""
+        return self.length - (self.length % self.batch_size if self.drop_last else 0)
+
+    @property
+    def steps(self) -> int:
+        """The number of batches in an epoch."""
+        return -(-self.examples // self.batch_size)
+
+
+class Slot(NamedTuple):
+    """A tensor's place in the table: it starts at ``start``, and zeros pad it up to ``stop``."""
+
+    tensor: TensorInfo
+    start: int
+    stop: int
+
+    @property
+    def elements(self) -> slice:
+        """The tensor's elements, without the padding."""
+        return slice(self.start, self.start + self.tensor.size)
+
+
+class Description(FrozenModel):
+    """A script's model, optimizer and data.
+
+    The table holds the parameters, then the buffers and counters, then two elements per parameter
+    if ``counts_steps`` is set; see `nodes.frameworks.step_counts`.
+
+    Attributes:
+        framework: "torch" or "jax".
+        tensors: The model's tensors.
+        optimizer: The table's optimizer. A worker's parameter groups override its hyperparameters.
+        counts_steps: True if the table records how many steps each parameter has skipped.
+        settings: Further settings on which the copies must agree, such as parameter groups.
+        data: The training set.
+        validation: The validation set, if any.
+        epochs: The number of epochs.
+        max_steps: The number of steps after which training ends early, if any.
+        microbatches: Microbatches per step; None means one per worker.
+        uses_batch_statistics: True if a step's result depends on how it is split.
+        early_stopping: When to stop before the last epoch.
+        seed: Seeds the shuffling and each microbatch's random numbers. The first copy decides it.
+    """
+
+    framework: Name
+    tensors: Annotated[tuple[TensorInfo, ...], Field(max_length=MAX_TENSORS)]
+    optimizer: Optimizer
+    counts_steps: bool = False
+    settings: dict[Name, Name] = Field(default_factory=dict, max_length=MAX_TENSORS)
+    data: DataInfo
+    validation: DataInfo | None = None
+    epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)]
+    max_steps: Count | None = None
+    microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None
+    uses_batch_statistics: bool = False
+    early_stopping: EarlyStoppingSpec = EarlyStoppingSpec()
+    seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if not self.trainable_size:
+            raise ValueError("the model has no trainable parameters")
+        if self.size > MAX_TABLE_SIZE:
+            raise ValueError(f"the model has {self.size:,} weights: the limit is 2^40")
+        if not self.data.examples:
+            raise ValueError("drop_last leaves no batch, because the dataset is smaller than one")
+        if (self.microbatches or 1) > self.data.batch_size:
+            raise ValueError(
+                f"a batch of {self.data.batch_size} cannot be split into {self.microbatches} "
+                "microbatches: the batch size is that of a whole step, over all workers"
+            )
+        if self.early_stopping.patience is not None and self.validation is None:
+            raise ValueError("early stopping with patience needs validation data")
+        return self
+
+    @cached_property
+    def parameters(self) -> tuple[Slot, ...]:
+        """The slots of the trainable parameters."""
+        return self._slots(("parameter",), 0, ALIGNMENT)
+
+    @cached_property
+    def buffers(self) -> tuple[Slot, ...]:
+        """The slots of the buffers and counters."""
+        return self._slots(("buffer", "counter"), self.trainable_size, 1)
+
+    def _slots(self, roles: tuple[Role, ...], start: int, alignment: int) -> tuple[Slot, ...]:
+        slots = []
+        for tensor in self.tensors:
+            if tensor.role in roles:
+                slots.append(Slot(tensor, start, start + tensor.size + -tensor.size % alignment))
+                start = slots[-1].stop
+        return tuple(slots)
+
+    @property
+    def trainable_size(self) -> int:
+        """The number of table elements that the optimizer updates."""
+        return self.parameters[-1].stop if self.parameters else 0
+
+    @property
+    def step_counts(self) -> slice:
+        """The table elements that count skipped steps; empty without ``counts_steps``."""
+        start = self.buffers[-1].stop if self.buffers else self.trainable_size
+        return slice(start, start + 2 * len(self.parameters) * self.counts_steps)
+
+    @property
+    def size(self) -> int:
+        """The number of table elements."""
+        return int(self.step_counts.stop)
+
+    def first_difference(self, other: Description, resuming: bool = False) -> str | None:
+        """Describe the first thing in which this copy differs from the run; None if there is none.
+
+        Args:
+            other: The run's description.
+            resuming: True if ``other`` is from a checkpoint. The duration of training and the
+                optimizer's hyperparameters may then differ.
+        """
+        return next(self._differences(other, resuming), None)
+
+    def _differences(self, other: Description, resuming: bool) -> Iterator[str]:
+        yield from _compare({"framework": self.framework}, {"framework": other.framework})
+        for mine, theirs in zip_longest(self.tensors, other.tensors):
+            if mine is None or theirs is None or str(mine) != str(theirs):
+                found, expected = mine or "no further tensor", theirs or "no further tensor"
+                yield f"the model has {found} where the run has {expected}"
+            elif mine.checksum != theirs.checksum:
+                yield (
+                    f"the frozen tensor {mine.names[0]} has other values than in the run; if they are "
+                    "random, set a seed before creating the model"
+                )
+        yield from _compare(self._plain_settings(resuming), other._plain_settings(resuming))
+        yield from _data_differences("training", self.data, other.data)
+        yield from _data_differences("validation", self.validation, other.validation)
+
+    def _plain_settings(self, resuming: bool) -> dict[str, object]:
+        fixed: dict[str, object] = {"optimizer": self.optimizer.name}
+        if resuming:
+            return fixed | {"step counting": self.counts_steps}
+        keys = {"counts_steps", "epochs", "max_steps", "microbatches", "early_stopping"}
+        return fixed | self.settings | self.optimizer.model_dump() | self.model_dump(include=keys)
+
+
+def _compare(mine: Mapping[str, object], theirs: Mapping[str, object]) -> Iterator[str]:
+    for key in {**mine, **theirs}:
+        if mine.get(key) != theirs.get(key):
+            yield f"{key} is {mine.get(key)}, but {theirs.get(key)} in the run"
+
+
+def _data_differences(split: str, mine: DataInfo | None, theirs: DataInfo | None) -> Iterator[str]:
+    if mine is None or theirs is None:
+        if mine is not theirs:
+            yield f"only {'this script' if mine else 'the run'} has a {split} set"
+        return
+    plain = [info.model_dump(exclude={"probes"}) for info in (mine, theirs)]
+    yield from (f"the {split} set's {difference}" for difference in _compare(*plain))
+    for probe, expected in zip(mine.probes, theirs.probes, strict=False):
+        if not probe.matches(expected):
+            yield (
+                f"example {probe.index} of the {split} set differs from the run's; if the data is "
+                "generated or split at random, set a seed before that"
+            )

@@ -1,0 +1,137 @@
+"""The `Task` of a script. The driver knows only its description, and imports no framework."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import numpy.typing as npt
+from safetensors import SafetensorError, safe_open
+
+from nodes.frameworks.description import Description, Slot
+from nodes.frameworks.step_counts import set_skipped_steps, skipped_steps
+from paramserver.base.arrays import Floats, aligned
+from paramserver.base.files import content_hash
+from paramserver.checkpoint.tensors import write_safetensors
+from paramserver.config.sections import ClusterConfig
+from paramserver.config.untrusted import parse_strict
+from paramserver.errors import BadCheckpoint, UserError
+from paramserver.spec.run import RunSpec
+from paramserver.spec.table import TableSpec
+
+if TYPE_CHECKING:
+    from paramserver.checkpoint.files import Checkpoint
+    from paramserver.peer.peer import Peer
+
+SKIPPED_KEY = "skipped_steps"
+"""The metadata entry with the number of steps in which each parameter had no gradient."""
+
+
+def description_of(spec: RunSpec) -> Description:
+    """Return the description in the specification of a script's run.
+
+    Raises:
+        InvalidDocument: It has none, or a malformed one.
+    """
+    return parse_strict(Description, spec.recipe.get("description"))
+
+
+class ScriptTask:
+    """Trains what a script has described; implements `paramserver.training.task.Task`.
+
+    The model file is a plain safetensors file with the model's own names: float32 master weights,
+    buffers, and int64 counters. It lacks the frozen tensors.
+
+    Args:
+        description: From the first copy of the script.
+        cluster: Provides the timeouts and the slice size.
+    """
+
+    def __init__(self, description: Description, cluster: ClusterConfig) -> None:
+        self.description, self._cluster = description, cluster
+
+    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+        """Translate the description into a run specification; see `Task.spec`."""
+        script, cluster, data = self.description, self._cluster, self.description.data
+        if microbatches and script.microbatches not in (None, microbatches):
+            raise UserError(
+                f"the script asks for {script.microbatches} microbatches, but the run has "
+                f"{microbatches}"
+            )
+        document = script.model_dump(mode="json", exclude_defaults=True)
+        return RunSpec(
+            name=name,
+            task="script",
+            seed=script.seed,
+            table=TableSpec(
+                size=script.size,
+                optimizer=script.optimizer,
+                consistency="bsp",
+                microbatches=microbatches or script.microbatches or min(workers, data.batch_size),
+                state=script.size - script.trainable_size,
+                min_slice_bytes=cluster.min_slice_bytes,
+            ),
+            batch_size=data.batch_size,
+            elastic_microbatches=script.microbatches is None and not script.uses_batch_statistics,
+            epochs=script.epochs,
+            max_steps=script.max_steps,
+            examples=data.examples,
+            validation_examples=script.validation.examples if script.validation else 0,
+            early_stopping=script.early_stopping,
+            data_fingerprint=content_hash(data.model_dump_json().encode())[:16],
+            timeout=cluster.timeout,
+            recovery_timeout=cluster.recovery_timeout,
+            recipe={"description": document},
+        )
+
+    def blobs(self) -> Mapping[str, Path]:
+        """Return no files: each copy of the script loads its own data."""
+        return {}
+
+    def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
+        """Write the model's state dict, with a tied tensor under each name; see `Task.save`."""
+        script = self.description
+        tensors: dict[str, npt.NDArray[Any]] = {}
+        for slot in self._slots():
+            values = weights[slot.elements]
+            if slot.tensor.role == "counter":
+                values = np.rint(values).astype(np.int64)
+            tensors |= dict.fromkeys(slot.tensor.names, values.reshape(slot.tensor.shape))
+        own = {"format": "pt" if script.framework == "torch" else "np"}  # transformers checks it
+        if (skipped := skipped_steps(weights[script.step_counts])).any():
+            own[SKIPPED_KEY] = json.dumps(skipped.tolist())
+        write_safetensors(path, tensors, {**own, **metadata})
+
+    def load(self, path: Path) -> Floats:
+        """Return the weights of a file that `save` wrote; see `Task.load`."""
+        weights = aligned(self.description.size)
+        weights.fill(0)
+        try:
+            with safe_open(path, "numpy") as file:
+                for slot in self._slots():
+                    values = file.get_tensor(name := slot.tensor.names[0])
+                    if values.shape != slot.tensor.shape:
+                        raise ValueError(f"{name} has shape {list(values.shape)}")
+                    weights[slot.elements] = values.reshape(-1)
+                skipped = json.loads((file.metadata() or {}).get(SKIPPED_KEY, "0"))
+            set_skipped_steps(weights[self.description.step_counts], skipped)
+        except (OSError, SafetensorError, TypeError, ValueError) as error:
+            raise BadCheckpoint(f"{path} does not hold the script's model: {error}") from error
+        return weights
+
+    def _slots(self) -> tuple[Slot, ...]:
+        return self.description.parameters + self.description.buffers
+
+    def has_diverged(self, weights: Floats) -> bool:
+        """Return False: the driver cannot run the model."""
+        return False
+
+    def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
+        """Return nothing: a script tests its model itself, after the loop."""
+        return {}
+
+    def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> None:
+        """Return None: the shards run the optimizer."""

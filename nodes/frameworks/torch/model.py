@@ -1,0 +1,155 @@
+"""Classifies a model's tensors, and detects changes to those that the loop must leave alone."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import xxhash
+
+from nodes.frameworks.description import Role, TensorInfo
+from nodes.frameworks.torch.buffers import BufferRef
+from paramserver.client.values import MAX_EXACT_INTEGER
+from paramserver.errors import UserError
+
+FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
+"""The types that float32 holds exactly."""
+
+
+class ModelTensors:
+    """The tensors in a model's state dict, by what training does with them.
+
+    A parameter is trained if it requires a gradient and the optimizer has it. A finite
+    floating-point buffer and an integer scalar are kept in the table. Everything else, such as a
+    frozen parameter or an attention mask, is a constant. Non-persistent buffers are ignored.
+
+    Args:
+        model: The script's module.
+        optimizer: Its optimizer.
+
+    Attributes:
+        infos: All tensors: the parameters in the optimizer's order, then the others.
+        parameters: The trained parameters.
+        groups: Each one's index in ``optimizer.param_groups``.
+        buffers: The buffers and counters.
+
+    Raises:
+        UserError: The model cannot be trained exactly with float32 master weights.
+    """
+
+    def __init__(self, model: Any, optimizer: Any) -> None:
+        if not isinstance(model, torch.nn.Module):
+            raise UserError(f"the model must be a torch.nn.Module, not {type(model).__name__}")
+        names, refs = _named_tensors(model)
+        self.infos: list[TensorInfo] = []
+        self.parameters: list[Any] = []
+        self.groups: list[int] = []
+        self.buffers: list[BufferRef] = []
+        self._frozen: list[Any] = []  # in the optimizer, but without requires_grad
+        self._watched: list[tuple[str, BufferRef]] = []
+        remaining = dict(names)
+        for index, group in enumerate(optimizer.param_groups):
+            for tensor in group["params"]:
+                if tensor not in remaining:
+                    what = "twice" if tensor in names else "that is not in the model"
+                    raise UserError(
+                        f"the optimizer has a tensor of shape {list(tensor.shape)} {what}: pass one "
+                        "module with all parameters, such as a torch.nn.ModuleDict, and create the "
+                        "optimizer after moving it to its device"
+                    )
+                if not tensor.requires_grad:
+                    self._frozen.append(tensor)
+                    continue
+                self._add(tensor, remaining.pop(tensor), "parameter", refs[tensor])
+                self.parameters.append(tensor)
+                self.groups.append(index)
+        for tensor, own in remaining.items():
+            self._add(tensor, own, _role(tensor), refs[tensor])
+        self._versions = self._read_versions()
+
+    def _add(self, tensor: Any, names: list[str], role: Role, ref: BufferRef) -> None:
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        if role == "parameter" and tensor.dtype not in FLOAT_TYPES:
+            raise UserError(
+                f"{names[0]} is {dtype}, but the master weights are float32: convert it"
+            )
+        checksum = _checksum(tensor) if role == "constant" else ""
+        shape = tuple(tensor.shape)
+        info = TensorInfo(
+            names=tuple(names), shape=shape, dtype=dtype, role=role, checksum=checksum
+        )
+        self.infos.append(info)
+        if role in ("buffer", "counter"):
+            self.buffers.append(ref)
+        else:
+            self._watched.append((names[0], ref))
+
+    def _tensors(self) -> list[Any]:
+        """Return the parameters and constants that the model has now."""
+        return [
+            module._parameters[name] if name in module._parameters else module._buffers.get(name)
+            for _, (module, name) in self._watched
+        ]
+
+    def _read_versions(self) -> list[object]:
+        return [(id(tensor), getattr(tensor, "_version", 0)) for tensor in self._tensors()]
+
+    def checksums(self) -> list[object]:
+        """Hash the parameters and constants. Writes through ``tensor.data`` show only in these."""
+        return [_checksum(tensor) for tensor in self._tensors()]
+
+    def check_unchanged(self, checksums: list[object] | None) -> None:
+        """Raise `UserError` if the script has modified a parameter or constant, or unfrozen one.
+
+        Args:
+            checksums: An earlier result of `checksums` to compare too, which takes longer.
+        """
+        before, after = self._versions, self._read_versions()
+        if before == after and checksums is not None:
+            before, after = checksums, self.checksums()
+        if before != after:
+            changed = zip(self._watched, before, after, strict=True)
+            name = next(name for (name, _), old, new in changed if old != new)
+            raise UserError(
+                f"the loop modified {name}, but only the optimizer may change parameters, and the "
+                "other workers would not see it; keep state in a floating-point buffer"
+            )
+        if any(tensor.requires_grad for tensor in self._frozen):
+            raise UserError("the loop unfroze a parameter: frozen ones are not in the run's table")
+
+
+def _named_tensors(model: Any) -> tuple[dict[Any, list[str]], dict[Any, BufferRef]]:
+    """Return the names and an owner of each parameter and persistent buffer."""
+    names: dict[Any, list[str]] = {}
+    refs: dict[Any, BufferRef] = {}
+    for prefix, module in model.named_modules(remove_duplicate=False):
+        for name, tensor in (module._parameters | module._buffers).items():
+            if tensor is None or name in module._non_persistent_buffers_set:
+                continue
+            path = f"{prefix}.{name}" if prefix else name
+            if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
+                raise UserError(f"{path} is not initialized: call the model once before training")
+            names.setdefault(tensor, []).append(path)
+            refs.setdefault(tensor, BufferRef(module, name))
+    return names, refs
+
+
+def _role(tensor: Any) -> Role:
+    if isinstance(tensor, torch.nn.Parameter) or tensor.layout != torch.strided:
+        return "constant"
+    if tensor.dtype in FLOAT_TYPES:
+        return "buffer" if tensor.isfinite().all() else "constant"
+    is_integer = tensor.dtype in (torch.int32, torch.int64)
+    if is_integer and tensor.numel() == 1 and abs(tensor.item()) < MAX_EXACT_INTEGER:
+        return "counter"
+    return "constant"
+
+
+def _checksum(tensor: Any) -> str:
+    tensor = tensor.detach().cpu()
+    if tensor.layout != torch.strided:
+        tensor = tensor.to_sparse_coo().coalesce().values()
+    if tensor.is_quantized:
+        tensor = tensor.int_repr()
+    content = tensor.contiguous().view(-1).view(torch.uint8).numpy()
+    return str(xxhash.xxh3_64_hexdigest(content))

@@ -1,0 +1,145 @@
+"""Connects a model's trainable parameters and their gradients to the table's transfer buffers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NoReturn
+
+import torch
+
+from nodes.frameworks.description import Slot
+from paramserver.base.arrays import Floats
+from paramserver.errors import UserError
+
+MAX_CACHED_BUFFERS = 24
+"""A worker has two buffers of weights, and one of gradients per level of the reduction tree."""
+
+
+class _HiddenGradient(torch.Tensor):
+    """Stands in for ``parameter.grad``, so that nothing treats a microbatch as the whole step."""
+
+    @classmethod
+    def __torch_function__(cls, *_: object, **__: object) -> NoReturn:
+        raise UserError(
+            "parameter.grad is not available: a worker has only one microbatch of a step. To clip the "
+            "whole step's gradient, pass clip_norm= or clip_value= to prepare(). Use bfloat16 instead "
+            "of a GradScaler"
+        )
+
+    def __repr__(self) -> str:
+        return "<the gradient of a microbatch>"
+
+
+class Parameters:
+    """A model's trainable parameters, in table order.
+
+    A contiguous float32 parameter on the CPU is a view of the array that weights arrive in, and its
+    gradient is a view of the array that is pushed. Any other parameter is copied to and from them,
+    so the table holds its float32 master weights.
+
+    Args:
+        parameters: The script's parameters.
+        slots: Their places in the table.
+
+    Attributes:
+        used: Whether each parameter got a gradient in the last `backward`.
+    """
+
+    def __init__(self, parameters: Sequence[Any], slots: Sequence[Slot]) -> None:
+        self._parameters, self._slots = parameters, slots
+        self._shared = [
+            p.device.type == "cpu" and p.dtype == torch.float32 and p.is_contiguous()
+            for p in parameters
+        ]
+        self._hidden = [
+            p.new_zeros(()).expand(p.shape).as_subclass(_HiddenGradient) for p in parameters
+        ]
+        self._views: dict[int, list[Any]] = {}
+        self.used = [False] * len(parameters)
+        self._in_backward = False
+        self._hooks = [
+            p.register_post_accumulate_grad_hook(partial(self._record_use, index))
+            for index, p in enumerate(parameters)
+        ]
+        self.clear_gradients()
+
+    def _record_use(self, index: int, _: object) -> None:
+        if not self._in_backward:
+            raise UserError("call run.backward(loss) instead of loss.backward()")
+        self.used[index] = True
+
+    def _views_of(self, table: Floats) -> list[Any]:
+        # The views keep an array alive, so its address cannot be reused while it is a key.
+        if (views := self._views.get(table.ctypes.data)) is None:
+            if len(self._views) >= MAX_CACHED_BUFFERS:
+                self._views.clear()
+            views = self._views[table.ctypes.data] = [
+                torch.from_numpy(table[slot.elements]).view(slot.tensor.shape)
+                for slot in self._slots
+            ]
+        return views
+
+    def release(self) -> None:
+        """Drop the views of the transfer buffers, except those that the parameters are now."""
+        self._views.clear()
+
+    def read(self, table: Floats) -> None:
+        """Copy the parameters into a table, float32 [size]."""
+        for parameter, slot in zip(self._parameters, self._slots, strict=True):
+            torch.from_numpy(table[slot.elements]).view(parameter.shape).copy_(parameter.detach())
+
+    def use(self, weights: Floats) -> None:
+        """Make the parameters equal to ``weights``, which must stay unchanged while they are used."""
+        views = self._views_of(weights)
+        for parameter, view, shared in zip(self._parameters, views, self._shared, strict=True):
+            if shared:
+                parameter.data = view
+            else:
+                parameter.data.copy_(view)
+        torch.clear_autocast_cache()  # in case the whole loop is inside one autocast block
+
+    def backward(self, loss: Any | None, out: Floats) -> None:
+        """Write the gradient of a scalar into the parameters' slots of ``out``; zeros for None."""
+        out[: self._slots[-1].stop] = 0
+        self.used = [False] * len(self.used)
+        members = list(zip(self._parameters, self._views_of(out), self._shared, strict=True))
+        if loss is not None:
+            for parameter, view, shared in members:
+                parameter.grad = view if shared else None
+            self._in_backward = True
+            try:
+                loss.backward()
+            finally:
+                self._in_backward = False
+        for (parameter, view, _), used, hidden in zip(
+            members, self.used, self._hidden, strict=True
+        ):
+            if used and (gradient := parameter.grad) is not view and gradient is not None:
+                view.copy_(gradient.to_dense())
+            parameter.grad = hidden
+
+    def unused_ranges(self) -> tuple[tuple[int, int], ...]:
+        """Return the merged element ranges of the parameters that are not `used`."""
+        ranges: list[tuple[int, int]] = []
+        for slot, used in zip(self._slots, self.used, strict=True):
+            if not used and slot.start < slot.stop:
+                start = ranges.pop()[0] if ranges and ranges[-1][1] == slot.start else slot.start
+                ranges.append((start, slot.stop))
+        return tuple(ranges)
+
+    def clear_gradients(self) -> None:
+        """Set each parameter's ``grad`` to None."""
+        for parameter in self._parameters:
+            parameter.grad = None
+
+    def detach(self, weights: Floats | None) -> None:
+        """Remove all hooks, and give the parameters their own copies of ``weights``, if any."""
+        self.release()
+        self.clear_gradients()
+        for hook in self._hooks:
+            hook.remove()
+        if weights is not None:
+            for parameter, slot in zip(self._parameters, self._slots, strict=True):
+                values = torch.from_numpy(weights[slot.elements].copy()).view(parameter.shape)
+                parameter.data = torch.empty_like(parameter).copy_(values)

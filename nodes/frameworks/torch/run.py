@@ -1,0 +1,306 @@
+"""A PyTorch training loop as a worker of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator, Mapping
+from typing import Any, Literal
+
+import torch
+
+from nodes.frameworks.description import Description
+from nodes.frameworks.loop import ScriptRun
+from nodes.frameworks.sampling import Batch, Sampler
+from nodes.frameworks.step_counts import count_changes, skipped_steps
+from nodes.frameworks.torch.buffers import Buffers, is_normalization
+from nodes.frameworks.torch.loading import BatchLoader, seed_globally
+from nodes.frameworks.torch.model import ModelTensors
+from nodes.frameworks.torch.optimizer import Schedule, parameter_groups
+from nodes.frameworks.torch.parameters import Parameters
+from paramserver.base.arrays import Floats
+from paramserver.errors import UserError
+from paramserver.training.task import MicrobatchInfo, StepResult
+
+CHECKSUM_PERIOD = 1000
+"""The model's tensors are hashed around one in this many microbatches, starting with the first."""
+
+
+def prepare(
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    loader: torch.utils.data.DataLoader[Any],
+    scheduler: torch.optim.lr_scheduler.LRScheduler | None = None,
+    *,
+    scheduler_interval: Literal["step", "epoch"] = "step",
+    clip_norm: float | None = None,
+    clip_value: float | None = None,
+    microbatches: int | None = None,
+    validation_loader: torch.utils.data.DataLoader[Any] | None = None,
+    validation_step: Callable[[Any], Any] | None = None,
+    early_stopping: Mapping[str, Any] | None = None,
+) -> TorchRun:
+    """Turn a PyTorch training loop into a worker of an elastic run; start it with `paramserver run`.
+
+    Args:
+        model: The module with all trained parameters, on any device.
+        optimizer: SGD, Adam, AdamW, Adagrad or RMSprop of ``torch.optim``. The shards run it.
+        loader: A ``DataLoader`` of a map-style dataset. Its ``batch_size`` is that of a whole step,
+            over all workers.
+        scheduler: The optimizer's learning-rate scheduler. It follows the global step.
+        scheduler_interval: Whether the scheduler advances after each "step" or each "epoch".
+        clip_norm: Clips each step's gradient to this L2 norm, like ``clip_grad_norm_``.
+        clip_value: Clips its elements to this magnitude first, like ``clip_grad_value_``.
+        microbatches: The number of parts in which a step is computed; by default one per worker. A
+            fixed number makes the result bit-identical for any number of workers.
+        validation_loader: The data that is evaluated after each epoch.
+        validation_step: Takes one of its batches, and returns the mean loss, or a dict with
+            "loss", other means, and optionally their "weight". It runs in evaluation mode.
+        early_stopping: Arguments of `paramserver.spec.run.EarlyStoppingSpec`, such as
+            ``{"patience": 3}``.
+
+    Returns:
+        The run. The objects are inspected when `TorchRun.batches` is called.
+
+    Raises:
+        UserError: The arguments contradict each other.
+
+    Example:
+        ```python
+        run = paramserver.torch.prepare(model, optimizer, loader, clip_norm=1.0)
+        for x, y in run.batches(epochs=10):
+            optimizer.zero_grad()
+            run.backward(cross_entropy(model(x), y))
+            optimizer.step()
+        torch.save(model.state_dict(), "model.pt")
+        ```
+    """
+    if scheduler_interval not in ("step", "epoch"):
+        raise UserError(f'scheduler_interval must be "step" or "epoch", not {scheduler_interval!r}')
+    if (validation_loader is None) != (validation_step is None):
+        raise UserError("pass both validation_loader and validation_step, or neither")
+    return TorchRun(
+        model,
+        optimizer,
+        scheduler,
+        (loader, validation_loader),
+        validation_step,
+        per_epoch=scheduler_interval == "epoch",
+        clipping=(clip_norm, clip_value),
+        options={"microbatches": microbatches, "early_stopping": early_stopping or {}},
+    )
+
+
+class TorchRun(ScriptRun[Any]):
+    """A PyTorch script's view of its run. Create it with `prepare`.
+
+    The loop's body computes one microbatch. Its ``optimizer.step()`` and ``scheduler.step()`` stay
+    in place but change nothing: the shards take one step when they have all microbatches.
+    """
+
+    def __init__(
+        self,
+        model: Any,
+        optimizer: Any,
+        scheduler: Any,
+        loaders: tuple[Any, Any],
+        validation_step: Any,
+        *,
+        per_epoch: bool,
+        clipping: tuple[float | None, float | None],
+        options: Mapping[str, Any],
+    ) -> None:
+        super().__init__()
+        self._model, self._optimizer, self._scheduler = model, optimizer, scheduler
+        self._sources, self._validation_step = loaders, validation_step
+        self._per_epoch, self._clipping, self._options = per_epoch, clipping, options
+        self._loaders: list[BatchLoader] = []
+        self._replaced: list[tuple[Any, Any]] = []  # objects, and their own attribute `step`
+        self._weights: Floats | None = None
+        self._out: Floats | None = None
+        self._optimizer_steps = self._scheduler_steps = self._computed = 0
+
+    def backward(self, loss: torch.Tensor, *, weight: Any = None) -> None:
+        """Compute the current microbatch's gradient; call it instead of ``loss.backward()``.
+
+        Args:
+            loss: A scalar: the mean over the microbatch.
+            weight: What that mean was divided by, if not the number of examples: for example, the
+                number of tokens that are not padding. The step's gradient is then that of the mean
+                over all its tokens. With 0, the microbatch is ignored.
+
+        Raises:
+            UserError: It is called outside the loop or twice, or the loss is not a scalar tensor.
+        """
+        weight = self._record_loss("run.backward()", loss, weight)
+        if weight and not getattr(loss, "requires_grad", False):
+            raise UserError("run.backward(): the loss does not depend on any trainable parameter")
+        assert self._out is not None
+        self._parameters.backward(loss * weight if weight else None, self._out)
+
+    # The script's own calls of step()
+
+    def _step_optimizer(self, closure: object = None) -> None:
+        if closure is not None:
+            raise UserError(
+                "optimizer.step(closure) is not supported: call run.backward(loss) first"
+            )
+        if self._weight is None:
+            raise UserError("call run.backward(loss) before optimizer.step()")
+        self._optimizer_steps += 1
+        self._parameters.clear_gradients()
+
+    def _step_scheduler(self, *arguments: object) -> None:
+        if arguments:
+            raise UserError("scheduler.step() with an argument is not supported")
+        self._scheduler_steps += 1
+
+    def _replace_step(self, target: Any, function: Callable[..., None]) -> None:
+        self._replaced.append((target, vars(target).get("step")))
+        target.step = _Step(function)
+
+    def _check_calls(self) -> None:
+        if self._weight is None:
+            raise UserError(
+                "the loop must call run.backward(loss) for every batch; to skip one, pass weight=0"
+            )
+        if self._optimizer_steps != 1:
+            raise UserError(
+                "the loop must call optimizer.step() once per batch. To accumulate gradients, give "
+                "the DataLoader the whole step's batch_size, and pass microbatches= to prepare()"
+            )
+        if self._scheduler is not None and not self._per_epoch and self._scheduler_steps != 1:
+            raise UserError(
+                "the loop must call scheduler.step() once per batch; for a schedule in epochs, pass "
+                'scheduler_interval="epoch" to prepare()'
+            )
+
+    # ScriptRun
+
+    def _describe(self, epochs: int, max_steps: int | None) -> Description:
+        seed = torch.initial_seed() % (1 << 63)  # first: loading examples sets other seeds
+        training, validation = self._sources
+        self._loaders.append(BatchLoader(training, "the loader", training=True))
+        if validation is not None:
+            self._loaders.append(BatchLoader(validation, "validation_loader", training=False))
+        data = self._loaders[0].info
+        interval = data.steps if self._per_epoch else 1
+        self._schedule = Schedule(self._optimizer, self._scheduler, max(interval, 1))
+        self._tensors = tensors = ModelTensors(self._model, self._optimizer)
+        description = Description(
+            framework="torch",
+            tensors=tuple(tensors.infos),
+            optimizer=self._schedule.table_optimizer(*self._clipping),
+            counts_steps=self._schedule.name in ("adam", "adamw"),
+            data=data,
+            validation=self._loaders[1].info if validation is not None else None,
+            epochs=epochs,
+            max_steps=max_steps,
+            uses_batch_statistics=any(map(is_normalization, self._model.modules())),
+            seed=seed,
+            **self._options,
+        )
+        settings = self._schedule.settings(min(epochs * data.steps, max_steps or 1 << 62))
+        sizes = [tensors.groups.count(index) for index in sorted(set(tensors.groups))]
+        settings["the number of parameters per group"] = str(sizes)[:500]
+        self._description = description.model_copy(update={"settings": settings})
+        self._parameters = Parameters(tensors.parameters, description.parameters)
+        self._buffers = Buffers(tensors.buffers, description.buffers)
+        self._stops = [slot.stop for slot in description.parameters]
+        self._accelerator = any(p.device.type != "cpu" for p in tensors.parameters)
+        self._replace_step(self._optimizer, self._step_optimizer)
+        if self._scheduler is not None:
+            self._replace_step(self._scheduler, self._step_scheduler)
+        return self._description
+
+    def _device(self) -> tuple[str, str]:
+        device = self._tensors.parameters[0].device
+        name = f"{torch.backends.cpu.get_cpu_capability()} CPU, {torch.get_num_threads()} threads"
+        if device.type != "cpu":
+            module = getattr(torch, device.type, None)
+            name = getattr(module, "get_device_name", str)(device)
+        label = f"PyTorch {torch.__version__} on {name}".replace(" 1 threads", " 1 thread")
+        return label, label
+
+    def _read_weights(self, out: Floats) -> None:
+        self._parameters.read(out)
+        self._buffers.read(out)
+
+    def _use_weights(self, weights: Floats) -> None:
+        self._weights = weights
+        self._parameters.use(weights)
+
+    def _release_buffers(self) -> None:
+        self._parameters.release()
+
+    def _train(
+        self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats
+    ) -> Generator[Any, None, StepResult]:
+        weights, parameters = self._weights, self._parameters
+        assert weights is not None
+        values, examples = self._schedule.seek(info.step), batch.stop - batch.start
+        if examples:
+            loaded = self._loaders[0].load(sampler, batch, sampler.predict(info))
+            self._buffers.load(weights)
+            thorough = self._computed % CHECKSUM_PERIOD == 0
+            checksums = self._tensors.checksums() if thorough else None
+            self._out, self._optimizer_steps, self._scheduler_steps = out, 0, 0
+            seed_globally(batch.compute_seed, accelerator=self._accelerator)
+            yield loaded
+            self._out, self._computed = None, self._computed + 1
+            self._check_calls()
+            self._schedule.check_unchanged()
+            self._tensors.check_unchanged(checksums)
+        else:
+            parameters.backward(None, out)
+            parameters.clear_gradients()
+        self._buffers.write_changes(out, examples, info)
+        steps = [info.step + 1] * len(self._stops)
+        if self._description.counts_steps:
+            counts, last = self._description.step_counts, info.microbatch == info.microbatches - 1
+            # The shards subtract the pushes, divided by the step's number of examples.
+            out[counts] = (
+                count_changes(weights[counts], parameters.used, last=last) * -info.examples
+            )
+            steps = (info.step + 1 - skipped_steps(weights[counts])).clip(1).tolist()
+        groups = tuple(parameter_groups(values, self._tensors.groups, self._stops, steps))
+        return StepResult(examples, {}, unused=parameters.unused_ranges(), groups=groups)
+
+    def _validate(self, sampler: Sampler, batches: list[Batch]) -> Iterator[Any]:
+        assert self._weights is not None
+        modes = [(module, module.training) for module in self._model.modules()]
+        self._model.eval()
+        try:
+            for index, batch in enumerate(batches):
+                loaded = self._loaders[1].load(sampler, batch, iter(batches[index + 1 :]))
+                self._buffers.load(self._weights)
+                seed_globally(batch.compute_seed, accelerator=self._accelerator)
+                with torch.no_grad():
+                    returned = self._validation_step(loaded)
+                yield returned
+        finally:
+            for module, training in modes:
+                module.training = training
+
+    def _finish(self, weights: Floats | None) -> None:
+        self._weights = self._out = None
+        for target, own in self._replaced:
+            del target.step
+            if own is not None:
+                target.step = own
+        for loader in self._loaders:
+            loader.close()
+        self._parameters.detach(weights)
+        if weights is not None:
+            self._buffers.load(weights)
+            seed_globally(self._description.seed, accelerator=self._accelerator)
+
+
+class _Step:
+    """Replaces the method ``step`` of an optimizer or a scheduler during the loop."""
+
+    _wrapped_by_lr_sched = True  # or the scheduler warns that it was replaced
+
+    def __init__(self, function: Callable[..., None]) -> None:
+        self._function = function
+
+    def __call__(self, *arguments: object, **keywords: object) -> None:
+        self._function(*arguments, *keywords.values())
