@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from paramserver_kernels.opencl.optimizer import OptimizerKernel
 
 __all__ = [
+    "BOUND_CHECK_INTERVAL",
     "OPTIMIZERS",
     "OptimizerName",
     "OptimizerRunner",
@@ -69,12 +70,7 @@ class OptimizerRunner:
         self._reference = ReferenceOptimizer(spec)
         self._states = state_count(spec.name)
         self._has_weight_decay = spec.weight_decay != 0
-        self._safe_constants = (
-            max(spec.weight_decay, spec.l1) <= MAX_SAFE_FACTOR
-            and spec.epsilon >= MIN_SAFE_EPSILON
-            and spec.beta1 <= MAX_SAFE_BETA1
-            and max(spec.momentum, spec.beta2, spec.decay) <= 1
-        )
+        self._safe_constants = _has_safe_constants(spec)
         self._kernel: OptimizerKernel | None = None
         self.reference_matches_kernel = True
         if engine.info.type == "cpu":
@@ -110,11 +106,11 @@ class OptimizerRunner:
             update may then set `Update.bounded`, which makes it faster.
 
         Raises:
-            KernelError: An array has the wrong size or dtype; nothing was modified.
+            KernelError: An array or a `spec` does not fit the optimizer; nothing was modified.
             HostOutOfMemory: The state cannot be backed up; nothing was modified.
             NotFinite: A result is NaN or infinite. All state is restored; each `out` is undefined.
         """
-        total, safe, check_due = 0, self._safe_constants, self._has_weight_decay
+        total, safe, check_due = 0, True, self._has_weight_decay
         for update in updates:
             size = update.weights.size
             for array in (update.weights, update.out, update.gradient, *update.state):
@@ -127,6 +123,13 @@ class OptimizerRunner:
             if len(update.state) != self._states or update.step < 1 or update.addend is not None:
                 self._check(update)
             total += size
+            if (spec := update.spec) is None:
+                safe = safe and self._safe_constants
+            else:
+                if (spec.name, spec.l1) != (self.spec.name, self.spec.l1):
+                    raise KernelError(f"an update cannot change the name or l1 of {self.spec}")
+                # Its step numbers are the caller's, and may never reach the interval.
+                safe, check_due = safe and _has_safe_constants(spec), True
             safe = (
                 safe
                 and update.bounded
@@ -201,6 +204,16 @@ class OptimizerRunner:
                 same = (a.view(np.uint32) == b.view(np.uint32)) | (np.isnan(a) & np.isnan(b))
                 equal = equal and bool(same.all())
         return equal
+
+
+def _has_safe_constants(spec: OptimizerSpec) -> bool:
+    """Return True if these hyperparameters cannot make a bounded update overflow."""
+    return (
+        max(spec.weight_decay, spec.l1) <= MAX_SAFE_FACTOR
+        and (spec.epsilon >= MIN_SAFE_EPSILON or spec.name in ("sgd", "momentum", "nesterov"))
+        and spec.beta1 <= MAX_SAFE_BETA1
+        and max(spec.momentum, spec.beta2, spec.decay) <= 1
+    )
 
 
 def _copy_state(updates: Sequence[Update]) -> list[np.ndarray]:

@@ -21,6 +21,7 @@ from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import DeadlineExceeded, Moved
 from paramserver.spec.clipping import global_norm
+from paramserver.spec.groups import MAX_UNUSED_RANGES, Groups, Ranges, overlapping
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import PushSums, PushSumsReply, SliceRef, Subtree
 
@@ -35,11 +36,15 @@ class PartialSum(NamedTuple):
         microbatches: A subtree; see `paramserver.spec.reduction`.
         examples: The number of examples in these microbatches.
         values: Their sum, float32 [table size].
+        weight: The sum of their weights, added in the same order; None means ``examples``.
+        unused: The trainable elements to which none of them gave a gradient.
     """
 
     microbatches: Span
     examples: int
     values: Floats
+    weight: float | None = None
+    unused: Ranges = ()
 
 
 @dataclass
@@ -79,6 +84,7 @@ class StepPush:
         early: bool,
         timeout: float,
         learning_rate: float | None = None,
+        groups: Groups = (),
     ) -> None:
         self._pool = pool
         self._router = router
@@ -90,14 +96,19 @@ class StepPush:
             *me,
             step,
             microbatches,
-            [Subtree(span.start, span.stop, examples) for span, examples, _ in self._sums],
+            [
+                Subtree(span.start, span.stop, examples, weight, unused)
+                for span, examples, _, weight, unused in self._sums
+            ],
             slices=[],
             wait=LONG_POLL_FRACTION * timeout,
             early=early,
             return_weights=self._into is not None,
             measure=spec.optimizer.clip_norm is not None,
             learning_rate=learning_rate,
+            groups=groups,
         )
+        self._has_unused = any(partial.unused for partial in sums)
         self._timeout = timeout
         self._bounded = False
         self._open: set[int] = set()
@@ -185,8 +196,12 @@ class StepPush:
         message, timeout = replace(self._message, slices=refs), self._timeout
         body = [partial.values[group.start : group.stop].data.cast("B") for partial in self._sums]
         if self._delivered.issuperset(refs):
-            message, body = replace(message, subtrees=[]), []
+            message, body = replace(message, subtrees=[], groups=()), []
         count = max(MAX_SUMS_BYTES // len(body[0]), 1) if body else 0
+        if body and (message.groups or self._has_unused):
+            message = _restricted(message, group.start, group.stop)
+            ranges = max(len(subtree.unused) for subtree in message.subtrees)
+            count = min(count, max(MAX_UNUSED_RANGES // max(ranges, 1), 1))
         while len(body) > count:
             leading, rest = message.subtrees[:count], message.subtrees[count:]
             await self._pool.request(
@@ -215,3 +230,9 @@ class StepPush:
             self.result.duplicates += reply.duplicates
             self.result.slices += len(refs) - reply.duplicates
         return reply
+
+
+def _restricted(message: PushSums, start: int, stop: int) -> PushSums:
+    """Return a push without the groups and unused ranges outside elements ``[start, stop)``."""
+    subtrees = [s._replace(unused=overlapping(s.unused, start, stop)) for s in message.subtrees]
+    return replace(message, subtrees=subtrees, groups=overlapping(message.groups, start, stop))

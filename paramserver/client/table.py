@@ -21,6 +21,7 @@ from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
 from paramserver.errors import DeadlineExceeded, NotReady, StaleSequence, UserError
+from paramserver.spec.groups import Groups
 from paramserver.spec.rates import MAX_RATE
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
@@ -424,6 +425,7 @@ class TableClient:
         into: PulledTable | None,
         early: bool,
         learning_rate: float | None = None,
+        groups: Groups = (),
     ) -> StepOutcome:
         """Push partial sums of a BSP step, and wait for the step as long as the primaries respond.
 
@@ -441,6 +443,7 @@ class TableClient:
             early: True to return once every slice has applied the step, which a failover may undo.
                 False to return once the step is committed.
             learning_rate: If given, it replaces the scheduled rate; the same in all the step's pushes.
+            groups: If given, they replace all hyperparameters; the same in all the step's pushes.
 
         Returns:
             The outcome.
@@ -462,6 +465,7 @@ class TableClient:
             into=into,
             early=early,
             learning_rate=learning_rate,
+            groups=groups,
             timeout=self._timeout,
         )
         return await push.send(bounded=False)

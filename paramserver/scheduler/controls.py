@@ -13,7 +13,7 @@ def set_batch_size(run: Run, size: int, now: float) -> None:
 
     Raises:
         NotReady: The run is not training the whole model now.
-        Rejected: The size is out of range, or the run uses a solver.
+        Rejected: The size is out of range, or the run uses a solver or its workers' own settings.
     """
     _require_optimizer(run, "batch size")
     low, high = run.step.microbatches, run.spec.examples
@@ -31,7 +31,7 @@ def set_learning_rate(run: Run, rate: float, now: float) -> None:
 
     Raises:
         NotReady: The run is not training the whole model now.
-        Rejected: The run uses a solver.
+        Rejected: The run uses a solver or its workers' own settings.
     """
     _require_optimizer(run, "learning rate")
     if rate != run.step.learning_rate:
@@ -90,6 +90,9 @@ def _require_training(run: Run) -> None:
 
 def _require_optimizer(run: Run, setting: str) -> None:
     """Refuse to change `setting` unless an optimizer is training the whole model."""
+    if run.spec.runs_script or run.statistics.reported_rate is not None or run.step.rates:
+        owner = "its script" if run.spec.runs_script else "its workers' code"
+        raise Rejected(f"the {setting} of run {run.spec.name} cannot be changed: {owner} sets it")
     _require_training(run)
     if run.statistics.pretrained is not None:
         raise NotReady(f"the {setting} cannot be changed during pretraining")

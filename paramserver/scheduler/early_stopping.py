@@ -9,6 +9,7 @@ from typing_extensions import TypedDict
 
 from paramserver.base.histogram import Count
 from paramserver.base.wording import pluralize
+from paramserver.scheduler.advice import clipping_advice, learning_rate_setting
 from paramserver.scheduler.serialization import Spec
 from paramserver.scheduler.state import MetricSums, NamedMetrics
 from paramserver.scheduler.statistics import Statistics
@@ -57,6 +58,11 @@ class EarlyStopping:
         return self.history.last["epoch"] if self.history.last is not None else 0
 
     @property
+    def validated_steps(self) -> int:
+        """The number of steps before the latest validation; 0 if there was none."""
+        return self.history.last["steps"] if self.history.last is not None else 0
+
+    @property
     def is_best(self) -> bool:
         """True if the latest validation is the best so far."""
         return self.history.last is not None and self.history.last == self.history.best
@@ -95,6 +101,8 @@ class EarlyStopping:
         metrics, name = sums.means(), self.spec.early_stopping.metric
         if name in metrics:
             return None
+        if not metrics:
+            return "the validation set has a total weight of 0, so it has no metrics"
         return (
             f"early_stopping.metric: validation reported no finite {name!r}: "
             f"choose one of {', '.join(metrics)}"
@@ -156,6 +164,6 @@ def divergence(
     if exploded_since_pretraining(ends, untrained):
         return f"{what}, as it was right after pretraining: lower pretrain.learning_rate"
     return (
-        f"{what}: lower train.learning_rate (it is {statistics.learning_rate:g} now), or set "
-        "train.clip_norm"
+        f"{what}: lower {learning_rate_setting(statistics.spec)} (it is "
+        f"{statistics.learning_rate:g} now), or {clipping_advice(statistics.spec)}"
     )

@@ -260,8 +260,8 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
         run.leases.bound.chain_version = max(run.leases.bound.chain_version, report.chain_version)
     for lease, position, examples, sums in report.ranges:
         run.range_done(worker, lease, position, MetricSums(examples, sums), now)
-    for lease, examples, sums in report.evaluated:
-        run.range_evaluated(worker, lease, MetricSums(examples, sums), now)
+    for lease, examples, sums, weight in report.evaluated:
+        run.range_evaluated(worker, lease, MetricSums(examples, sums, weight), now)
     if report.non_finite_error is not None:
         error = run.workers.record_non_finite(worker, report.non_finite_error, run.statistics, now)
         run.evict(worker.id, f"quarantined: {report.non_finite_error}", now, ban=True)
@@ -275,8 +275,8 @@ def _record_steps(
     run: Run, worker: Worker, report: Report, progress: StepProgress, now: float
 ) -> None:
     """Apply a BSP worker's metrics and position."""
-    for step, microbatch, examples, sums in report.microbatches:
-        run.step.record(worker, step, microbatch, MetricSums(examples, sums))
+    for step, microbatch, examples, sums, weight, rate in report.microbatches:
+        run.step.record(worker, step, microbatch, MetricSums(examples, sums, weight), rate)
     run.step.record_committed(progress.committed)
     assignment.record_progress(run, worker, progress, now, computed=bool(report.microbatches))
     run.advance_steps(now, worker)

@@ -18,6 +18,7 @@ from pydantic import ConfigDict, PlainSerializer, PlainValidator, with_config
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError, UserError
+from paramserver.scheduler.advice import learning_rate_setting
 from paramserver.scheduler.commands.instructions import EvictWorker, Instruction, SnapshotDue
 from paramserver.scheduler.early_stopping import EarlyStopping, divergence
 from paramserver.scheduler.evaluation import Evaluations, Split
@@ -157,9 +158,19 @@ class Run:
         return self.phase is not Phase.TRAIN or not self.workers.enabled_count
 
     @property
+    def _last_epoch(self) -> int:
+        """The number of the last epoch that has ended, from 1, even if the step limit ended it."""
+        return self.statistics.epochs_done + (self.step.at_limit and self.step.position > 0)
+
+    @property
+    def _is_complete(self) -> bool:
+        """True if the last epoch or the last step is done."""
+        return self.statistics.epochs_done >= self.spec.epochs or self.step.at_limit
+
+    @property
     def _should_validate(self) -> bool:
         """True if there is a validation set and the last epoch trained the whole model."""
-        past_pretraining = self.statistics.epochs_done > self.spec.pretraining_epochs
+        past_pretraining = self._last_epoch > self.spec.pretraining_epochs
         return past_pretraining and self.spec.validation_examples > 0
 
     def seconds(self, now: float) -> float:
@@ -214,7 +225,7 @@ class Run:
             self.phase = Phase.SOLVE
             self.reschedule()
         else:
-            self._after_update(self.statistics.epochs_done > epochs, now)
+            self._after_update(self._last_epoch > epochs, now)
 
     def solver_step_done(self, step: int, now: float, *, next_minibatch: bool, last: bool) -> None:
         """Continue with the weights that the driver's solver set for `step`, or end training.
@@ -286,7 +297,7 @@ class Run:
     def _continue_training(self, now: float) -> None:
         """Enter the training phase, or end training if the run is complete or stopping."""
         self.phase = Phase.TRAIN
-        complete = self.statistics.epochs_done >= self.spec.epochs and not self.spec.uses_solver
+        complete = self._is_complete and not self.spec.uses_solver
         if complete or self.solver_ended or self.stopped_because is not None:
             self._end_training(now)
         elif self.in_bsp:
@@ -333,11 +344,12 @@ class Run:
         assert evaluation is not None
         if evaluation.remaining:
             return
-        total, epochs = evaluation.total(), self.statistics.epochs_done
+        total, epochs = evaluation.total(), self._last_epoch
         if not math.isfinite(total.loss):
             what = f"the {evaluation.split} loss after epoch {epochs} is {total.loss}"
-            section = "pretrain" if 0 < epochs <= self.spec.pretraining_epochs else "train"
-            error = f"training diverged: {what}: lower {section}.learning_rate"
+            pretraining = 0 < epochs <= self.spec.pretraining_epochs
+            rate = learning_rate_setting(self.spec, pretraining=pretraining)
+            error = f"training diverged: {what}: lower {rate}"
             self.fail(error, ParamserverError.exit_code, now)
         elif evaluation.split == "validation":
             self._record_validation(evaluation.number, total, now)
@@ -350,7 +362,7 @@ class Run:
         if (error := self.early_stopping.missing_metric(total)) is not None:
             self.fail(error, UserError.exit_code, now)
             return
-        epochs = self.statistics.epochs_done
+        epochs = self._last_epoch
         self.statistics.count_validation(total)
         reason = self.early_stopping.record(epochs, self.statistics.steps, total)
         self.journal.validations.append(
@@ -363,7 +375,7 @@ class Run:
                 "best": self.early_stopping.is_best,
             }
         )
-        if reason is not None and epochs < self.spec.epochs and not self.solver_ended:
+        if reason is not None and not self._is_complete and not self.solver_ended:
             self.early_stopping.reason = reason
         if self.early_stopping.is_best:
             self.evaluations.pending_best, self.evaluations.pending_since = pass_id, now
@@ -478,6 +490,8 @@ class Run:
             self.workers.disable(name, now)
         stopping.check_time_limit(statistics.seconds(now))
         unvalidated = saved.epochs_done > stopping.validated_epochs
+        if self.in_bsp and (step.at_limit or not step.position):  # a limit may have split an epoch
+            unvalidated = saved.steps > stopping.validated_steps
         if unvalidated and not self.spec.uses_solver and self._should_validate:
             self._evaluate("validation", now)
         else:

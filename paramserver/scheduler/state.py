@@ -32,20 +32,29 @@ NamedMetrics = Annotated[
 
 @dataclass(slots=True)
 class MetricSums:
-    """Metrics summed over examples, by name.
+    """Metrics summed over examples, or over weights such as token counts, by name.
 
     Attributes:
         examples: Number of examples that the sums cover.
         by_name: Sum of each metric. A result that lacks a name contributes 0 to its sum.
+        weight: What the sums are divided by; None means `examples`.
     """
 
     examples: Count = 0
     by_name: NamedMetrics = field(default_factory=dict)
+    weight: Annotated[float, Field(ge=0)] | None = None
+
+    @property
+    def divisor(self) -> float:
+        """The summed weight, in which a result without a weight counts its examples."""
+        return self.examples if self.weight is None else self.weight
 
     def add(self, *results: MetricSums) -> None:
         """Add `results` in the given order; names beyond the first `MAX_METRICS` are ignored."""
         totals = self.by_name
         for result in results:
+            if self.weight is not None or result.weight is not None:
+                self.weight = self.divisor + result.divisor
             self.examples += result.examples
             for name, value in result.by_name.items():
                 if name in totals:
@@ -60,13 +69,13 @@ class MetricSums:
 
     @property
     def mean_loss(self) -> float | None:
-        """Loss per example, or None without examples."""
-        return self.loss / self.examples if self.examples else None
+        """Loss per unit of weight, or None if the weight is 0."""
+        return self.loss / self.divisor if self.divisor else None
 
     def means(self) -> Metrics:
-        """Return the mean loss and the means of other finite metrics; empty without examples."""
-        totals = _finite(self.by_name) if self.examples else {}
-        return {name: total / self.examples for name, total in totals.items()}
+        """Return the mean loss and the means of other finite metrics; empty if the weight is 0."""
+        totals = _finite(self.by_name) if self.divisor else {}
+        return {name: total / self.divisor for name, total in totals.items()}
 
 
 MAX_POINTS = 128

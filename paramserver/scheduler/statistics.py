@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated
@@ -13,6 +14,7 @@ from paramserver.scheduler.journal import Journal
 from paramserver.scheduler.serialization import Spec
 from paramserver.scheduler.state import Curve, MetricSums
 from paramserver.scheduler.time_usage import TimeUsage
+from paramserver.spec.rates import RateValue
 from paramserver.spec.run import PretrainedLayer
 
 RECENT_EXAMPLES = 4096
@@ -35,6 +37,7 @@ class Totals:
         versions: Sum of staleness in updates, and the number of slices that the sum covers.
         pushes: Numbers of applied, duplicate and rejected pushes.
         longest_pause: Longest interval between two updates, in seconds.
+        reported_rate: If workers send parameter groups, the first one's rate in the last step.
     """
 
     steps: Count = 0
@@ -50,6 +53,7 @@ class Totals:
         default_factory=[0, 0, 0].copy
     )
     longest_pause: Annotated[float, Field(ge=0)] = 0.0
+    reported_rate: RateValue | None = None
 
 
 @dataclass(kw_only=True)
@@ -65,6 +69,7 @@ class Statistics(Totals):
         started: Start time of training, shifted so that `seconds` counts training time only.
         ended: End time of training.
         fixed_rate: The operator's learning rate, once it applies to the next update.
+        stride: Examples per BSP step, as of the last closed one; None before it.
     """
 
     spec: Spec = field(repr=False)
@@ -75,6 +80,7 @@ class Statistics(Totals):
     started: float | None = None
     ended: float | None = None
     fixed_rate: float | None = None
+    stride: Annotated[Count, Field(gt=0)] | None = None
 
     def start(self, now: float, *, elapsed: float = 0.0) -> None:
         """Start the training clock at `elapsed`, the seconds trained in earlier attempts."""
@@ -103,8 +109,28 @@ class Statistics(Totals):
 
     @property
     def learning_rate(self) -> float:
-        """The learning rate of the next server update."""
+        """The learning rate of the next server update; of the last one if the workers set it."""
+        if self.reported_rate is not None or self.spec.runs_script:
+            return self.reported_rate or 0.0
         return self.spec.optimizer.rate_at(self.steps, self.fixed_rate)
+
+    @property
+    def total_examples(self) -> int:
+        """The number of examples after which training ends, at the current batch size."""
+        spec, size = self.spec, self.spec.examples
+        if spec.max_steps is None:
+            return size * spec.epochs
+        stride = self.stride or spec.batch_size * spec.local_steps
+        steps, rest = max(spec.max_steps - self.steps, 0), -self.examples % size
+        if steps * stride <= rest:
+            return min(self.examples + steps * stride, size * spec.epochs)
+        epochs, steps = divmod(steps - math.ceil(rest / stride), math.ceil(size / stride))
+        return min(self.examples + rest + epochs * size + steps * stride, size * spec.epochs)
+
+    @property
+    def total_epochs(self) -> int:
+        """The number of the epoch in which training ends."""
+        return -(-self.total_examples // self.spec.examples)
 
     @property
     def pretrained(self) -> PretrainedLayer | None:
@@ -145,13 +171,21 @@ class Statistics(Totals):
         """Record a completed epoch and add it to the journal."""
         layer = self.pretrained
         self.epochs_done += 1
+        self.report_epoch(self.epochs_done, epoch, journal, now)
+        if layer is not None and self.pretrained is not layer:
+            # The next stage has a different loss, which must not be averaged with this one.
+            self.last_epoch, self.recent, self.training = MetricSums(), MetricSums(), Curve()
+
+    def report_epoch(self, number: int, epoch: MetricSums, journal: Journal, now: float) -> None:
+        """Add epoch `number`, from 1, to the journal. `RunSpec.max_steps` may have cut it short."""
+        layer = self.spec.pretraining_layer_at(number - 1)
         self.last_epoch = epoch
         journal.epochs.append(
             {
                 **journal.stamp(now),
                 "kind": "epoch",
-                "epoch": self.epochs_done,
-                "total_epochs": self.spec.epochs,
+                "epoch": number,
+                "total_epochs": self.total_epochs,
                 "step": self.steps,
                 "examples": self.examples,
                 "metrics": epoch.means(),
@@ -160,6 +194,3 @@ class Statistics(Totals):
                 "pretraining": layer.name if layer is not None else None,
             }
         )
-        if layer is not None and self.pretrained is not layer:
-            # The next stage has a different loss, which must not be averaged with this one.
-            self.last_epoch, self.recent, self.training = MetricSums(), MetricSums(), Curve()

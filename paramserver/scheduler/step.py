@@ -17,6 +17,7 @@ from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.base.timing import report_interval
 from paramserver.errors import BadMessage
+from paramserver.scheduler.advice import microbatches_setting
 from paramserver.scheduler.balancing import Shares, balance
 from paramserver.scheduler.journal import Journal
 from paramserver.scheduler.serialization import Peer, Spec
@@ -86,6 +87,7 @@ class BspSteps:
         last_stop: End position of the last closed step's minibatch.
         assignments: The windows that have open steps, in order.
         results: Metrics of the open steps' microbatches, by step and microbatch.
+        rates: The learning rates that workers have reported for open steps, by step.
         hinted: Whether the journal has suggested more microbatches.
         learning_rate: The operator's learning rate for new windows, or None.
     """
@@ -102,6 +104,7 @@ class BspSteps:
     last_stop: int = 0
     assignments: list[Assignment] = field(default_factory=list)
     results: dict[int, dict[int, MetricSums]] = field(default_factory=dict)
+    rates: dict[int, float] = field(default_factory=dict)
     hinted: bool = False
     learning_rate: float | None = None
 
@@ -109,6 +112,11 @@ class BspSteps:
     def horizon(self) -> int:
         """The first step that is not assigned. No slice can be past it."""
         return self.assignments[-1].window.end if self.assignments else self.number
+
+    @property
+    def at_limit(self) -> bool:
+        """True if `RunSpec.max_steps` steps are closed."""
+        return self.spec.max_steps is not None and self.number >= self.spec.max_steps
 
     @property
     def next_rate(self) -> float | None:
@@ -121,7 +129,7 @@ class BspSteps:
         """Assign more steps if few are left; return True if any were assigned.
 
         Windows end where the workers must wait for the scheduler: at a validation, after the last
-        epoch, and after every step of a solver.
+        epoch or step, and after every step of a solver.
 
         Args:
             stride: Examples per step.
@@ -141,6 +149,7 @@ class BspSteps:
         if self.horizon >= needed + 2 * ahead // 3 or (self.spec.uses_solver and self.assignments):
             return False
         target, before = needed + (0 if self.spec.uses_solver else ahead), self.horizon
+        target = min(target, self.spec.max_steps or target)
         while self.horizon < target and (following := self._next_position()) is not None:
             epoch, start = following
             self._adapt_microbatches(stride, workers, now)
@@ -191,7 +200,7 @@ class BspSteps:
                 self.microbatches = more
                 message = (
                     f"{len(live)} workers: a step has {more} microbatches from step {self.horizon} "
-                    "on; set train.microbatches for bit-identical results"
+                    f"on; set {microbatches_setting(self.spec)} for bit-identical results"
                 )
                 workers.journal.record_microbatches(more, message, now)
             return
@@ -202,8 +211,8 @@ class BspSteps:
         if gains and fastest >= MIN_HINT_SECONDS:
             self.hinted = True
             message = (
-                f"the workers' speeds differ: train.microbatches = {more} would shorten a step by "
-                f"up to {100 * (1 - finer / current.seconds):.0f} %"
+                f"the workers' speeds differ: {microbatches_setting(self.spec, more)} would shorten "
+                f"a step by up to {100 * (1 - finer / current.seconds):.0f} %"
             )
             workers.journal.record_microbatches(count, message, now)
 
@@ -268,8 +277,10 @@ class BspSteps:
             return None
         return next((item for item in self.assignments if step < item.window.end), None)
 
-    def record(self, worker: Worker, step: int, index: int, sums: MetricSums) -> None:
-        """Record the metrics of a microbatch. Duplicates and closed steps are ignored.
+    def record(
+        self, worker: Worker, step: int, index: int, sums: MetricSums, rate: float | None = None
+    ) -> None:
+        """Record a microbatch's metrics and learning rate. Duplicates and closed steps are ignored.
 
         Raises:
             BadMessage: The step has no microbatch with that index and size.
@@ -282,6 +293,8 @@ class BspSteps:
             raise BadMessage(f"step {step} has no microbatch {index} with {sums.examples} examples")
         if self.results.setdefault(step, {}).setdefault(index, sums) is sums:
             worker.examples += sums.examples
+        if rate is not None:
+            self.rates.setdefault(step, rate)
 
     def record_committed(self, committed: int) -> None:
         """Record that the shards have committed all steps before `committed`.
@@ -316,6 +329,8 @@ class BspSteps:
         self.last_sums, self.last_stop = MetricSums(), minibatch.stop
         self.last_sums.add(*results)
         self.epoch_sums.add(*results)
+        statistics.reported_rate = self.rates.pop(self.number, statistics.reported_rate)
+        statistics.stride = window.stride
         statistics.count_step(self.last_sums, len(minibatch), now)
         statistics.pushes[0] += window.microbatches
         statistics.staleness.add(0)
@@ -333,6 +348,8 @@ class BspSteps:
         if epoch_done:
             statistics.count_epoch(self.epoch_sums, journal, now)
             self.epoch_sums = MetricSums()
+        elif self.at_limit:
+            statistics.report_epoch(self.epoch + 1, self.epoch_sums, journal, now)
 
     def advance_minibatch(self) -> None:
         """Move past the last closed step's minibatch, wrapping around to the next epoch."""

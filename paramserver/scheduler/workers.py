@@ -12,6 +12,7 @@ from paramserver.base.timing import (
     MIN_DISCONNECT_GRACE,
 )
 from paramserver.errors import Banned, Evicted
+from paramserver.scheduler.advice import learning_rate_setting, worker_command
 from paramserver.scheduler.journal import Journal
 from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.state import Worker
@@ -234,7 +235,7 @@ class Workers:
         """How to give a run a worker if it has no enabled one."""
         if self.active:
             return f"run `paramserver set workers.{next(iter(self.active)).name}.enabled=true`"
-        return "start one with `paramserver worker`"
+        return f"start one with `{worker_command(self.spec)}`"
 
     @property
     def _join_deadline(self) -> float:
@@ -277,7 +278,8 @@ class Workers:
         Training has diverged if another worker recently had such a result, or if this is the only
         worker. A restart of the same worker does not count as another: its device may be faulty.
         """
-        step, section = statistics.steps, "train" if statistics.pretrained is None else "pretrain"
+        step = statistics.steps
+        rate = learning_rate_setting(self.spec, pretraining=statistics.pretrained is not None)
         name, message = stable_name(worker.id.name), f"{worker.id.name}: {reason}"
         others = [
             text
@@ -290,5 +292,5 @@ class Workers:
             return None
         return (
             f"training diverged at step {step}: {'; '.join([*others, message])}: lower "
-            f"{section}.learning_rate, or check the data for out-of-range values"
+            f"{rate}, or check the data for out-of-range values"
         )

@@ -77,6 +77,13 @@ class Copy:
 
 
 @dataclass(slots=True)
+class CheckBounded:
+    """Clear `Job.bounded` unless these arrays, which no update touches, are bounded."""
+
+    arrays: Sequence[Floats]
+
+
+@dataclass(slots=True)
 class Combine:
     """Write a linear combination to ``out``, accumulated in float64 and rounded once.
 
@@ -115,7 +122,7 @@ class SumSquares:
     results: list[float]
 
 
-Op = Sum | Average | Updates | Copy | Combine | Dot | Clamp | SumSquares
+Op = Sum | Average | Updates | Copy | CheckBounded | Combine | Dot | Clamp | SumSquares
 
 
 class Job:
@@ -148,6 +155,8 @@ class Job:
                     self.bounded &= _update(op, runners)
                 case Copy(source, target):
                     np.copyto(target, source)
+                case CheckBounded(arrays):
+                    self.bounded = self.bounded and all(map(is_bounded, arrays))
                 case Sum() as op:
                     with np.errstate(all="ignore"):  # the result is checked later
                         _add(op)
@@ -176,6 +185,8 @@ def _cost(op: Op) -> float:
         return (overhead + per_element * op.total.nbytes / 4) * len(op.terms)
     if isinstance(op, Combine):
         return (overhead + 2 * per_element * op.out.nbytes / 4) * (len(op.terms) + 1)
+    if isinstance(op, CheckBounded):
+        return sum([overhead + per_element * array.size for array in op.arrays])
     if isinstance(op, Dot):
         return overhead + 2 * per_element * op.left.nbytes / 4
     if isinstance(op, Clamp | SumSquares):

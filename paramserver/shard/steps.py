@@ -24,6 +24,14 @@ from paramserver.shard.sums import HeldBodies, HeldBody, SubtreeSum
 from paramserver.shard.table import ShardTable, Work, record_vectors, require_writable
 from paramserver.shard.update_ops import Change, update_ops
 from paramserver.spec.clipping import clip_factor, global_norm
+from paramserver.spec.groups import (
+    Groups,
+    check_groups,
+    check_unused,
+    first_difference,
+    local_groups,
+    local_ranges,
+)
 from paramserver.spec.reduction import is_subtree
 from paramserver.wire.messages.shard import PushSums
 from paramserver_kernels.errors import NotFinite
@@ -51,8 +59,8 @@ def accept_sums(
         The slices to which some of the push was new.
 
     Raises:
-        BadMessage: A subtree is invalid, the number of microbatches or the learning rate differs
-            from that of earlier pushes, or a step to average has no examples.
+        BadMessage: A subtree or a group is invalid, the number of microbatches or a hyperparameter
+            differs from that of earlier pushes, or a step to average has no examples.
         Evicted: The worker was evicted.
         Rejected: The table is stopped or not BSP, or a slice is uninitialized.
         StepNotOpen: A slice has not reached the step.
@@ -65,15 +73,23 @@ def accept_sums(
             "of push_microbatch()"
         )
     spans = _subtrees(table, message)
-    missing = [_missing(table, slice_, message, spans) for slice_ in slices]
+    groups = [_groups_of(table, slice_, message) for slice_ in slices]
+    missing = [
+        _missing(table, slice_, message, spans, own)
+        for slice_, own in zip(slices, groups, strict=True)
+    ]
     start, stride, new = 0, sum([slice_.size for slice_ in slices]), []
-    for slice_, indices in zip(slices, missing, strict=True):
+    for slice_, indices, own in zip(slices, missing, groups, strict=True):
         for i in indices:
             part = values[i * stride + start :][: slice_.size]
-            subtree = SubtreeSum(spans[i], message.subtrees[i].examples, norm, part, body.acquire())
+            _, _, examples, weight, unused = message.subtrees[i]
+            if unused:
+                unused = local_ranges(unused, *table.bounds[slice_.index : slice_.index + 2])
+            weight = examples if weight is None else weight
+            subtree = SubtreeSum(spans[i], examples, weight, unused, norm, part, body.acquire())
             slice_.sums.add(subtree, message.microbatches)
         if indices:
-            slice_.sums.learning_rate = message.learning_rate
+            slice_.sums.learning_rate, slice_.sums.groups = message.learning_rate, own
             new.append(slice_)
             slice_.free_oldest()
         if message.norm is not None and message.step == slice_.closed_steps:
@@ -86,7 +102,7 @@ def accept_sums(
 
 def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
     """Return a push's subtrees; raise `BadMessage` unless they are valid, disjoint and in order."""
-    spans = [Span(start, stop) for start, stop, _ in message.subtrees]
+    spans = [Span(subtree.start, subtree.stop) for subtree in message.subtrees]
     end, count = 0, message.microbatches
     for span in spans:
         if span.stop > count:
@@ -99,10 +115,38 @@ def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
         if table.spec.combine == "mean" and len(span) > 1:
             raise BadMessage(f"table {table.name!r} averages its microbatches: push them singly")
         end = span.stop
+    if message.groups or any(s.weight is not None or s.unused for s in message.subtrees):
+        _check_parameters(table, message)
     return spans
 
 
-def _missing(table: ShardTable, slice_: Slice, message: PushSums, spans: list[Span]) -> list[int]:
+def _check_parameters(table: ShardTable, message: PushSums) -> None:
+    """Raise `BadMessage` unless a push's weights, unused ranges and groups suit the table."""
+    size = table.spec.size - table.spec.state
+    try:
+        if table.spec.combine != "update":
+            raise ValueError("weights, unused ranges and parameter groups require an optimizer")
+        for subtree in message.subtrees:
+            check_unused(subtree.unused, size)
+        if message.groups and message.slices:
+            indices = [ref.slice for ref in message.slices]
+            start, stop = table.bounds[min(indices)], table.bounds[max(indices) + 1]
+            check_groups(message.groups, start, min(stop, size))
+    except ValueError as error:
+        raise BadMessage(f"step {message.step} of table {table.name!r}: {error}") from None
+
+
+def _groups_of(table: ShardTable, slice_: Slice, message: PushSums) -> Groups:
+    """Return the part of a push's groups that applies to a slice's trainable weights."""
+    if not message.groups:
+        return ()
+    start = table.bounds[slice_.index]
+    return local_groups(message.groups, start, start + table.trainable_size(slice_))
+
+
+def _missing(
+    table: ShardTable, slice_: Slice, message: PushSums, spans: list[Span], groups: Groups
+) -> list[int]:
     """Return the indices of the subtrees that are new to a slice; raise like `accept_sums`."""
     if message.step > slice_.step:
         raise StepNotOpen(
@@ -120,6 +164,11 @@ def _missing(table: ShardTable, slice_: Slice, message: PushSums, spans: list[Sp
         )
     if sums.microbatches and sums.learning_rate != message.learning_rate:
         raise BadMessage(f"the pushes of step {message.step} ask for different learning rates")
+    if sums.microbatches and spans and sums.groups != groups:
+        raise BadMessage(
+            f"the microbatches of step {message.step} have different hyperparameters "
+            f"({first_difference(sums.groups, groups)}): they must depend only on the step"
+        )
     indices = [i for i, span in enumerate(spans) if not sums.covers(span)]
     if (
         table.spec.combine == "mean"
@@ -218,16 +267,17 @@ class StepWork(Work):
         for slice_ in first_pass if optimizer.clips else ():
             ops += self._clipping_ops(slice_)
         for slice_ in closing:
+            scale = 1 / slice_.sums.divisor
             total = slice_.sums.take_total()
             if combine == "solver":
                 self._gradients.append((slice_, cast(Floats, total.values)))
                 continue
             self._inputs.append(total)
-            scale = 1 / max(total.examples, 1)
             values, addend = [operand.values for operand in total.operands] or (total.values, None)
             assert values is not None
             change = Change(slice_, values, scale, total.norm, next(buffers), addend)
-            change.learning_rate = slice_.sums.learning_rate
+            change.learning_rate, change.groups = slice_.sums.learning_rate, slice_.sums.groups
+            change.unused, change.state_scale = total.unused, 1 / max(total.examples, 1)
             if optimizer.clip_norm is not None:
                 assert slice_.sums.global_norm is not None
                 change.clip = clip_factor(slice_.sums.global_norm * scale, optimizer.clip_norm)
@@ -246,7 +296,7 @@ class StepWork(Work):
         ops: list[Op] = []
         for start, stop in self.table.trainable_ranges(slice_):
             if optimizer.clip_value is not None:
-                limit = optimizer.clip_value * max(slice_.sums.examples, 1)
+                limit = optimizer.clip_value * slice_.sums.divisor
                 ops.append(Clamp(total[start:stop], limit))
             if optimizer.clip_norm is not None:
                 ops.append(SumSquares(total[start:stop], self._measuring[slice_]))

@@ -16,6 +16,7 @@ from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.spans import Span
 from paramserver.shard.jobs import Sum
 from paramserver.shard.memory import BufferPool
+from paramserver.spec.groups import Groups, Ranges, intersection
 from paramserver.spec.reduction import parent
 from paramserver.spec.table import Combine
 
@@ -69,6 +70,8 @@ class SubtreeSum:
     Attributes:
         span: The subtree's microbatches.
         examples: Their number of examples.
+        weight: The sum of their weights, added in the tree's order like the values.
+        unused: The slice's elements to which none of them gave a gradient.
         norm: An upper bound on the sum's Euclidean norm.
         values: The sum; None until the addition of ``operands`` is planned.
         body: The request body that contains ``values``, if any.
@@ -78,6 +81,8 @@ class SubtreeSum:
 
     span: Span
     examples: int
+    weight: float
+    unused: Ranges
     norm: float
     values: Floats | Doubles | None = None
     body: HeldBody | None = None
@@ -116,6 +121,7 @@ class StepSums:
     Attributes:
         microbatches: The number of microbatches in the step; 0 until its first push.
         learning_rate: The rate that the step's pushes ask for, or None for the scheduled one.
+        groups: The slice's part of the step's parameter groups, if its pushes have any.
         received: The number of microbatches that have arrived.
         examples: Their number of examples.
         closing: True once the work that applies the step is queued.
@@ -137,6 +143,7 @@ class StepSums:
         self.square: float | None = None
         self.global_norm: float | None = None
         self.learning_rate: float | None = None
+        self.groups: Groups = ()
 
     def __repr__(self) -> str:
         return f"<StepSums: {self.received} of {self.microbatches} in {len(self._held)} sums>"
@@ -145,6 +152,11 @@ class StepSums:
     def is_complete(self) -> bool:
         """True if all microbatches of the step have arrived."""
         return 0 < self.microbatches == self.received
+
+    @property
+    def divisor(self) -> float:
+        """What the gradient of a complete step is divided by: its weight, or 1 if that is 0."""
+        return self._held[0].weight or 1.0
 
     def covers(self, subtree: Span) -> bool:
         """Return True if all microbatches of a subtree have arrived."""
@@ -174,8 +186,15 @@ class StepSums:
             if sibling is None or len(sibling.span) + len(span) < len(above):
                 break
             self._pop(sibling.span.start)
-            examples, norm = new.examples + sibling.examples, new.norm + sibling.norm
-            new, span = SubtreeSum(above, examples, norm, operands=(new, sibling)), above
+            span = above
+            new = SubtreeSum(
+                span,
+                new.examples + sibling.examples,
+                new.weight + sibling.weight,
+                intersection(new.unused, sibling.unused),
+                new.norm + sibling.norm,
+                operands=(new, sibling),
+            )
         self._hold(new)
 
     def _hold(self, held: SubtreeSum) -> None:
@@ -195,7 +214,8 @@ class StepSums:
     def leave_requests(self) -> None:
         """Make the next `plan` copy the sums that are still in request bodies."""
         for held in [held for held in self._held.values() if held.body is not None]:
-            self._hold(SubtreeSum(held.span, held.examples, held.norm, operands=(held,)))
+            totals = held.examples, held.weight, held.unused, held.norm
+            self._hold(SubtreeSum(held.span, *totals, operands=(held,)))
 
     def _roots(self) -> Iterable[SubtreeSum]:
         """Return the sums that `plan` computes; the optimizer does a step's last addition."""
@@ -267,3 +287,4 @@ class StepSums:
         self.microbatches = self.received = self.examples = 0
         self.closing = False
         self.square = self.global_norm = self.learning_rate = None
+        self.groups = ()

@@ -6,11 +6,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from paramserver.base.arrays import Doubles, Floats
-from paramserver.shard.jobs import Average, Copy, Op, Updates
+from paramserver.shard.jobs import Average, CheckBounded, Copy, Op, Updates
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
+from paramserver.spec.groups import Groups, ParameterGroup, Ranges, complement, intersection
 from paramserver_kernels.engine.magnitude import BOUND
-from paramserver_kernels.optimizer import Update
+from paramserver_kernels.optimizer import BOUND_CHECK_INTERVAL, OptimizerSpec, Update
 
 
 @dataclass(slots=True)
@@ -26,6 +27,9 @@ class Change:
         addend: Added to ``gradient`` by the optimizer; ``norm`` bounds both and their sum.
         clip: A further multiplier for the gradient of the trainable weights.
         learning_rate: If given, it replaces the scheduled rate.
+        groups: If given, they replace all hyperparameters. Elements count from the slice's start.
+        unused: The slice's elements whose weights and optimizer state stay as they are.
+        state_scale: If given, it replaces ``scale`` for the table's non-trainable state.
     """
 
     slice: Slice
@@ -36,12 +40,15 @@ class Change:
     addend: Floats | Doubles | None = None
     clip: float = 1.0
     learning_rate: float | None = None
+    groups: Groups = ()
+    unused: Ranges = ()
+    state_scale: float | None = None
 
 
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     """Return the operations that compute the new weights of all changed slices.
 
-    The optimizer state is zeroed first wherever the schedule restarts.
+    The optimizer state is zeroed first wherever the table's schedule applies and restarts.
     """
     if table.spec.combine == "mean":
         return [Average(c.gradient, c.slice.sums.examples, c.out) for c in changes]
@@ -60,7 +67,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             last_n = slice_.n
             rate, momentum, step = optimizer.hyperparameters_at(last_n)
         state = slice_.writable_state()
-        if step == 1:
+        if step == 1 and not change.groups:
             zeroed += state
         measured = norm is not None
         update = Update(
@@ -78,20 +85,61 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         weights = table.trainable_size(slice_) if has_state else slice_.size
         if weights < slice_.size:
             rest = _subrange(update, weights, slice_.size)
-            subtracted.append(replace(rest, state=(), scale=change.scale, rate=1.0, step=1))
+            scale = change.scale if change.state_scale is None else change.state_scale
+            subtracted.append(replace(rest, state=(), scale=scale, rate=1.0, step=1))
             update = _subrange(update, 0, weights)
         phase = optimizer.phase_at(last_n) if optimizer.phases else None
-        if weights and phase is not None and phase.trainable is not None:
-            ops.append(Copy(update.weights, update.out))
-            updated += [_subrange(update, *span) for span in table.trainable_ranges(slice_)]
-        elif weights:
+        used: Ranges = ((0, weights),) if weights else ()
+        if phase is not None and phase.trainable is not None:
+            used = tuple(sorted(table.trainable_ranges(slice_)))
+        if change.unused:
+            used = intersection(used, complement(change.unused, weights))
+        if used == ((0, weights),) and not change.groups:
             updated.append(update)
+            continue
+        ops += _skipping_ops(update, complement(used, weights), slice_)
+        if not change.groups:
+            updated += [_subrange(update, *span) for span in used]
+        for group in change.groups:
+            updated += _group_updates(update, group, used, table.optimizer)
     # The stateless operation goes first, so that its failure needs no rollback.
     if subtracted:
         ops.append(Updates(SUBTRACT, measured, subtracted))
-    if updated:
+    if updated or zeroed:
         ops.append(Updates(table.optimizer, measured, updated, zeroed))
     return ops
+
+
+def _skipping_ops(update: Update, skipped: Ranges, slice_: Slice) -> list[Op]:
+    """Return the operations that carry ranges over unchanged.
+
+    The optimizer vouches only for what it writes, and a later step may update these ranges.
+    """
+    ops: list[Op] = [Copy(update.weights[a:b], update.out[a:b]) for a, b in skipped]
+    if skipped and (not slice_.bounded or update.step % BOUND_CHECK_INTERVAL == 0):
+        arrays = (update.weights, *update.state)
+        ops.append(CheckBounded([array[a:b] for array in arrays for a, b in skipped]))
+    return ops
+
+
+def _group_updates(
+    update: Update, group: ParameterGroup, used: Ranges, optimizer: OptimizerSpec
+) -> list[Update]:
+    """Return ``update`` for each used range of a group, with the group's hyperparameters."""
+    spec = OptimizerSpec(
+        optimizer.name,
+        momentum=group.momentum,
+        beta1=group.beta1,
+        beta2=group.beta2,
+        decay=group.decay,
+        epsilon=group.epsilon,
+        weight_decay=group.weight_decay,
+        l1=optimizer.l1,
+    )
+    parts = [_subrange(update, *span) for span in intersection(((group.start, group.stop),), used)]
+    for part in parts:
+        part.spec, part.rate, part.step, part.momentum = spec, group.learning_rate, group.step, None
+    return parts
 
 
 def _subrange(update: Update, start: int, stop: int) -> Update:

@@ -137,7 +137,8 @@ class RunSpec(FrozenModel):
             every ``pull_every`` minibatches, updating their own weights in between (Downpour SGD,
             Dean et al. 2012).
         epochs: The total number of epochs, including pretraining.
-        max_steps: If set (BSP only), training ends after this many steps, even within an epoch.
+        max_steps: If set (BSP only), training ends after this many steps, even within an epoch, which
+            is then reported and validated like a whole one. A resumed run may change it.
         pretraining: The layers that are pretrained, in order, during the first epochs.
         examples: The size of the training set.
         test_examples: The size of the test set.
@@ -183,6 +184,19 @@ class RunSpec(FrozenModel):
     driver: tuple[str, int] | None = None
     resumed: bool = False
     recipe: dict[str, object] = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def _check_step_limit(self) -> Self:
+        if self.max_steps is not None and (
+            self.table.consistency != "bsp" or self.uses_solver or self.pretraining
+        ):
+            raise ValueError("max_steps requires BSP, without a solver or pretraining")
+        return self
+
+    @property
+    def runs_script(self) -> bool:
+        """True if the workers are copies of a user's script, which owns the optimizer and the data."""
+        return self.task == "script"
 
     @property
     def mode(self) -> Mode:

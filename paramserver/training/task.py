@@ -91,11 +91,15 @@ class StepResult:
     groups: tuple[ParameterGroup, ...] = ()
 
     def __add__(self, other: StepResult) -> StepResult:
-        """Return the combined result of both minibatches, without `measured`."""
+        """Return the combined result of both minibatches: examples, sums and weight."""
         sums = dict(self.sums)
         for name, value in other.sums.items():
             sums[name] = sums.get(name, 0.0) + value
-        return StepResult(self.examples + other.examples, sums, self.finite and other.finite)
+        weight = None
+        if self.weight is not None or other.weight is not None:
+            weight = sum(r.examples if r.weight is None else r.weight for r in (self, other))
+        finite = self.finite and other.finite
+        return StepResult(self.examples + other.examples, sums, finite, weight=weight)
 
 
 class Compute(Protocol):

@@ -24,7 +24,7 @@ import xxhash
 
 from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 
-PROTOCOL = 12
+PROTOCOL = 13
 MAGIC = b"PS"
 _WITHOUT_CRC = struct.Struct("<6sBBIIIQQ")
 _HEADER = struct.Struct("<6sBBIIIQQI")

@@ -84,6 +84,7 @@ class Shards:
         into: Weights | None,
         early: bool,
         learning_rate: float | None,
+        groups: object,
     ) -> StepOutcome:
         now = virtual_loop().time
         started, subtrees = now(), [item.microbatches for item in sums]

@@ -18,6 +18,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "steps": 1234,
         "examples": 39_488,
         "total_examples": 592_320,
+        "examples_per_epoch": 19_744,
         "elapsed": 5.0,
         "seconds": 4.0,
         "samples_per_second": 9_872.0,

@@ -154,7 +154,7 @@ def results_for(work: Work | None, loss: float = 1.0, accuracy: float = 1) -> di
         stop = min(work.start + work.batch_size, work.stop)
         return {"ranges": [(work.lease, stop, stop - work.start, sums)]}
     if isinstance(work, Evaluate):
-        return {"evaluated": [(work.lease, work.stop - work.start, sums)]}
+        return {"evaluated": [(work.lease, work.stop - work.start, sums, None)]}
     return {}
 
 

@@ -21,6 +21,7 @@ from paramserver.shard.steps import StepWork, accept_sums
 from paramserver.shard.store import SliceStore
 from paramserver.shard.sums import HeldBodies, HeldBody
 from paramserver.shard.table import ShardTable, Work
+from paramserver.spec.groups import Groups
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.wire.messages.shard import Push, PushedSlice, PushSums, SliceRef, Subtree
@@ -140,6 +141,7 @@ class FakeShard:
         sums: Sequence[PartialSum],
         microbatches: int | None = None,
         slices: list[Slice] | None = None,
+        groups: Groups = (),
     ) -> AcceptedSums:
         """Push sums in a body that is overwritten with NaN once the shard releases it."""
         to = self.slices if slices is None else slices
@@ -148,9 +150,13 @@ class FakeShard:
             *A,
             step,
             microbatches or self.table.spec.microbatches,
-            [Subtree(span.start, span.stop, examples) for span, examples, _ in sums],
+            [
+                Subtree(s.microbatches.start, s.microbatches.stop, s.examples, s.weight, s.unused)
+                for s in sums
+            ],
             [SliceRef(slice_.index, 7) for slice_ in to],
             wait=1.0,
+            groups=groups,
         )
         values = np.concatenate([partial.values for partial in sums])
         body = HeldBody(self.bodies, values.nbytes, lambda: values.fill(np.nan))

@@ -122,6 +122,7 @@ def document() -> dict[str, Any]:
             "steps": 1412,
             "examples": 180736,
             "total_examples": 300000,
+            "examples_per_epoch": 60000,
             "repeated_examples": 128,
             "seconds": 9.4,
             "samples_per_second": 19227.2,

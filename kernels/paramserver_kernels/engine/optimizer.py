@@ -66,6 +66,8 @@ class Update:
         momentum: Overrides the optimizer's momentum for this step; below 1.
         addend: Added to the gradient before scaling, in the same pass; not modified. The result is
             bit-identical to that for ``gradient + addend``.
+        spec: Overrides the optimizer's hyperparameters for this step. Its name and `l1` must be the
+            optimizer's, because they are compiled into the kernel.
     """
 
     weights: np.ndarray
@@ -78,6 +80,7 @@ class Update:
     bounded: bool = False
     momentum: float | None = None
     addend: np.ndarray | None = None
+    spec: OptimizerSpec | None = None
 
 
 class Coefficients(NamedTuple):
@@ -140,6 +143,7 @@ class CoefficientCache:
 
     def __init__(self, spec: OptimizerSpec) -> None:
         self._spec = spec
+        self._override: OptimizerSpec | None = None
         self._depends_on_step = spec.name in ("adam", "adamw")
         self._scale = self._rate = np.nan
         self._momentum: float | None = None
@@ -154,21 +158,29 @@ class CoefficientCache:
         """True if the most recent coefficients are all finite."""
 
     def __call__(
-        self, scale: float, rate: float, step: int, momentum: float | None
+        self,
+        scale: float,
+        rate: float,
+        step: int,
+        momentum: float | None,
+        spec: OptimizerSpec | None = None,
     ) -> Coefficients:
-        """Return the scalars of one optimizer step; see `coefficients`."""
+        """Return the scalars of one optimizer step; see `coefficients` and `Update.spec`."""
         if (
             rate != self._rate
             or scale != self._scale
             or momentum != self._momentum
+            or spec is not self._override
             or (self._depends_on_step and step != self._step)
         ):
             self._scale, self._rate, self._step, self._momentum = scale, rate, step, momentum
+            self._override = spec
             last = self._last = self._quiet.run(
-                coefficients, self._spec, scale, rate, step, momentum
+                coefficients, spec or self._spec, scale, rate, step, momentum
             )
             changing = math.isfinite(last.scale) and math.isfinite(last.rate)
-            self.finite = self._constants_finite and changing and math.isfinite(last.decay_factor)
+            constants = self._constants_finite if spec is None else all(map(math.isfinite, last))
+            self.finite = constants and changing and math.isfinite(last.decay_factor)
         return self._last
 
 

@@ -166,7 +166,9 @@ class OptimizerKernel:
             (gradient, 0),
             [(buffer, 0) for buffer in state],
             size,
-            self._coefficients(update.scale, update.rate, update.step, update.momentum),
+            self._coefficients(
+                update.scale, update.rate, update.step, update.momentum, update.spec
+            ),
             max_magnitudes=(self._max_buffer, start),
             addend=addend,
         )

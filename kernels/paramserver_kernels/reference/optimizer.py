@@ -155,7 +155,7 @@ class ReferenceOptimizer:
         self._coefficients = CoefficientCache(spec)
         self._run = _STEPS[spec.name]
         self._decoupled = spec.name == "adamw"
-        self._scaled = not is_plain_sgd(spec)
+        self._spec_is_scaled = self._scaled = not is_plain_sgd(spec)
         self._scratch = np.empty((3, CHUNK), np.float32)
         self._rows = tuple(self._scratch)
         self._errors = _FloatErrorFlag()
@@ -176,7 +176,9 @@ class ReferenceOptimizer:
         return self._coefficients.finite and not errors.raised
 
     def _apply(self, update: Update) -> None:
-        c = self._coefficients(update.scale, update.rate, update.step, update.momentum)
+        spec = update.spec
+        c = self._coefficients(update.scale, update.rate, update.step, update.momentum, spec)
+        self._scaled = self._spec_is_scaled if spec is None else not is_plain_sgd(spec)
         weights = update.weights
         if not self._scaled and weights.size == self._rows[0].size and weights.ndim == 1:
             # Fast path for plain SGD with an unchanged size, where Python overhead dominates.

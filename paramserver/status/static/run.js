@@ -140,7 +140,7 @@ function styleOf(name) {
 
 // Draws one chart per metric that the run reports, then the learning rate.
 function renderCurves(run) {
-  const epoch = run.total_examples / run.total_epochs;
+  const epoch = run.examples_per_epoch;
   const [training, validation] = [map(map(run.curves).training), map(map(run.curves).validation)];
   const points = (curve, values) => list(curve.examples).map((examples, index) => ({ x: examples / epoch, y: list(values)[index] }));
   const validated = map(map(map(run.validation).last).metrics);

@@ -26,6 +26,7 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.peer.peer import Peer
+from paramserver.scheduler.advice import microbatches_setting
 from paramserver.scheduler.evaluation import EVAL_RANGE_SIZE
 from paramserver.spec.run import RunSpec
 from paramserver.training.driver.plan import Plan, Resume
@@ -395,9 +396,14 @@ class Driver:
         fixed = state["consistency"] == "bsp" and not self._spec.elastic_microbatches
         if fixed and workers > microbatches and not self._warned_idle:
             self._warned_idle = True
+            current = f"train.microbatches = {microbatches}"
+            remedy = f"`--set train.microbatches={workers}`"
+            if self._spec.runs_script:
+                current = f"microbatches={microbatches}"
+                remedy = microbatches_setting(self._spec, workers)
             echo(
-                f"{pluralize(workers, 'worker')} but train.microbatches = {microbatches}, so some "
-                f"workers are idle; start a run with `--set train.microbatches={workers}` to use all"
+                f"{pluralize(workers, 'worker')} but {current}, so some workers are idle; start a "
+                f"run with {remedy} to use all"
             )
 
     async def _raise_outcome(self) -> None:

@@ -27,7 +27,7 @@ T = TypeVar("T", bound=Task, covariant=True)
 MUTABLE_ON_RESUME = (
     *("staleness", "local_optimizer", "pull_every", "epochs", "untrained_loss", "early_stopping"),
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
-    "elastic_microbatches",
+    *("elastic_microbatches", "max_steps"),
 )
 """Fields of `RunSpec` that a resumed run takes from its task instead of from its checkpoint."""
 

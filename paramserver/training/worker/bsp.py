@@ -19,7 +19,8 @@ from paramserver.base.spans import Span
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import precise_clock
 from paramserver.client.table import PartialSum, TableClient
-from paramserver.errors import NonFinite, StepNotOpen
+from paramserver.errors import NonFinite, StepNotOpen, UserError
+from paramserver.spec.groups import MAX_UNUSED_RANGES, Groups, first_difference, intersection
 from paramserver.spec.reduction import children, subtrees
 from paramserver.spec.run import OVERFLOW_LOSS, RunSpec
 from paramserver.spec.window import Window
@@ -88,6 +89,7 @@ class BspTrainer:
         self._last_early = -1  # the last step whose push asked for an early reply
         self._sums: dict[Span, PartialSum] = {}  # of step `_sums_step`
         self._sums_step = -1
+        self._groups: Groups | None = None  # of step `_sums_step`, once a microbatch is computed
         self._to_compute = 0
         self._free_buffers: list[Floats] = []
         self._buffers_in_flight = False
@@ -231,7 +233,7 @@ class BspTrainer:
             return
         if self._sums_step != step:
             await self._recycle_sums()
-            self._sums_step = step
+            self._sums_step, self._groups = step, None
         needed = self._subtrees(ranges, window.microbatches)
         missing = [subtree for subtree in needed if subtree not in self._sums]
         self._to_compute = sum(map(len, missing))
@@ -285,7 +287,7 @@ class BspTrainer:
                     "microbatch was finite"
                 )
             self._free_buffers.append(right.values)
-            return PartialSum(subtree, left.examples + right.examples, left.values)
+            return _merged(subtree, left, right)
         if not self._ranges(step):  # other workers have taken over
             await self._release_buffers()
             raise _Interrupted
@@ -298,9 +300,18 @@ class BspTrainer:
             result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
         if not self._thread.check_finite(result, f"microbatch {index} of step {step}"):
             raise _NotFinite
-        done = MicrobatchDone(step, index, result.examples, dict(result.sums))
+        if self._groups is not None and result.groups != self._groups:
+            raise UserError(
+                f"the microbatches of step {step} have different hyperparameters "
+                f"({first_difference(self._groups, result.groups)}): they must depend only on the step"
+            )
+        self._groups, unused, table = result.groups, result.unused, self._spec.table
+        if not result.examples and table.combine == "update" and table.size > table.state:
+            unused = ((0, table.size - table.state),)  # or a short step would use every element
+        rate = result.groups[0].learning_rate if result.groups else None
+        done = MicrobatchDone(step, index, result.examples, dict(result.sums), result.weight, rate)
         self._reporter.pending.microbatches.append(done)
-        return PartialSum(subtree, result.examples, out)
+        return PartialSum(subtree, result.examples, out, result.weight, unused)
 
     async def _compute_microbatch(
         self, window: Window, step: int, index: int, out: Floats, *, discarded: bool = False
@@ -335,6 +346,7 @@ class BspTrainer:
             into=into,
             early=early,
             learning_rate=self._spec.shard_rate(window.learning_rate),
+            groups=self._groups or (),
         )
         started = self._now()
         tainted, self._buffers_in_flight, self._pushing = self._buffers_in_flight, True, True
@@ -378,6 +390,18 @@ class BspTrainer:
         self._meter.start_microbatch(0, 0, self._now())
         await self._thread.run(self._thread.compute.release_buffers)
         self._meter.end_microbatch(self._now(), typical=False)
+
+
+def _merged(subtree: Span, left: PartialSum, right: PartialSum) -> PartialSum:
+    """Return the sum of two siblings, whose values have been added into those of ``left``."""
+    weight = None
+    if left.weight is not None or right.weight is not None:
+        first, second = (s.examples if s.weight is None else s.weight for s in (left, right))
+        weight = first + second
+    unused = intersection(left.unused, right.unused)
+    if len(unused) > MAX_UNUSED_RANGES:
+        raise UserError(f"a step has more than {MAX_UNUSED_RANGES} unused ranges")
+    return PartialSum(subtree, left.examples + right.examples, left.values, weight, unused)
 
 
 def _add(total: Floats, addend: Floats) -> bool:

@@ -10,9 +10,11 @@ from typing import TypeVar
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
+from paramserver.errors import UserError
 from paramserver.spec.run import RunSpec
 from paramserver.training.task import FULL_BATCH, Compute, MicrobatchInfo, StepResult
 from paramserver.training.worker.reporter import Reporter
+from paramserver.training.worker.results import checked, is_plain
 
 log = logging.getLogger(__name__)
 
@@ -64,15 +66,32 @@ class ComputeThread:
             out: Receives the push, float32 [size].
             fixed_rate: If given, the local steps use it instead of the scheduled learning rate.
             info: The microbatch's position within its BSP step.
+
+        Raises:
+            UserError: The result's weight, unused ranges or groups are invalid in this run.
         """
         optimizer = self._spec.local_optimizer
         if optimizer is None:
             where = epoch, span.start, span.stop, out, info
-            return await self.run(self.compute.gradient, weights, *where)
-        rate, momentum, _ = optimizer.hyperparameters_at(update, fixed_rate)
-        return await self.run(
-            self.compute.train_locally, weights, epoch, batches, rate, out, momentum
-        )
+            result = await self.run(self.compute.gradient, weights, *where)
+        else:
+            rate, momentum, _ = optimizer.hyperparameters_at(update, fixed_rate)
+            result = await self.run(
+                self.compute.train_locally, weights, epoch, batches, rate, out, momentum
+            )
+        return result if info.discarded else self.checked(result, info)
+
+    def checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:
+        """Validate a training result; see `paramserver.training.worker.results.checked`."""
+        spec = self._spec
+        if is_plain(result) or not result.finite:
+            return result
+        if spec.table.consistency != "bsp" or spec.mode != "gradient" or spec.uses_solver:
+            raise UserError(
+                "weights, unused ranges and parameter groups require BSP with an optimizer on the "
+                "shards"
+            )
+        return checked(result, spec, f"microbatch {info.microbatch} of step {info.step}")
 
     def check_finite(self, result: StepResult, what: str) -> bool:
         """Return True if a result is finite; otherwise put the error into the next report."""

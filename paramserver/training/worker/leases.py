@@ -189,7 +189,8 @@ class LeaseTrainer:
 
     async def _accumulate(self, *arguments: object) -> StepResult:
         with self._stopwatch.measure("compute"):
-            return await self._thread.run(self._thread.compute.accumulate, *arguments)
+            result = await self._thread.run(self._thread.compute.accumulate, *arguments)
+        return self._thread.checked(result)
 
     async def _push(self, minibatch: Minibatch, update: Update) -> bool:
         """Push an update and add it to the pending report; return False if it was refused."""

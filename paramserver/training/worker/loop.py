@@ -18,6 +18,7 @@ from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.leases import LeaseTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
+from paramserver.training.worker.results import checked
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.wire.messages.scheduler import (
     Calibrate,
@@ -213,7 +214,8 @@ class RunWorker:
         result = await self._thread.run(
             self._compute.evaluate, self._prefetcher.weights(), work.start, work.stop, work.split
         )
+        result = checked(result, self._spec, f"{work.split} examples {work.start} to {work.stop}")
         self._reporter.pending.evaluated.append(
-            RangeEvaluated(work.lease, result.examples, dict(result.sums))
+            RangeEvaluated(work.lease, result.examples, dict(result.sums), result.weight)
         )
         self._reporter.pending.measured = result.measured

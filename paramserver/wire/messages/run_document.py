@@ -213,6 +213,7 @@ class RunDocument(TypedDict):
         step: The current BSP step.
         final_step: The BSP step of the newest weights; None in SSP and ASP.
         steps: Updates applied to the weights.
+        total_examples: Examples after which training ends; the last epoch may be cut short.
         elapsed: Time since the attempt started.
         seconds: Training time over all attempts, excluding validation.
         longest_pause: Longest time between two steps.
@@ -244,6 +245,7 @@ class RunDocument(TypedDict):
     steps: int
     examples: int
     total_examples: int
+    examples_per_epoch: int
     repeated_examples: int
     learning_rate: float
     elapsed: float

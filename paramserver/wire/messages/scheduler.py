@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field, SkipValidation
 
+from paramserver.spec.groups import MAX_WEIGHT
 from paramserver.spec.rates import RateValue
 from paramserver.spec.run import Sums
 from paramserver.spec.window import Window
@@ -21,6 +22,8 @@ Increment = Annotated[int, Field(ge=0, le=1 << 40)]
 """A count that a worker reports, bounded so that the run's totals stay valid."""
 Duration = Annotated[float, Field(ge=0, le=1 << 40)]
 """Seconds that a worker reports. The bounds also exclude NaN and infinity."""
+Weight = Annotated[float, Field(ge=0, le=MAX_WEIGHT)]
+"""What metrics are summed over, such as a number of tokens."""
 
 
 @message(98)
@@ -122,12 +125,17 @@ Work = InitWeights | StepPlan | Calibrate | TrainRange | Evaluate | Finished
 
 
 class MicrobatchDone(NamedTuple):
-    """Result of a BSP microbatch: metrics summed over its examples."""
+    """Result of a BSP microbatch: metrics summed over its examples, or over `weight`.
+
+    If the worker sends parameter groups, `learning_rate` is that of the first group.
+    """
 
     step: int
     microbatch: int
     examples: int
     sums: Sums
+    weight: Weight | None = None
+    learning_rate: RateValue | None = None
 
 
 class StepProgress(NamedTuple):
@@ -172,11 +180,12 @@ class RangeDone(NamedTuple):
 
 
 class RangeEvaluated(NamedTuple):
-    """Result of an evaluation lease: metrics summed over its examples."""
+    """Result of an evaluation lease: metrics summed over its examples, or over `weight`."""
 
     lease: int
     examples: int
     sums: Sums
+    weight: Weight | None = None
 
 
 class PushCounts(NamedTuple):

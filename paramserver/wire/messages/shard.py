@@ -10,6 +10,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
+from paramserver.spec.groups import BoundedGroups, BoundedRanges
 from paramserver.spec.rates import RateValue
 from paramserver.wire.handshake import MAX_NAME
 from paramserver.wire.registry import RequestMessage, message
@@ -22,7 +23,7 @@ Name = Annotated[str, Field(max_length=MAX_NAME)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 Seconds = Annotated[float, Field(allow_inf_nan=False, ge=0)]
 Magnitude = Annotated[float, Field(ge=0, le=1e200)]
-"""A norm or a sum of squares of float32 values."""
+"""A norm or a sum of squares of float32 values, or a sum of weights."""
 
 
 class SliceRef(NamedTuple):
@@ -49,11 +50,13 @@ class PushedSlice(NamedTuple):
 
 
 class Subtree(NamedTuple):
-    """The microbatches ``[start, stop)`` of a partial sum, and their number of examples."""
+    """The microbatches ``[start, stop)`` of a `paramserver.client.steps.PartialSum`."""
 
     start: Count
     stop: Count
     examples: Count
+    weight: Magnitude | None = None
+    unused: BoundedRanges = ()
 
 
 class CapturedVersion(NamedTuple):
@@ -183,6 +186,8 @@ class PushSums(RequestMessage[PushSumsReply]):
             unless the request covers the whole table, so that the shard knows the norm itself.
         norm: The norm of the step's summed gradient, from the squares of all slices.
         learning_rate: If given, it replaces the scheduled rate; the same in all pushes of a step.
+        groups: If given, they replace the table's hyperparameters and ``learning_rate``. They cover
+            at least the trainable part of ``slices``, and are the same in all pushes of a step.
     """
 
     lends_body = True
@@ -200,6 +205,7 @@ class PushSums(RequestMessage[PushSumsReply]):
     measure: bool = False
     norm: Magnitude | None = None
     learning_rate: RateValue | None = None
+    groups: BoundedGroups = ()
 
 
 @message(73)

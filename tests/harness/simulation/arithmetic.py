@@ -4,12 +4,17 @@ A run of M examples has a table of k·M elements, and element j belongs to examp
 gradient of a set of examples is 1 at their elements and 0 elsewhere. With learning rate 1 and a
 power-of-two batch size, every sum is exact: an element decreases by 1/batch_size each time its
 example is applied.
+
+With parameter groups, the same result takes every part of that protocol. Odd examples weigh 4 and
+even ones 0, each group has a learning rate that changes with every step, and the gradient cancels a
+weight decay, which shrinks the elements of other steps' examples unless they are skipped as unused.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 
 import numpy as np
 
@@ -17,6 +22,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.blobs.client import BlobClient
 from paramserver.scheduler.evaluation import Split
+from paramserver.spec.groups import ParameterGroup, complement
 from paramserver.spec.run import RunSpec
 from paramserver.training.task import (
     FULL_BATCH,
@@ -30,6 +36,8 @@ from tests.harness.simulation.blobs import BlobCache
 
 INITIAL_WEIGHT = 64.0
 """The initial value of every weight."""
+OVERRIDDEN_RATE = 1000.0
+"""The table's learning rate in a run whose workers send parameter groups."""
 
 
 def counts(spec: RunSpec, weights: Floats) -> Floats:
@@ -80,7 +88,26 @@ class Arithmetic:
         marked = out.reshape(-1, spec.examples)
         marked[:] = 0
         marked[:, start:stop] = 1
+        if spec.table.optimizer.learning_rate == OVERRIDDEN_RATE:
+            return self._with_groups(start, stop, out, info.step)
         return _result(stop - start)
+
+    def _with_groups(self, start: int, stop: int, out: Floats, step: int) -> StepResult:
+        """Rescale the marks in ``out``, so that the step's groups turn them into the same update."""
+        spec, size, groups = self._spec, self._spec.table.size, []
+        for index, (a, b) in enumerate(pairwise([0, 5, size // 3, size - 70, size])):
+            rate, decay = 2.0 ** -((step + index) % 3), 0.25 * ((step + index) % 4 > 0)
+            groups.append(ParameterGroup(a, b, step + 1, rate, 0.0, 0.0, 0.0, 0.0, 0.0, decay))
+            out[a:b] *= 2 / rate - 2 * spec.batch_size * decay * self._weights[a:b]
+        weight = 4.0 * (stop // 2 - start // 2)
+        used = tuple((row + start, row + stop) for row in range(0, size, spec.examples))
+        return StepResult(
+            stop - start,
+            {"loss": weight, "accuracy": weight},
+            weight=weight,
+            unused=complement(used, size),
+            groups=tuple(groups),
+        )
 
     def train_locally(
         self,

@@ -165,6 +165,8 @@ def check_final_state(
     if spec.table.consistency == "bsp":
         if surplus:
             raise InvariantViolation(f"{surplus} examples were counted twice in BSP")
+        if state["loss"] not in (None, 1.0):
+            raise InvariantViolation(f"the mean loss is {state['loss']}, not 1")
         if state["examples"] > expected or (fault_free and state["examples"] != expected):
             raise InvariantViolation(f"{state['examples']} examples were reported, not {expected}")
         return

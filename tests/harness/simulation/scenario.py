@@ -10,6 +10,7 @@ from paramserver.base.identity import Consistency
 from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
+from tests.harness.simulation.arithmetic import OVERRIDDEN_RATE
 from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.faults import KINDS, Fault
 from tests.harness.simulation.network import MAX_SLOW_LATENCY
@@ -41,6 +42,8 @@ BLOBS_EVERY = 7
 """In one of this many seeds, unless it is fault-free, workers fetch blobs from the driver."""
 CONTROLS_EVERY = 3
 """In one of this many seeds, unless it is fault-free, an operator changes the run's settings."""
+GROUPS_EVERY = 3
+"""In one of this many BSP seeds, workers send weights, unused ranges and parameter groups."""
 MOVES_DURATION = 1.5
 """Seconds after a shard joins or starts to drain in which faults are likely to hit a move."""
 MAX_WORK = 0.3
@@ -131,6 +134,7 @@ class Scenario:
             + "".join(f"; {name} joins at {at:.2f}" for at, name in self.joins)
             + "".join(f"; {name} drains at {at:.2f}" for at, name in self.drains)
             + "; controlled" * self.controlled
+            + "; groups" * (spec.table.optimizer.learning_rate == OVERRIDDEN_RATE)
         )
 
 
@@ -151,6 +155,8 @@ def generate_scenario(seed: int) -> Scenario:
     consistency = scenario.spec.table.consistency
     if kind == 0 and consistency == "bsp":
         return _with_solver(scenario)
+    if seed % GROUPS_EVERY == 0 and consistency == "bsp" and not scenario.controlled:
+        scenario = _with_optimizer(scenario, learning_rate=OVERRIDDEN_RATE)
     if kind == 1 and consistency == "bsp":
         return _with_microbatches(scenario, 1, elastic=True)
     if kind == 2 and consistency == "bsp":
@@ -179,7 +185,11 @@ def _with_microbatches(scenario: Scenario, count: int, *, elastic: bool) -> Scen
 
 def _with_clipping(scenario: Scenario) -> Scenario:
     """Make a BSP run exchange its norm. The limit is never reached, so the sums stay exact."""
-    optimizer = scenario.spec.table.optimizer.model_copy(update={"clip_norm": 1e6})
+    return _with_optimizer(scenario, clip_norm=1e6)
+
+
+def _with_optimizer(scenario: Scenario, **changes: float) -> Scenario:
+    optimizer = scenario.spec.table.optimizer.model_copy(update=changes)
     table = scenario.spec.table.model_copy(update={"optimizer": optimizer})
     return replace(scenario, spec=scenario.spec.model_copy(update={"table": table}))
 

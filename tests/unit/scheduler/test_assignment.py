@@ -138,7 +138,9 @@ def test_straggler_is_calibrated_until_it_recovers() -> None:
     complete_task(run, A, 11.0)
     assert not run.step.has_work(B), "the others do not wait for it again"
     apply_event(
-        run, report(B, microbatches=[(0, 2, 4, SUMS)], progress=StepProgress(0, 0, 1)), 60.0
+        run,
+        report(B, microbatches=[(0, 2, 4, SUMS, None, None)], progress=StepProgress(0, 0, 1)),
+        60.0,
     )
     assert "b" in stragglers(run, 60.0), "its result was late"
     calibration = request_work(run, B, 60.0)
@@ -309,7 +311,7 @@ def test_first_evaluation_result_wins() -> None:
     assert request_work(run, B, 0.0) is None
     assert set(reassign(run, 10.1)) == {A}
     assert isinstance(request_work(run, B, 10.1), Evaluate)
-    apply_event(run, report(A, evaluated=[(first.lease, 30, SUMS)]), 12.0)
+    apply_event(run, report(A, evaluated=[(first.lease, 30, SUMS, None)]), 12.0)
     assert run.finished
     assert run.statistics.test.examples == 30
 

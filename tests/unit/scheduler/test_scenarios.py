@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 12, "98edf9ed56e171eb161652cf044c93601c4331533d971c5c9331502217ab4e7d"
+STATES = 13, "bad2f3d93137146162d21574fec8519794e75021584fe25d811db167a5a6ede6"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

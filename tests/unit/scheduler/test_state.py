@@ -49,7 +49,7 @@ def test_metric_sums_are_ordered_bounded_and_finite() -> None:
 )  # fmt: skip
 def test_invalid_sums_are_rejected(sums: dict[str, float]) -> None:
     with pytest.raises(BadMessage, match=r"Report\.evaluated"):
-        decode(*encode(report(A, evaluated=[(1, 1, sums)])))
+        decode(*encode(report(A, evaluated=[(1, 1, sums, None)])))
 
 
 def test_curve_point_is_a_weighted_mean() -> None:

@@ -175,7 +175,7 @@ class Cluster(RuleBasedStateMachine):
         elif isinstance(work, Evaluate):
             size = work.stop - work.start
             self.report(
-                member, evaluated=[(work.lease, size, {"loss": loss(work.start, work.stop)})]
+                member, evaluated=[(work.lease, size, {"loss": loss(work.start, work.stop)}, None)]
             )
         elif isinstance(work, TrainRange):
             self.do_minibatch(member, work)

@@ -308,10 +308,10 @@ def test_more_microbatches_are_suggested_once_for_unequal_workers(
 @pytest.mark.parametrize(
     "fields",
     [
-        {"microbatches": [(2, 0, 4, SUMS)]},
-        {"microbatches": [(0, 4, 4, SUMS)]},
-        {"microbatches": [(0, -1, 4, SUMS)]},
-        {"microbatches": [(0, 0, 5, SUMS)]},
+        {"microbatches": [(2, 0, 4, SUMS, None, None)]},
+        {"microbatches": [(0, 4, 4, SUMS, None, None)]},
+        {"microbatches": [(0, -1, 4, SUMS, None, None)]},
+        {"microbatches": [(0, 0, 5, SUMS, None, None)]},
         {"progress": StepProgress(3, 3, None)},
     ],
 )
