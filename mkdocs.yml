@@ -16,6 +16,7 @@ nav:
       - tutorials/first-run.md
       - tutorials/fault-tolerance.md
   - How-to guides:
+      - how-to/pytorch.md
       - how-to/recipes.md
       - how-to/data.md
       - how-to/table-files.md

@@ -19,7 +19,7 @@ from tests.harness.shard_thread import shard_thread
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(300)]
 
 TRAINERS = {
-    "torch": "examples.pytorch_gradients",
+    "torch": "tests.integration.push_torch",
     "jax": "examples.jax_gradients",
     "transformers": "tests.integration.train_llama",
 }

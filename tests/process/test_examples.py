@@ -39,7 +39,6 @@ def test_custom_solver(tmp_path: Path) -> None:
     ("program", "needs"),
     [
         ("numpy_gradients", "numpy"),
-        pytest.param("pytorch_gradients", "torch", marks=pytest.mark.integration),
         pytest.param("jax_gradients", "jax", marks=pytest.mark.integration),
     ],
 )

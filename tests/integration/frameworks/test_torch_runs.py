@@ -1,10 +1,12 @@
 """PyTorch scripts under `paramserver run`: equal to plain PyTorch, and unaffected by failures."""
 
+import re
 from pathlib import Path
 
 import pytest
 
-from tests.harness.scripts import train, train_with_faults
+from tests.harness.process import ROOT, run
+from tests.harness.scripts import PATIENCE, train, train_with_faults
 
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(900)]
 
@@ -40,3 +42,18 @@ def test_a_run_matches_pytorch_and_is_bit_identical_under_faults(name: str, tmp_
     files = [(tmp_path / run / "model.safetensors").read_bytes() for run in ("calm", "disturbed")]
     assert files[0] == files[1]
     assert models.largest_difference(torch.load(tmp_path / "final.pt"), loaded) == 0
+
+
+def test_the_documented_example(tmp_path: Path) -> None:
+    pytest.importorskip("torch")
+    example = ROOT / "examples/pytorch_digits.py"
+    for document in ("README.md", "docs/how-to/pytorch.md"):
+        (diff,) = re.findall(r"```diff\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)
+        assert diff.count("\n+") < 5
+        for part in diff.split(" ...\n"):
+            assert re.sub(r"(?m)^(-.*\n|.)", "", part) in example.read_text()
+    done = run("paramserver", "run", "--peers", "2", str(example), cwd=tmp_path, seconds=PATIENCE)
+    assert done.returncode == 0, done.stderr
+    (accuracy,) = re.findall(r"accuracy ([\d.]+)", done.stdout + done.stderr)
+    assert float(accuracy) > 0.88
+    assert (tmp_path / "digits.pt").exists()

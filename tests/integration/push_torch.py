@@ -1,15 +1,4 @@
-"""Train a handwritten digit classifier with PyTorch, in any number of processes.
-
-Install PyTorch (`pip install torch`). Start a shard, then run this script in as many terminals as you
-like; workers can join at any time:
-
-    paramserver serve --embedded --listen 127.0.0.1:7000
-    python examples/pytorch_gradients.py 127.0.0.1:7000
-
-The optimizer runs on the shard, so the script needs none. The table persists until you drop it:
-
-    paramserver tables drop digits-pytorch --join 127.0.0.1:7000
-"""
+"""Trains a digit classifier by pushing PyTorch tensors through the client library."""
 
 import sys
 from importlib import resources
@@ -55,4 +44,4 @@ def main(address):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:7000")
+    main(sys.argv[1])

@@ -1,0 +1,47 @@
+"""Train a PyTorch network on handwritten digits, on any number of workers.
+
+    pip install torch
+    paramserver run --peers 2 examples/pytorch_digits.py
+
+Kill a worker or a shard during training, and the run continues.
+"""
+
+from importlib import resources
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+
+import paramserver.torch
+
+torch.manual_seed(0)
+rows = np.loadtxt(resources.files("nodes.data") / "bundled/digits.csv.gz", delimiter=",")
+images = torch.tensor(rows[:, :64] / 16, dtype=torch.float32).view(-1, 1, 8, 8)
+labels = torch.tensor(rows[:, 64], dtype=torch.long)
+loader = DataLoader(TensorDataset(images[:1437], labels[:1437]), batch_size=64, shuffle=True)
+
+model = nn.Sequential(
+    nn.Conv2d(1, 16, 3, bias=False),
+    nn.BatchNorm2d(16),
+    nn.ReLU(),
+    nn.Flatten(),
+    nn.Dropout(0.2),
+    nn.Linear(16 * 6 * 6, 10),
+)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 10 * len(loader))
+
+run = paramserver.torch.prepare(model, optimizer, loader, scheduler, clip_norm=1.0)
+for x, y in run.batches(epochs=10):
+    optimizer.zero_grad()
+    loss = cross_entropy(model(x), y)
+    run.backward(loss)
+    optimizer.step()
+    scheduler.step()
+torch.save(model.state_dict(), "digits.pt")
+
+with torch.no_grad():
+    predictions = model.eval()(images[1437:]).argmax(dim=1)
+print(f"accuracy {(predictions == labels[1437:]).float().mean():.3f}")
