@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -10,8 +11,10 @@ from nodes.reports.bottleneck import format_shares
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import format_columns, pluralize
 from paramserver.cli.operate import connect_operator, resolve_cluster
-from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
+from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper, load_peer
 from paramserver.cli.tables import TableDocument, describe
+from paramserver.config.secrets import read_status_token
+from paramserver.errors import UserError
 from paramserver.training.events.progress import (
     format_activity,
     format_epoch,
@@ -28,6 +31,9 @@ if TYPE_CHECKING:
 
 def status(
     json_: Annotated[bool, typer.Option("--json", help="Print the status as JSON.")] = False,
+    token: Annotated[
+        bool, typer.Option("--token", help="Print only the token of the status pages.")
+    ] = False,
     local: LocalRun = None,
     join: Join = None,
     zookeeper: ZooKeeper = None,
@@ -40,6 +46,14 @@ def status(
     from paramserver.status.document import encode_json
 
     target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
+    if token:
+        found = read_status_token(load_peer(config, set_, {}).config.status, target.secret)
+        if found is None:
+            raise UserError(
+                "there is neither a secret nor status.token_file: each peer prints its own token"
+            )
+        print(json.dumps({"token": found}) if json_ else found)
+        return
 
     async def fetch() -> dict[str, Any]:
         members = await list_members(target.cluster, target.join, target.secret)

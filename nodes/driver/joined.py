@@ -82,6 +82,8 @@ def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int)
         options += ["--set", f"cluster.name={cluster.name}"]
     if cluster.secret_file is not None:
         options += ["--set", f"cluster.secret_file={cluster.secret_file}"]
+    for key, path in cluster.tls:
+        options += ["--set", f"cluster.tls.{key}={path}"] if path is not None else []
     lacks, commands = [], []
     if workers < cluster.min_workers:
         has = f", and has {workers}" if workers else ""

@@ -48,7 +48,9 @@ def driver_config(settings: RunSettings, host: str) -> PeerConfig:
         # Not validated, which would ask for a secret file: the run generates its secret.
         keys = {"host": host, "port": cluster.port, "advertise": cluster.advertise}
         own = own.model_copy(update=keys)
-    status = StatusConfig(host=settings.status.host, port=settings.status.port)
+    status = StatusConfig(
+        host=settings.status.host, port=settings.status.port, token_file=settings.status.token_file
+    )
     return PeerConfig.model_construct(cluster=own, status=status)
 
 

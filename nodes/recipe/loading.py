@@ -328,7 +328,7 @@ def with_absolute_paths(recipe: Recipe) -> Recipe:
         paths = {key: getattr(section, key) for key in keys}
         return {key: path.absolute() for key, path in paths.items() if path is not None}
 
-    data, zookeeper = recipe.data, recipe.cluster.zookeeper
+    data, zookeeper, tls = recipe.data, recipe.cluster.zookeeper, recipe.cluster.tls
     path_keys = [
         key
         for key in PATH_KEYS
@@ -342,13 +342,21 @@ def with_absolute_paths(recipe: Recipe) -> Recipe:
             **({"shared_cache": str(Path(str(shared)).absolute())} if relative else {}),
             **resolved(recipe.cluster, ("secret_file",)),
             "zookeeper": zookeeper.model_copy(update=files),
+            "tls": tls.model_copy(update=resolved(tls, ("ca_file", "cert_file", "key_file"))),
         }
     )
     model = recipe.model.model_copy(update=resolved(recipe.model, ("weights",)))
     data = data.model_copy(update=resolved(data, path_keys))
     tracking = recipe.tracking.model_copy(update=resolved(recipe.tracking, ("tensorboard",)))
+    status = recipe.status.model_copy(update=resolved(recipe.status, ("token_file",)))
     return recipe.model_copy(
-        update={"data": data, "cluster": cluster, "model": model, "tracking": tracking}
+        update={
+            "data": data,
+            "cluster": cluster,
+            "model": model,
+            "tracking": tracking,
+            "status": status,
+        }
     )
 
 

@@ -23,7 +23,7 @@ from paramserver.cli.options import (
     load_peer,
 )
 from paramserver.config.secrets import read_secret
-from paramserver.config.sections import ClusterConfig
+from paramserver.config.sections import ClusterConfig, TlsConfig
 from paramserver.errors import NotReady, Rejected, RequestFailed, Unsupported, UserError
 from paramserver.launch.local_runs import find_local_run
 
@@ -140,7 +140,7 @@ def resolve_cluster(
     if join is not None or (local is None and cluster.zookeeper.address is not None):
         return ClusterTarget(cluster, read_secret(loaded.config, join), join)
     local_run = find_local_run(local)
-    named = cluster.model_copy(update={"name": local_run.cluster})
+    named = cluster.model_copy(update={"name": local_run.cluster, "tls": TlsConfig()})
     return ClusterTarget(named, bytes.fromhex(local_run.secret), local_run.address)
 
 
@@ -181,7 +181,12 @@ async def connect_operator(
     cluster = target.cluster
     try:
         async with open_client(
-            Operator, addresses, cluster=cluster.name, secret=target.secret, timeout=cluster.timeout
+            Operator,
+            addresses,
+            cluster=cluster.name,
+            secret=target.secret,
+            tls=cluster.tls,
+            timeout=cluster.timeout,
         ) as client:
             yield client
     except (RequestFailed, Unsupported) as error:

@@ -16,13 +16,14 @@ from paramserver.base.wording import echo
 from paramserver.cli.options import name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
 from paramserver.config.address import is_loopback, parse_address, split_address
-from paramserver.config.sections import PeerConfig
+from paramserver.config.sections import PeerConfig, TlsConfig
 from paramserver.errors import NotReady
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.lifeline import read_bootstrap_info, watch_lifeline
 from paramserver.peer.peer import Peer
 from paramserver.peer.role import Role
 from paramserver.peer.watchdog import watch_coordinator, watch_driver
+from paramserver.status.server import page_url
 from paramserver.storage.directory import open_storage
 from paramserver.training.events.peer_log import log_cluster_events
 from paramserver.transport.tcp.sockets import is_local
@@ -68,6 +69,9 @@ def run_peer(
     monitor = watch_coordinator if join is not None else None
     if info is not None:
         join, secret, monitor = info.join, bytes.fromhex(info.secret), None
+        # A launched cluster has its own secret, whatever this machine's environment says.
+        cluster = config.cluster.model_copy(update={"tls": TlsConfig()})
+        config = config.model_copy(update={"cluster": cluster})
         if info.remote:
             config, monitor = _listening_toward(config, info.join), watch_driver
     peer = Peer(
@@ -83,8 +87,12 @@ def run_peer(
         # A launcher's cluster ends with its run, and must not take over a standing cluster's state.
         storage=open_storage(config.cluster) if info is None else None,
     )
+    # A token that `paramserver status --token` can print stays out of the log.
+    token = None if secret or config.status.token_file else peer.status_token
     with name_listen_in_errors(listen):
-        signals = run_loop(_serve(peer, monitor, on_ready, lifeline=lifeline, embedded=embedded))
+        signals = run_loop(
+            _serve(peer, monitor, on_ready, token, lifeline=lifeline, embedded=embedded)
+        )
     signals.reraise()
 
 
@@ -104,6 +112,7 @@ async def _serve(
     peer: Peer,
     monitor: Callable[[Peer], Coroutine[None, None, None]] | None,
     on_ready: Callable[[str], None] | None,
+    printed_token: str | None,
     *,
     lifeline: int | None,
     embedded: bool,
@@ -122,7 +131,8 @@ async def _serve(
         roles = ", ".join(peer.roles) or "none"
         echo(
             f"peer {peer.me.name} of cluster {peer.config.cluster.name} listening on "
-            f"{peer.address} (roles: {roles}), status page http://{peer.status_address}/"
+            f"{peer.address} (roles: {roles}), status page "
+            f"{page_url(peer.status_address, printed_token)}"
         )
         if embedded:
             echo(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -19,6 +19,7 @@ from paramserver.cluster.map import ClusterMap, TableEntry
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.config.address import is_peer_address
 from paramserver.config.secrets import read_default_secret, read_secret_file
+from paramserver.config.sections import TlsConfig
 from paramserver.errors import (
     DeadlineExceeded,
     NotReady,
@@ -235,6 +236,7 @@ async def connect(
     *,
     cluster: str = "local",
     secret_file: str | Path | None = None,
+    tls: Mapping[str, str | Path] | None = None,
     timeout: float = 10.0,
 ) -> AsyncIterator[Client]:
     """Connect to a cluster through any of its peers.
@@ -244,15 +246,17 @@ async def connect(
         cluster: The cluster's name (``cluster.name``).
         secret_file: The file with the cluster's secret, or "" for none. Beyond loopback it defaults
             to the file that ``paramserver serve`` wrote, if it is in the home directory.
+        tls: Your own certificates, if the cluster uses them: the paths ``ca_file``, ``cert_file``
+            and ``key_file``, as in ``cluster.tls``. ``secret_file`` then has no default.
         timeout: Seconds that a call may go without progress before it fails.
 
     Yields:
         The client. It is closed when the ``async with`` block ends.
 
     Raises:
-        UserError: The address, secret file or timeout is invalid.
+        UserError: The address, secret file, certificates or timeout is invalid.
         Unreachable: No peer responds at ``address``.
-        AuthenticationFailed: The cluster has a different name or secret.
+        AuthenticationFailed: The cluster has a different name or other credentials.
 
     Example:
         ```python
@@ -263,7 +267,8 @@ async def connect(
         ```
     """
     addresses = [peer.strip() for peer in str(address).split(",")]
-    if secret_file is None:
+    certificates = _tls_config(tls or {})
+    if secret_file is None and not certificates.enabled:
         secret = read_default_secret(cluster, addresses)
     else:
         secret = read_secret_file(Path(str(secret_file))) if secret_file else b""
@@ -277,9 +282,16 @@ async def connect(
             f"timeout must be a positive number of seconds up to {MAX_TIMEOUT:,}, not {timeout!r:.50}"
         )
     async with open_client(
-        Client, addresses, cluster=cluster, secret=secret, timeout=timeout
+        Client, addresses, cluster=cluster, secret=secret, tls=certificates, timeout=timeout
     ) as client:
         yield client
+
+
+def _tls_config(files: Mapping[str, str | Path]) -> TlsConfig:
+    try:
+        return TlsConfig.model_validate(dict(files))
+    except (TypeError, ValueError):
+        raise UserError("tls must be a dict of the paths ca_file, cert_file and key_file") from None
 
 
 AnyClient = TypeVar("AnyClient", bound=Client)
@@ -293,6 +305,7 @@ async def open_client(
     cluster: str,
     secret: bytes,
     timeout: float,
+    tls: TlsConfig | None = None,
 ) -> AsyncIterator[AnyClient]:
     """Like `connect`, but for any `Client` subclass, and with already validated arguments.
 
@@ -302,10 +315,11 @@ async def open_client(
         cluster: The cluster's name.
         secret: The cluster's secret; empty if it has none.
         timeout: Seconds that a call may go without progress.
+        tls: The site's certificates, if the cluster uses them.
     """
     me = new_identity(None)
     identity = Identity(cluster, me.name, me.incarnation, "client")
-    pool = ConnectionPool(TcpNetwork(identity, secret, idle_timeout=idle_timeout_for(timeout)))
+    pool = ConnectionPool(TcpNetwork(identity, secret, tls, idle_timeout=idle_timeout_for(timeout)))
     maps = RemoteMap(pool, addresses)
     try:
         await maps.refresh(timeout)

@@ -249,7 +249,9 @@ async def list_members(cluster: ClusterConfig, join: str | None, secret: bytes) 
     """
     me = new_identity(None)
     identity = Identity(cluster.name, me.name, me.incarnation, "client")
-    async with connect_observer(cluster, join, TcpNetwork(identity, secret)) as coordinator:
+    async with connect_observer(
+        cluster, join, TcpNetwork(identity, secret, cluster.tls)
+    ) as coordinator:
         members = await coordinator.members.read()
     if not members:
         raise NotReady(f"cluster {cluster.name} has no peers")

@@ -107,7 +107,7 @@ def _observe(
 ) -> AbstractAsyncContextManager[Coordinator]:
     me = new_identity(None)
     identity = Identity(cluster.name, me.name, me.incarnation, "client")
-    return connect_observer(cluster, join, TcpNetwork(identity, secret))
+    return connect_observer(cluster, join, TcpNetwork(identity, secret, cluster.tls))
 
 
 async def _names(coordinator: Coordinator) -> list[str]:

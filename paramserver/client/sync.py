@@ -11,7 +11,7 @@ import contextlib
 import os
 import threading
 import weakref
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Mapping
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -365,6 +365,7 @@ def connect_sync(
     *,
     cluster: str = "local",
     secret_file: str | Path | None = None,
+    tls: Mapping[str, str | Path] | None = None,
     timeout: float = 10.0,
 ) -> SyncClient:
     """Connect to a cluster through any of its peers, with blocking calls.
@@ -376,15 +377,17 @@ def connect_sync(
         cluster: The cluster's name (``cluster.name``).
         secret_file: The file with the cluster's secret, or "" for none. Beyond loopback it defaults
             to the file that ``paramserver serve`` wrote, if it is in the home directory.
+        tls: Your own certificates, if the cluster uses them: the paths ``ca_file``, ``cert_file``
+            and ``key_file``, as in ``cluster.tls``. ``secret_file`` then has no default.
         timeout: Seconds that a call may go without progress before it fails.
 
     Returns:
         The client. Use it as a context manager, or call `SyncClient.close`.
 
     Raises:
-        UserError: The address, secret file or timeout is invalid.
+        UserError: The address, secret file, certificates or timeout is invalid.
         Unreachable: No peer responds at ``address``.
-        AuthenticationFailed: The cluster has a different name or secret.
+        AuthenticationFailed: The cluster has a different name or other credentials.
 
     Example:
         ```python
@@ -394,5 +397,7 @@ def connect_sync(
             table.push({"w": grad_w, "b": grad_b})
         ```
     """
-    connection = connect(address, cluster=cluster, secret_file=secret_file, timeout=timeout)
+    connection = connect(
+        address, cluster=cluster, secret_file=secret_file, tls=tls, timeout=timeout
+    )
     return SyncClient(connection, timeout)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hmac
 import os
+import re
 import secrets
 import tempfile
 from collections.abc import Iterable
@@ -11,10 +13,11 @@ from pathlib import Path
 from paramserver.base.files import open_file
 from paramserver.base.identity import secret_file_name
 from paramserver.config.address import is_loopback, parse_address
-from paramserver.config.sections import PeerConfig
+from paramserver.config.sections import PeerConfig, StatusConfig
 from paramserver.errors import ConfigurationError
 
-MIN_SECRET_BYTES = 16
+MIN_SECRET_BYTES = 32
+"""128 bits in hexadecimal. Anyone who can connect can test guesses of the secret offline."""
 MAX_PRIVATE_FILE_BYTES = 64 << 10
 
 
@@ -67,7 +70,7 @@ def read_secret(config: PeerConfig, join: str | None) -> bytes:
     """Return the secret from ``cluster.secret_file``, or else as `read_default_secret` does.
 
     Args:
-        config: The configuration. With ``cluster.insecure``, there is no default.
+        config: The configuration. With ``cluster.insecure`` or ``cluster.tls``, there is no default.
         join: The coordinator's address; None for the configured ZooKeeper, if any.
 
     Raises:
@@ -81,11 +84,36 @@ def read_secret(config: PeerConfig, join: str | None) -> bytes:
         addresses = [
             f"{host}:{port}" for host, port in parse_address(cluster.zookeeper.address).hosts
         ]
-    return b"" if cluster.insecure else read_default_secret(cluster.name, addresses)
+    if cluster.insecure or cluster.tls.enabled:
+        return b""
+    return read_default_secret(cluster.name, addresses)
+
+
+def read_status_token(status: StatusConfig, secret: bytes) -> str | None:
+    """Return the token in ``status.token_file``, or else the one derived from ``secret``, if any.
+
+    The token does not reveal the secret, so it grants nothing but reading status pages.
+
+    Raises:
+        ConfigurationError: The file is missing, invalid, or accessible to other users.
+    """
+    if (path := status.token_file) is None:
+        return (
+            hmac.digest(secret, b"paramserver status token", "sha256").hex()[:32]
+            if secret
+            else None
+        )
+    token = read_private_file(path, "status.token_file")
+    if len(token) < MIN_SECRET_BYTES or not re.fullmatch(rb"[\w.~-]{,1024}", token):
+        raise ConfigurationError(
+            f"status.token_file: {path}: must have {MIN_SECRET_BYTES} to 1024 letters, digits or "
+            f"-._~; generate one with `openssl rand -hex 32 > {path}`"
+        )
+    return token.decode()
 
 
 def read_secret_file(path: Path) -> bytes:
-    """Read a secret of at least 16 bytes from a private file; see `read_private_file`."""
+    """Read a secret of at least 32 bytes from a private file; see `read_private_file`."""
     secret = read_private_file(path, "cluster.secret_file")
     if len(secret) < MIN_SECRET_BYTES:
         raise ConfigurationError(

@@ -147,6 +147,37 @@ class ZooKeeperConfig(Section):
         return self
 
 
+class TlsConfig(Section):
+    """The section ``cluster.tls``: your own certificates for peers and clients, in PEM files.
+
+    Set all three keys or none. Without them, certificates are derived from the cluster's secret.
+    Renewed files are used for new connections without a restart.
+
+    Attributes:
+        ca_file: The CA certificates to trust. Everyone with a certificate from them is admitted,
+            unless ``cluster.secret_file`` is set too; host names are not checked.
+        cert_file: This process's certificate, followed by any intermediate ones. A peer's must be
+            valid for both server and client authentication.
+        key_file: The unencrypted private key of ``cert_file``, in a private file.
+    """
+
+    ca_file: FilePath | None = None
+    cert_file: FilePath | None = None
+    key_file: FilePath | None = None
+
+    @model_validator(mode="after")
+    def _check(self) -> TlsConfig:
+        given = [key for key, path in self if path is not None]
+        if 0 < len(given) < 3:
+            raise field_error(given[0], "is not enough: set ca_file, cert_file and key_file")
+        return self
+
+    @property
+    def enabled(self) -> bool:
+        """True if the files are given."""
+        return self.ca_file is not None
+
+
 class ClusterConfig(Section):
     """The section ``cluster``: topology, networking and timeouts. Times are in seconds.
 
@@ -164,14 +195,17 @@ class ClusterConfig(Section):
         recovery_timeout: How long a run survives without workers, or while it is unreachable.
         session_timeout: How long the coordinator keeps a silent peer's session. Defaults to 4, or to
             0.4 times ``timeout`` if that is less.
-        host: The address to listen on. Anything but loopback requires a secret or ``insecure``.
+        host: The address to listen on. Anything but loopback requires a secret, ``tls`` or
+            ``insecure``.
         port: The port to listen on; 0 picks a free port.
         advertise: The host name to announce to other peers instead of ``host``.
-        secret_file: A private file with the shared secret that authenticates peers and clients.
-            Beyond loopback it defaults to ``~/.paramserver-NAME.secret``, which ``serve`` creates
-            when it starts the cluster NAME.
-        insecure: Whether to allow connections from other machines without a secret, and to ignore
-            the default ``secret_file``.
+        secret_file: A private file with the shared secret, at least 32 random bytes, that
+            authenticates peers and clients and encrypts their traffic. Beyond loopback and without
+            ``tls``, it defaults to ``~/.paramserver-NAME.secret``, which ``serve`` creates when it
+            starts the cluster NAME.
+        tls: Your own certificates, instead of the secret or in addition to it.
+        insecure: Whether to allow unencrypted connections from other machines if there is no
+            secret, and to ignore the default ``secret_file``.
         shared_cache: A directory or an object store URL that the driver and the workers can reach.
             `train` copies its prepared data there, and workers then fetch it from there instead of
             from the driver. A worker's own setting overrides the run's.
@@ -196,6 +230,7 @@ class ClusterConfig(Section):
     port: Port = 0
     advertise: Host | None = None
     secret_file: FilePath | None = None
+    tls: TlsConfig = Field(default_factory=TlsConfig)
     insecure: bool = False
     shared_cache: Annotated[Text, AfterValidator(reject_credentials)] | None = None
     storage: Annotated[Text, AfterValidator(reject_credentials)] | None = None
@@ -224,7 +259,8 @@ class ClusterConfig(Section):
                 f"must not exceed cluster.timeout ({self.timeout:g} s): a dead peer must be "
                 "detected within the timeout",
             )
-        if not self.insecure and self.secret_file is None and not is_loopback(self.host):
+        has_credentials = self.secret_file is not None or self.tls.enabled
+        if not self.insecure and not has_credentials and not is_loopback(self.host):
             raise field_error(
                 "host",
                 f"{self.host} is reachable from other machines and there is no secret: copy "
@@ -287,11 +323,15 @@ class StatusConfig(Section):
         port: The port to listen on; 0 picks a free port.
         linger: Seconds for which ``train`` keeps serving the page after the run, if it is in a
             terminal.
+        token_file: A private file with the token that requests need if ``host`` is not loopback: at
+            least 32 letters, digits or ``-._~``. By default the token is derived from the cluster's
+            secret, or else random.
     """
 
     host: Host = "127.0.0.1"
     port: Port = 0
     linger: Annotated[float, Field(ge=0)] = 60.0
+    token_file: FilePath | None = None
 
     def with_default_host(self, cluster: ClusterConfig) -> StatusConfig:
         """Return this section with ``host`` defaulting to ``cluster.host`` if that is loopback."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -25,6 +26,7 @@ from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.cluster.sender import LinkMonitor
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config.address import is_loopback
+from paramserver.config.secrets import read_status_token
 from paramserver.config.sections import PeerConfig
 from paramserver.coordination.connecting import open_store
 from paramserver.coordination.coordinator import Coordinator, MemberInfo
@@ -116,7 +118,7 @@ class Peer:
         self.roles = (*(("shard",) if shard else ()), *((role.name,) if role is not None else ()))
         """The names of this peer's roles; empty for a standby peer."""
         self._network = network or TcpNetwork(
-            self._identity, secret, idle_timeout=idle_timeout_for(timeout)
+            self._identity, secret, config.cluster.tls, idle_timeout=idle_timeout_for(timeout)
         )
         self.pool = ConnectionPool(self._network)
         self._probe_pool = ConnectionPool(self._network)  # probes bypass all other traffic
@@ -170,6 +172,10 @@ class Peer:
         )
         self.address = ""
         self.status_address = ""
+        self.status_token: str | None = None
+        """The token that the status page requires; None on loopback."""
+        if not is_loopback(config.status.host):
+            self.status_token = read_status_token(config.status, secret) or secrets.token_hex(16)
 
     def __repr__(self) -> str:
         return f"<Peer {self.me} at {self.address or 'no address yet'}, roles {self.roles}>"
@@ -246,7 +252,9 @@ class Peer:
         server = self._open_page(self._status.document, self._status.ready)
         name = self.address.rpartition(":")[0].strip("[]")
         advertised = None if is_loopback(name) else name
-        self.status_address = await server.start(status.host, status.port, advertised)
+        self.status_address = await server.start(
+            status.host, status.port, advertised, self.status_token
+        )
         stack.push_async_callback(server.close)
 
     async def _join_coordinator(

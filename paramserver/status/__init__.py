@@ -9,6 +9,9 @@
 | ``/livez`` | 200 while the event loop runs |
 | ``/readyz`` | 200 ``ok`` or ``degraded: …``, 503 ``not ready: …`` |
 
+Beyond loopback, all paths but the two probes require a token: as ``Authorization: Bearer TOKEN``,
+or as ``?token=TOKEN``.
+
 At most 128 connections are open at once (or an eighth of the file descriptor limit, if that is
 less), and at most half of them stream events. A new connection is always accepted: the server
 closes the longest-idle connection, or else the oldest event stream, whose client may reconnect.

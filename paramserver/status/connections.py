@@ -46,8 +46,9 @@ class HttpConnections:
         ready: Callable[[], tuple[str, str]],
         names: Collection[str],
         limit: int,
+        token: str | None,
     ) -> None:
-        self._routes = StatusRoutes(status, ready, names)
+        self._routes = StatusRoutes(status, ready, names, token)
         self._limit = limit
         # Cancel handlers on disconnect, so that no documents are built for closed streams.
         self._server = web.Server(

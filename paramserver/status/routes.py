@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 from collections.abc import Callable, Collection
 from functools import cache
 from importlib import resources
@@ -14,6 +15,7 @@ from paramserver.status.metrics import scrape
 from paramserver.status.sse import StatusBroadcaster
 
 METHODS = ("GET", "HEAD")
+PROBES = ("/livez", "/readyz")
 TEXT = "text/plain; charset=utf-8"
 HEADERS = {
     "Cache-Control": "no-store",
@@ -46,6 +48,7 @@ class StatusRoutes:
         status: Returns the status document.
         ready: Returns the readiness state and its reason.
         names: Host names accepted in the Host header, in addition to IP addresses and localhost.
+        token: If not None, all paths but the probes and the page's static files require it.
     """
 
     def __init__(
@@ -53,10 +56,12 @@ class StatusRoutes:
         status: Callable[[], dict[str, object]],
         ready: Callable[[], tuple[str, str]],
         names: Collection[str],
+        token: str | None,
     ) -> None:
         self._status = status
         self._ready = ready
         self._names = names
+        self._token = token
         self.events = StatusBroadcaster(self._document)
 
     def respond(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -71,6 +76,12 @@ class StatusRoutes:
         if request.method not in methods:
             text = f"method not allowed: use {' or '.join(methods)}"
             return error_response(405, text, Allow=",".join(methods))
+        if not self._is_authorized(request):
+            text = (
+                "a token is required: add ?token=TOKEN to the URL, or send the header "
+                "`Authorization: Bearer TOKEN`; `paramserver status --token` prints it"
+            )
+            return error_response(401, text, **{"WWW-Authenticate": "Bearer"})
         match request.path:
             case "/status":
                 return _response(self._document(), "application/json")
@@ -88,6 +99,15 @@ class StatusRoutes:
                 name, content_type = STATIC_FILES[path]
                 return _response(_static_file(name), content_type)
         return error_response(404, "not found: the status page is at /")
+
+    def _is_authorized(self, request: web.BaseRequest) -> bool:
+        """Check the bearer token (RFC 6750). A browser's EventSource can send it only in the URL."""
+        if self._token is None or request.path in PROBES or request.path.startswith("/static/"):
+            return True
+        scheme, _, given = request.headers.get("Authorization", "").partition(" ")
+        if scheme.lower() != "bearer":
+            given = request.query.get("token", "")
+        return given.isascii() and hmac.compare_digest(given.strip(), self._token)
 
     def _document(self) -> bytes:
         """Return the current status document as JSON."""

@@ -39,7 +39,9 @@ ACCEPT_GRACE = 0.3
 class StatusEndpoint(Protocol):
     """The interface that a peer needs from its status server."""
 
-    async def start(self, host: str, port: int, advertise: str | None = None) -> str:
+    async def start(
+        self, host: str, port: int, advertise: str | None = None, token: str | None = None
+    ) -> str:
         """Start serving, and return the address to advertise."""
 
     async def close(self) -> None:
@@ -50,6 +52,11 @@ StatusServerFactory = Callable[
     [Callable[[], dict[str, object]], Callable[[], tuple[str, str]]], StatusEndpoint
 ]
 """Creates a status server from the ``status`` and ``ready`` callbacks of `StatusServer`."""
+
+
+def page_url(address: str, token: str | None) -> str:
+    """Return the URL that opens the status page at ``address``."""
+    return f"http://{address}/" + (f"?token={token}" if token is not None else "")
 
 
 class StatusServer:
@@ -73,6 +80,7 @@ class StatusServer:
         self._status = status
         self._ready = ready
         self._names: tuple[str, ...] = ()
+        self._token: str | None = None
         self._limit = MAX_CONNECTIONS
         self._socket: socket.socket | None = None
         self._accept_task: asyncio.Task[None] | None = None
@@ -88,7 +96,9 @@ class StatusServer:
             f"{subscribers} subscribers>"
         )
 
-    async def start(self, host: str, port: int, advertise: str | None = None) -> str:
+    async def start(
+        self, host: str, port: int, advertise: str | None = None, token: str | None = None
+    ) -> str:
         """Start listening.
 
         Args:
@@ -97,6 +107,7 @@ class StatusServer:
             port: Port to bind, or 0 for any free port.
             advertise: Name under which other machines reach this one; the host name by default. It
                 replaces a wildcard `host` in the returned address.
+            token: If given, every request for the status must present it; the probes need none.
 
         Returns:
             The server's address, such as ``127.0.0.1:41234``.
@@ -107,7 +118,7 @@ class StatusServer:
         """
         self._socket = await _bind(host, port)
         name = advertise or socket.gethostname()
-        self._names = (host, name)
+        self._names, self._token = (host, name), token
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if files != resource.RLIM_INFINITY:
             self._limit = min(MAX_CONNECTIONS, max(int(files * MAX_FD_FRACTION), 1))
@@ -133,7 +144,7 @@ class StatusServer:
             if self._connections is None:
                 connections_class = await asyncio.to_thread(_import_connections)
                 self._connections = connections_class(
-                    self._status, self._ready, self._names, self._limit
+                    self._status, self._ready, self._names, self._limit, self._token
                 )
             while True:
                 connection, _ = listener.accept()

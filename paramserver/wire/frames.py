@@ -6,13 +6,11 @@ CRC-32 of the preceding 36 bytes. The checksum is the xxh3-64 of the metadata, f
 if the flag ``CHECKED_BODY`` is set. The first three bytes have the same layout in every protocol
 version, so a version mismatch is always reported as such.
 
-After the handshake a keyed hash (`FrameMac`) replaces the checksum, so only the two ends of the
-connection can produce valid frames.
+The checksum detects corruption only. Against tampering, frames travel inside TLS.
 """
 
 from __future__ import annotations
 
-import hashlib
 import struct
 import zlib
 from collections.abc import Sequence
@@ -29,8 +27,6 @@ MAGIC = b"PS"
 _WITHOUT_CRC = struct.Struct("<6sBBIIIQQ")
 _HEADER = struct.Struct("<6sBBIIIQQI")
 _CRC = struct.Struct("<I")
-_FIELDS = struct.Struct("<6sBBIIIQ")
-_CHECKSUM_AT = _FIELDS.size
 HEADER_SIZE = _HEADER.size
 _PREFIX = MAGIC + bytes([PROTOCOL, 0, 0, 0])
 
@@ -147,44 +143,3 @@ def compute_checksum(meta: bytes, body: Sequence[memoryview] = ()) -> int:
     for piece in body:
         digest.update(piece)
     return digest.intdigest()
-
-
-class FrameMac:
-    """Signs and verifies the frame headers of one direction of a connection.
-
-    The MAC is the 8-byte BLAKE2b, under ``key``, of the header's first 28 bytes, the metadata, and
-    the xxh3-64 of the body if the flag ``CHECKED_BODY`` is set.
-    """
-
-    __slots__ = ("_new_hash",)
-
-    def __init__(self, key: bytes) -> None:
-        # BLAKE2 absorbs the key with the first input: do that once here, not for every frame.
-        self._new_hash = hashlib.blake2b(MAGIC, digest_size=8, key=key).copy
-
-    def serialize(
-        self,
-        kind: int,
-        flags: int,
-        request: int,
-        attempt: int,
-        meta: bytes,
-        length: int,
-        body: Sequence[memoryview],
-    ) -> bytes:
-        """Return a signed 40-byte header; ``body`` lists the buffers that the MAC covers, if any."""
-        fields = _FIELDS.pack(_PREFIX, kind, flags, request, attempt, len(meta), length)
-        digest = self._new_hash()
-        digest.update(fields + meta + _body_digest(body) if body else fields + meta)
-        plain = fields + digest.digest()
-        return plain + _CRC.pack(zlib.crc32(plain))
-
-    def verify(self, header: bytes, meta: bytes, body: Sequence[memoryview]) -> bool:
-        """Return True if the MAC in ``header`` matches the header, metadata and body."""
-        signed, digest = header[:_CHECKSUM_AT] + meta, self._new_hash()
-        digest.update(signed + _body_digest(body) if body else signed)
-        return digest.digest() == header[_CHECKSUM_AT:-4]
-
-
-def _body_digest(body: Sequence[memoryview]) -> bytes:
-    return compute_checksum(b"", body).to_bytes(8, "little")

@@ -10,9 +10,9 @@ A proof is the HMAC-SHA-256, under the secret, of the direction, the protocol ve
 identities and nonces, so handshake messages can be neither replayed nor reflected. Both state
 machines consume a message and return the reply to send. Both ends use the shorter idle timeout.
 
-One key per direction is derived in the same way, and signs every frame after Welcome
-(`paramserver.wire.frames.FrameMac`). A man in the middle can therefore neither forge nor reflect
-frames. It can still read, delay and replay them and alter bodies, so the network must be trusted.
+Between machines, the handshake and all later frames travel inside TLS. The proofs then also cover
+the server's certificate (`channel_binding`), so they cannot be relayed from one TLS session into
+another, even by a holder of a valid certificate.
 """
 
 from __future__ import annotations
@@ -46,12 +46,25 @@ class Identity:
         return f"{self.name} of cluster {self.cluster}"
 
 
-def _derive(secret: bytes, purpose: str, client: Hello, server: Identity, nonce: bytes) -> bytes:
-    """Derive a proof or a key from the secret and the handshake; ``purpose`` separates them."""
+def channel_binding(server_certificate: bytes, *, unix: bool) -> bytes:
+    """Return what both ends of a TLS connection must agree on, after RFC 5929, section 4.
+
+    Args:
+        server_certificate: The server's certificate, in DER.
+        unix: Whether this end is a Unix socket, on which TLS ends after the handshake.
+    """
+    return bytes([unix]) + hashlib.sha256(server_certificate).digest()
+
+
+def _derive(
+    secret: bytes, binding: bytes, purpose: str, client: Hello, server: Identity, nonce: bytes
+) -> bytes:
+    """Derive a proof from the secret and the handshake; ``purpose`` separates the directions."""
     transcript = pack(
         [
             purpose,
             PROTOCOL,
+            binding,
             [client.cluster, client.name, client.incarnation, client.role, client.nonce],
             [server.cluster, server.name, server.incarnation, server.role, nonce],
         ]
@@ -62,12 +75,14 @@ def _derive(secret: bytes, purpose: str, client: Hello, server: Identity, nonce:
 class ClientHandshake:
     """The client's state machine.
 
-    Once ``done`` is True, ``remote``, both keys and the negotiated ``idle_timeout`` are set.
+    Over TLS, set ``binding`` before the first message. Once ``done`` is True, ``remote`` and the
+    negotiated ``idle_timeout`` are set.
     """
 
     def __init__(
         self, me: Identity, secret: bytes, idle_timeout: float, nonce: bytes | None = None
     ) -> None:
+        self.me = me
         self._secret = secret
         self.idle_timeout = idle_timeout
         self.hello = Hello(
@@ -79,7 +94,7 @@ class ClientHandshake:
         )
         self._challenged = False
         self.remote: Identity | None = None
-        self.sending_key = self.receiving_key = b""
+        self.binding = b""
         self.done = False
 
     def receive(self, message: object) -> Proof | None:
@@ -93,18 +108,22 @@ class ClientHandshake:
             self._challenged = True
             _check_greeting(message)
             server = Identity(message.cluster, message.name, message.incarnation, message.role)
-            expected = _derive(self._secret, "server", self.hello, server, message.nonce)
+            expected = _derive(
+                self._secret, self.binding, "server", self.hello, server, message.nonce
+            )
             if server.cluster != self.hello.cluster:
                 raise _cluster_mismatch(self.hello.cluster, server.cluster)
             if not hmac.compare_digest(expected, message.proof):
-                without_secret = _derive(b"", "server", self.hello, server, message.nonce)
+                without_secret = _derive(
+                    b"", self.binding, "server", self.hello, server, message.nonce
+                )
                 theirs = not hmac.compare_digest(without_secret, message.proof)
-                raise _secret_mismatch(self.hello.name, bool(self._secret), server, theirs)
+                raise secret_mismatch(self.hello.name, bool(self._secret), server, theirs)
             self.remote = server
-            transcript = (self.hello, server, message.nonce)
-            self.sending_key = _derive(self._secret, "client's key", *transcript)
-            self.receiving_key = _derive(self._secret, "server's key", *transcript)
-            return Proof(_derive(self._secret, "client", *transcript), self.idle_timeout)
+            return Proof(
+                _derive(self._secret, self.binding, "client", self.hello, server, message.nonce),
+                self.idle_timeout,
+            )
         if isinstance(message, Welcome) and self.remote is not None:
             self.idle_timeout = _negotiate_idle_timeout(self.idle_timeout, message.idle_timeout)
             self.done = True
@@ -115,19 +134,20 @@ class ClientHandshake:
 class ServerHandshake:
     """The server's state machine.
 
-    Once ``done`` is True, ``remote``, both keys and the negotiated ``idle_timeout`` are set.
+    Over TLS, set ``binding`` before the first message. Once ``done`` is True, ``remote`` and the
+    negotiated ``idle_timeout`` are set.
     """
 
     def __init__(
         self, me: Identity, secret: bytes, idle_timeout: float, nonce: bytes | None = None
     ) -> None:
-        self._me = me
+        self.me = me
         self._secret = secret
         self.idle_timeout = idle_timeout
         self._nonce = nonce if nonce is not None else os.urandom(NONCE_SIZE)
         self._hello: Hello | None = None
         self.remote: Identity | None = None
-        self.sending_key = self.receiving_key = b""
+        self.binding = b""
         self.done = False
 
     def receive(self, message: object) -> Challenge | Welcome:
@@ -139,27 +159,25 @@ class ServerHandshake:
         """
         if isinstance(message, Hello) and self._hello is None:
             _check_greeting(message)
-            if message.cluster != self._me.cluster:
-                raise _cluster_mismatch(message.cluster, self._me.cluster)
+            if message.cluster != self.me.cluster:
+                raise _cluster_mismatch(message.cluster, self.me.cluster)
             self._hello = message
-            me = self._me
+            me = self.me
             return Challenge(
                 cluster=me.cluster,
                 name=me.name,
                 incarnation=me.incarnation,
                 role=me.role,
                 nonce=self._nonce,
-                proof=_derive(self._secret, "server", message, me, self._nonce),
+                proof=_derive(self._secret, self.binding, "server", message, me, self._nonce),
             )
         if isinstance(message, Proof) and self._hello is not None and not self.done:
             hello = self._hello
-            expected = _derive(self._secret, "client", hello, self._me, self._nonce)
+            expected = _derive(self._secret, self.binding, "client", hello, self.me, self._nonce)
             if not hmac.compare_digest(expected, message.proof):
-                without_secret = _derive(b"", "client", hello, self._me, self._nonce)
+                without_secret = _derive(b"", self.binding, "client", hello, self.me, self._nonce)
                 theirs = not hmac.compare_digest(without_secret, message.proof)
-                raise _secret_mismatch(hello.name, theirs, self._me, bool(self._secret))
-            self.sending_key = _derive(self._secret, "server's key", hello, self._me, self._nonce)
-            self.receiving_key = _derive(self._secret, "client's key", hello, self._me, self._nonce)
+                raise secret_mismatch(hello.name, theirs, self.me, bool(self._secret))
             self.remote = Identity(hello.cluster, hello.name, hello.incarnation, hello.role)
             self.done = True
             mine = self.idle_timeout
@@ -186,17 +204,14 @@ def _check_greeting(greeting: Hello | Challenge) -> None:
         raise BadMessage(f"invalid nonce: {len(greeting.nonce)} bytes, not {NONCE_SIZE}")
 
 
-def _secret_mismatch(
+def secret_mismatch(
     client: str, client_has: bool, server: Identity, server_has: bool
 ) -> AuthenticationFailed:
     """Return the error for mismatched secrets, including the case that one end has none."""
     # Name both ends: the message is also sent to the remote end and appears in both logs.
     default = secret_file_name(server.cluster)
     if client_has and server_has:
-        return AuthenticationFailed(
-            f"{client} and {server} hold different secrets: give both the same cluster.secret_file "
-            f"(--secret-file FILE), or copy {default} from the machine that started the cluster"
-        )
+        return different_secrets(client, str(server), server.cluster)
     if server_has:
         return AuthenticationFailed(
             f"{server} has a secret, and {client} was given none: give it the same file: copy "
@@ -205,6 +220,15 @@ def _secret_mismatch(
     return AuthenticationFailed(
         f"{server} has no secret, and {client} was given one: leave out --secret-file "
         f"(cluster.secret_file), set cluster.insecure = true to ignore {default}, or give it to both"
+    )
+
+
+def different_secrets(one: str, other: str, cluster: str) -> AuthenticationFailed:
+    """Return the error for two processes of ``cluster`` whose secrets differ."""
+    return AuthenticationFailed(
+        f"{one} and {other} hold different secrets: give both the same cluster.secret_file "
+        f"(--secret-file FILE), or copy {secret_file_name(cluster)} from the machine that started "
+        "the cluster"
     )
 
 

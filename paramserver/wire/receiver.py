@@ -17,7 +17,6 @@ from paramserver.errors import BadFrame
 from paramserver.wire.frames import (
     HEADER_SIZE,
     Flags,
-    FrameMac,
     Header,
     Limits,
     compute_checksum,
@@ -77,7 +76,6 @@ class Receiver:
         choose: Returns the sink for a frame's body, or None if no memory is available now.
 
     Attributes:
-        mac: Once set, every frame must carry a valid MAC.
         stalled: True while the current frame waits for a sink.
     """
 
@@ -90,12 +88,11 @@ class Receiver:
         self._start = 0
         self._stop = 0
         self._header: Header | None = None
-        self._raw = self._meta = b""
+        self._meta = b""
         self._sink: BodySink | None = None
         self._views: list[memoryview] = []
         self._filled = 0
         self._closed = False
-        self.mac: FrameMac | None = None
         self.stalled = False
 
     def __repr__(self) -> str:
@@ -157,8 +154,7 @@ class Receiver:
             start, begin = self._start, self._start + HEADER_SIZE
             if begin > self._stop:
                 return None
-            self._raw = self._view[start:begin].tobytes()
-            header = parse_header(self._raw, self._limits)
+            header = parse_header(self._view[start:begin].tobytes(), self._limits)
             end = begin + header.meta
             if end > self._stop:
                 if end - start > len(self._scratch):
@@ -175,11 +171,7 @@ class Receiver:
             return None
         sink = self._sink
         body = sink.views if sink is not None and header.flags & _CHECKED_BODY else ()
-        if self.mac is None:
-            intact = compute_checksum(self._meta, body) == header.checksum
-        else:
-            intact = self.mac.verify(self._raw, self._meta, body)
-        if not intact and not isinstance(sink, Discard):
+        if compute_checksum(self._meta, body) != header.checksum and not isinstance(sink, Discard):
             raise BadFrame(f"frame was corrupted in transit: {header}")
         self._header = self._sink = None
         return Frame(header, self._meta, sink)

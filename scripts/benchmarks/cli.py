@@ -34,6 +34,7 @@ from scripts.benchmarks.suites import (
     start,
     step,
     tables,
+    tls,
     train,
     wire,
 )
@@ -46,6 +47,7 @@ SUITES: dict[str, Suite] = {
         step.SUITE,
         optimizers.SUITE,
         wire.SUITE,
+        tls.SUITE,
         latency.SUITE,
         scheduler.SUITE,
         train.SUITE,

@@ -21,7 +21,7 @@ from paramserver.wire.messages.replication import ReplicateSlices
 from tests.harness.cluster import until
 from tests.harness.faults.proxy import Proxy
 
-SECRET = b"a secret for tests"
+SECRET = b"a secret of 32 bytes for the tests"
 OWN, ADVERTISED = "127.0.0.2", "127.0.0.3"
 SESSION = 30.0
 

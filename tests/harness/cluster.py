@@ -35,7 +35,7 @@ from paramserver_kernels.factory import open_engine, open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 from tests.harness.computes import worker_role
 
-SECRET = b"a secret for tests"
+SECRET = b"a secret of 32 bytes for the tests"
 
 
 def recipe_of(**changes: Any) -> Recipe:

@@ -6,31 +6,32 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from typing import Any
 
 import pytest
 
-from paramserver.errors import ProtocolError, Unsupported, VersionMismatch
+from paramserver.errors import Unsupported
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Handler, Request, Response
 from paramserver.transport.tcp.connection import IDLE_TIMEOUT, Connection
 from paramserver.transport.tcp.dial import connect
 from paramserver.transport.tcp.server import Server
+from paramserver.transport.tcp.tls.credentials import load_credentials
 from paramserver.wire.frames import (
     HEADER_SIZE,
     Flags,
-    FrameMac,
     Header,
     Limits,
     compute_checksum,
     parse_header,
 )
-from paramserver.wire.handshake import ClientHandshake, Identity, ServerHandshake
+from paramserver.wire.handshake import ClientHandshake, Identity, ServerHandshake, channel_binding
 from paramserver.wire.messages.handshake import Ping, Pong, Progress
 from paramserver.wire.registry import RequestMessage, decode, encode, message
 
-SECRET = b"a secret for tests"
+SECRET = b"a secret of 32 bytes for the tests"
 ME = Identity("north", "shard-1", 1)
 YOU = Identity("north", "worker-1", 2, "client")
 SECONDS = 30.0
@@ -134,6 +135,7 @@ async def serving(
 ) -> AsyncIterator[Server]:
     """Run a server; on exit, check that it released all receive buffers."""
     budget = budget if budget is not None else ReceiveBudget()
+    load_credentials(SECRET).contexts()  # the first call is slow, and some timeouts are short
     server = Server(identity, secret, handler, budget=budget, **options)
     await server.listen(host, 0)
     try:
@@ -217,37 +219,20 @@ def framed(
     return header.serialize() + meta + body
 
 
-def signed(mac: FrameMac, data: bytes) -> bytes:
-    """Sign each frame in ``data``, preserving deliberate corruption and trailing garbage."""
-    found, rest = bytearray(), memoryview(data)
-    while len(rest) >= HEADER_SIZE:
-        try:
-            header = parse_header(bytes(rest[:HEADER_SIZE]), Limits())
-        except (ProtocolError, VersionMismatch):
-            break
-        begin = HEADER_SIZE + header.meta
-        end = begin + header.body
-        meta = bytes(rest[HEADER_SIZE:begin])
-        body = [rest[begin:end]] if header.flags & Flags.CHECKED_BODY else []
-        damage = header.checksum ^ compute_checksum(meta, body)
-        whole = parse_header(mac.serialize(*header[:4], meta, header.body, body), Limits())
-        header = header._replace(checksum=whole.checksum ^ damage)
-        found += header.serialize() + rest[HEADER_SIZE:end]
-        rest = rest[end:]
-    return bytes(found + rest)
-
-
 class Raw:
-    """A manually driven end of a connection, which reads only on demand."""
+    """A manually driven end of a connection, which reads only on demand.
+
+    Its TLS is asyncio's, and so independent of the transport's own.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
         self.writer = writer
-        self.mac: FrameMac | None = None
+        self._tls = writer.get_extra_info("sslcontext") is not None
 
     def send(self, data: bytes) -> None:
-        """Write bytes; frames are signed after the handshake."""
-        self.writer.write(data if self.mac is None else signed(self.mac, data))
+        """Write bytes."""
+        self.writer.write(data)
 
     async def read(self, *, keepalives: bool = False) -> tuple[Header, Any, bytes]:
         """Return the next frame's header, message and body; skip keep-alives unless ``keepalives``."""
@@ -264,32 +249,39 @@ class Raw:
         """Read until EOF or a connection reset."""
         found = bytearray()
         async with asyncio.timeout(SECONDS):
-            with contextlib.suppress(ConnectionError):
+            with contextlib.suppress(ConnectionError, ssl.SSLError):
                 while data := await self.reader.read(1 << 20):
                     found += data
         return bytes(found)
 
     async def close(self) -> None:
         """Close."""
-        self.writer.close()
-        with contextlib.suppress(ConnectionError):
+        if self._tls:
+            self.writer.transport.abort()  # instead of waiting for the remote end's close_notify
+        else:
+            self.writer.close()
+        with contextlib.suppress(ConnectionError, ssl.SSLError):
             await self.writer.wait_closed()
 
 
 @contextlib.asynccontextmanager
-async def raw_client(address: str, *, handshake_first: bool = True) -> AsyncIterator[Raw]:
+async def raw_client(
+    address: str, *, handshake_first: bool = True, tls: bool = True
+) -> AsyncIterator[Raw]:
     """Open a raw connection, and complete the handshake if ``handshake_first`` is True."""
     host, _, port = address.rpartition(":")
-    raw = Raw(*await asyncio.open_connection(host, int(port), limit=1 << 16))
+    context = load_credentials(SECRET).contexts().client if tls else None
+    raw = Raw(*await asyncio.open_connection(host, int(port), limit=1 << 16, ssl=context))
     try:
         if handshake_first:
             handshake = ClientHandshake(YOU, SECRET, IDLE_TIMEOUT)
+            certificate = raw.writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            handshake.binding = channel_binding(certificate, unix=False)
             raw.send(frame(handshake.hello))
             while not handshake.done:
                 answer = handshake.receive((await raw.read())[1])
                 if answer is not None:
                     raw.send(frame(answer))
-            raw.mac = FrameMac(handshake.sending_key)
         yield raw
     finally:
         await raw.close()
@@ -297,27 +289,33 @@ async def raw_client(address: str, *, handshake_first: bool = True) -> AsyncIter
 
 @contextlib.asynccontextmanager
 async def raw_server(
-    serve: Callable[[Raw], Awaitable[None]], *, handshake_first: bool = True
+    serve: Callable[[Raw], Awaitable[None]], *, handshake_first: bool = True, tls: bool = True
 ) -> AsyncIterator[str]:
-    """Serve raw connections with ``serve``; yield the address."""
+    """Serve raw connections with ``serve``; yield the address.
+
+    Without ``tls``, the handshake is that of a cluster without a secret.
+    """
     open_ones: set[Raw] = set()
+    contexts = load_credentials(SECRET).contexts()
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         raw = Raw(reader, writer)
         open_ones.add(raw)
         try:
             if handshake_first:
-                handshake = ServerHandshake(ME, SECRET, IDLE_TIMEOUT)
+                handshake = ServerHandshake(ME, SECRET if tls else b"", IDLE_TIMEOUT)
+                if tls:
+                    handshake.binding = channel_binding(contexts.certificate, unix=False)
                 while not handshake.done:
                     raw.send(frame(handshake.receive((await raw.read())[1])))
-                raw.mac = FrameMac(handshake.sending_key)
             await serve(raw)
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except (ConnectionError, ssl.SSLError, asyncio.IncompleteReadError):
             pass
         finally:
             await raw.close()
 
-    server = await asyncio.start_server(accept, "127.0.0.1", 0, limit=1 << 16)
+    context = contexts.server if tls else None
+    server = await asyncio.start_server(accept, "127.0.0.1", 0, limit=1 << 16, ssl=context)
     try:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:

@@ -1,4 +1,4 @@
-"""A bit flip closes the connection; it never yields a different message or error."""
+"""Without TLS too, a bit flip closes the connection, and never yields a different message."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.messages.handshake import Progress
 from paramserver.wire.registry import encode
 from tests.harness.faults.frame_proxy import BitFlip, FrameProxy, Part
-from tests.harness.wire import SECRET, YOU, Query, Reply, both_loops, serving
+from tests.harness.wire import YOU, Query, Reply, both_loops, serving
 
 BODY = bytes(range(100))
 PLAIN = Query("x")
@@ -33,7 +33,7 @@ async def damaged() -> AsyncIterator[tuple[str, FrameProxy, list[Any]]]:
             request.connection.send_progress(Progress(7), request.number)
         return Response(Reply(request.message.word))
 
-    async with serving(handler) as server:
+    async with serving(handler, secret=b"") as server:
         proxy = FrameProxy(server.address)
         try:
             yield await proxy.start(), proxy, asked
@@ -50,7 +50,7 @@ async def damaged() -> AsyncIterator[tuple[str, FrameProxy, list[Any]]]:
 @both_loops
 async def test_any_bit_flip_closes_connection(part: Part, asks: Query, hit: Any) -> None:
     size = HEADER_SIZE if part == "header" else len(encode(hit)[1])
-    pool = ConnectionPool(TcpNetwork(YOU, SECRET))
+    pool = ConnectionPool(TcpNetwork(YOU, b""))
     async with damaged() as (address, proxy, asked):
         heard: list[Any] = []
         for bit in range(0, size * 8, 3):

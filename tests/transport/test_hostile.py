@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+import re
 import struct
 import zlib
 from typing import Any
@@ -95,11 +96,15 @@ INVALID_HANDSHAKES = {
 
 
 @pytest.mark.parametrize("name", INVALID_HANDSHAKES)
+@pytest.mark.parametrize("tls", [True, False], ids=["inside TLS", "instead of TLS"])
 @both_loops
-async def test_invalid_handshake_closes_connection(name: str) -> None:
+async def test_invalid_handshake_closes_connection(name: str, tls: bool) -> None:
     budget = ReceiveBudget()
-    async with serving(reply_with_size, budget=budget, handshake_timeout=0.1) as server:
-        async with raw_client(server.address, handshake_first=False) as raw:
+    async with serving(reply_with_size, budget=budget, handshake_timeout=SECONDS) as server:
+        async with raw_client(server.address, handshake_first=False, tls=tls) as raw:
+            await until(lambda: len(server.connections) == 1)
+            (connection,) = server.connections  # only now: TLS may be slow on a loaded machine
+            connection._call_later(0.1, connection._on_handshake_timeout)
             raw.send(INVALID_HANDSHAKES[name])
             await raw.rest()
         await still_serves(server)
@@ -137,7 +142,7 @@ async def test_random_bytes_and_resets_leak_nothing() -> None:
 @both_loops
 async def test_silent_client_gets_handshake_timeout_error() -> None:
     async with serving(reply_with_size, handshake_timeout=0.05) as server:
-        async with raw_client(server.address, handshake_first=False) as raw:
+        async with raw_client(server.address, handshake_first=False, tls=False) as raw:
             header, message, _ = await raw.read()
             assert header.request == 0
             assert "did not finish the handshake in 0.05 s" in message.text
@@ -207,6 +212,22 @@ async def test_malformed_request_does_not_close_connection() -> None:
         assert (await raw.read())[1] == Reply("x")
 
 
+@both_loops
+async def test_reply_started_before_its_request_is_ignored() -> None:
+    """Its body was discarded, so that its checksum could not be verified."""
+
+    async def serve(raw: Raw) -> None:
+        early = frame(Reply("early"), 1, Flags.REPLY, b"body")
+        raw.send(early[:-1])
+        header, _, _ = await raw.read()
+        raw.send(early[-1:] + frame(Reply("true"), header.request, Flags.REPLY))
+        await raw.rest()
+
+    async with raw_server(serve) as address, connected(address) as connection:
+        await until(lambda: connection._receiver.arriving is not None)
+        assert (await connection.request(Query("x"), timeout=5)) == Reply("true")
+
+
 # Client-side errors
 
 
@@ -214,13 +235,13 @@ async def test_malformed_request_does_not_close_connection() -> None:
 async def test_secret_mismatch_names_both_peers(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    text = "worker-1 and shard-1 of cluster north hold different secrets: give both the same "
+    text = "and the peer at 127.0.0.1:[0-9]+ hold different secrets: give both the same "
     async with serving(reply_with_size) as server:
-        with pytest.raises(AuthenticationFailed, match=text):
+        with pytest.raises(AuthenticationFailed, match=f"worker-1 {text}"):
             await connect(server.address, YOU, b"another", timeout=5)
         await still_serves(server)
     (there,) = (record.getMessage() for record in caplog.records)
-    assert text in there
+    assert re.search(f"shard-1 {text}", there)
     assert server.address not in there, "the server's log names the client's address"
 
 
@@ -281,7 +302,7 @@ async def test_an_absent_peer_is_reported_within_the_timeout() -> None:
     async with raw_server(gone, handshake_first=False) as address:
         with pytest.raises(Unreachable, match=f"cannot reach {address}: .* in the handshake"):
             await connect(address, YOU, SECRET, timeout=5)
-    async with raw_server(banner, handshake_first=False) as address:
+    async with raw_server(banner, handshake_first=False, tls=False) as address:
         with pytest.raises(Unreachable, match="does not speak this protocol: .*SSH-2.0"):
             await connect(address, YOU, SECRET, timeout=5)
 
@@ -438,7 +459,9 @@ async def test_unauthenticated_connections_use_little_memory() -> None:
     async with serving(reply_with_size, handshake_timeout=SECONDS) as server:
         async with contextlib.AsyncExitStack() as stack:
             for _ in range(200):
-                await stack.enter_async_context(raw_client(server.address, handshake_first=False))
+                await stack.enter_async_context(
+                    raw_client(server.address, handshake_first=False, tls=False)
+                )
             await until(lambda: len(server.connections) == 200)
             held = sum(len(one._receiver._scratch) for one in server.connections)
             assert held <= 200 * 4096

@@ -165,7 +165,10 @@ async def test_reused_buffer_is_not_sent_in_next_loop_iteration() -> None:
         done.set()
 
     done = asyncio.Event()
-    async with raw_server(serve) as address, connected(address) as connection:
+    async with (
+        raw_server(serve, tls=False) as address,
+        connected(address, secret=b"") as connection,
+    ):
         with pytest.raises(DeadlineExceeded):
             await connection.request(Query("x"), [body], timeout=0.2)
         body[:] = b"\2" * LARGE

@@ -102,6 +102,22 @@ async def test_cluster_section(tab: Tab) -> None:
     assert tab.errors == []
 
 
+async def test_page_passes_its_token_on(tab: Tab) -> None:
+    server = StatusServer(lambda: tab.document, lambda: ("ok", "ok"))
+    address = await server.start("127.0.0.1", 0, token="abc")
+    try:
+        await tab.page.goto(f"http://{address}/?token=abc")
+        await tab.expect_text("#connection", "live")
+        link = tab.page.locator("#members a").first
+        assert await link.get_attribute("href") == "http://127.0.0.1:41000/?token=abc"
+        assert tab.errors == []
+        await tab.page.route("**/events?*", lambda route: route.abort())
+        await tab.page.reload()
+        await tab.expect_text("#connection", "polling")
+    finally:
+        await server.close()
+
+
 async def test_run_section(tab: Tab) -> None:
     await tab.open()
     await tab.expect_text("#run-phase", "training")

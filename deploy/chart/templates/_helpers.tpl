@@ -103,6 +103,9 @@ secret:
 {{- if .Values.zookeeper.auth }}
 {{- $_ := set $keys "cluster.zookeeper.auth_file" "/run/secrets/paramserver/zookeeper-auth" }}
 {{- end }}
+{{- if not .Values.existingSecret }}
+{{- $_ := set $keys "status.token_file" "/run/secrets/paramserver/status-token" }}
+{{- end }}
 {{- $ours := include "paramserver.variables" (list "PARAMSERVER_" $keys) | fromYaml }}
 {{- $theirs := include "paramserver.variables" (list "PARAMSERVER_" .Values.config) | fromYaml }}
 {{- merge $theirs $ours | toYaml }}

@@ -21,6 +21,7 @@ kind: Secret
     helm.sh/resource-policy: keep
 data:
   secret: {{ get $old "secret" | default (randAlphaNum 48 | b64enc) }}
+  status-token: {{ get $old "status-token" | default (randAlphaNum 48 | b64enc) }}
   zookeeper-auth: {{ get $old "zookeeper-auth" | default (print "paramserver:" (randAlphaNum 32) | b64enc) }}
 {{- end }}
 {{- end }}

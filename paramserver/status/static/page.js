@@ -3,7 +3,7 @@
 import { renderCluster } from "/static/cluster.js";
 import { byId, show, write } from "/static/dom.js";
 import { renderRun, selectRun, progressOf } from "/static/run.js";
-import { list, map, text } from "/static/text.js";
+import { list, map, text, withToken } from "/static/text.js";
 
 const VERSION = 2;
 const STALE_TIMEOUT = 2500; // ms without a document before the page starts polling
@@ -74,7 +74,7 @@ function showOffline() {
 function subscribe() {
   subscribedAt = Date.now();
   events?.close();
-  events = new EventSource("/events");
+  events = new EventSource(withToken("/events"));
   events.onmessage = (event) => render(JSON.parse(event.data), "live", "live");
 }
 
@@ -89,7 +89,7 @@ async function poll() {
 
 async function fetchStatus() {
   try {
-    const response = await fetch("/status", { signal: AbortSignal.timeout(POLL_TIMEOUT), cache: "no-store" });
+    const response = await fetch(withToken("/status"), { signal: AbortSignal.timeout(POLL_TIMEOUT), cache: "no-store" });
     return response.ok ? await response.json() : null;
   } catch {
     return null;

@@ -65,5 +65,11 @@ export function statusUrl(status, name) {
     const sameHost = memberHost === peerHost || (isLoopback(memberHost) && isLoopback(peerHost));
     if (!isLoopback(location.hostname) || !sameHost) return null;
   }
-  return `http://${host}:${port}/`;
+  return withToken(`http://${host}:${port}/`);
+}
+
+// Adds this page's token, if it has one, to a URL. The peers of a cluster share their token.
+export function withToken(url) {
+  const token = new URLSearchParams(location.search).get("token");
+  return token === null ? url : `${url}?token=${encodeURIComponent(token)}`;
 }

@@ -14,7 +14,7 @@ from paramserver.coordination.coordinator import MemberInfo
 from paramserver.errors import ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.peer.status_document import VERSION
-from paramserver.status.server import StatusServer
+from paramserver.status.server import StatusServer, page_url
 from paramserver.training.events.stream import Event
 from paramserver.training.result import Result
 from paramserver.wire.messages.run_document import RunDocument
@@ -36,6 +36,7 @@ class RunPage:
         self._outcome: dict[str, object] = {}
         self._config: PeerConfig | None = None
         self._port = 0
+        self._token: str | None = None
         self.waits_for: Callable[[], str | None] = lambda: "its peers"
 
     def __call__(self, event: Event) -> None:
@@ -48,8 +49,9 @@ class RunPage:
         """Show the run on the status page of `peer`; an error in the context marks it as ended."""
         self._config = peer.config
         self._port = int(peer.status_address.rpartition(":")[2])
+        self._token = peer.status_token
         peer.show_run(self.document)
-        echo(f"status page: http://{peer.status_address}/")
+        echo(f"status page: {page_url(peer.status_address, self._token)}")
         try:
             yield
         except asyncio.CancelledError:
@@ -86,13 +88,14 @@ class RunPage:
         cluster = config.cluster
         document = {"version": VERSION, "cluster": cluster.name, "run": self.document()}
         server = StatusServer(lambda: document, lambda: ("ok", "ok"))
-        address = await server.start(config.status.host, self._port, cluster.advertise)
+        address = await server.start(config.status.host, self._port, cluster.advertise, self._token)
         dismissed = asyncio.Event()
         loop = asyncio.get_running_loop()
         for signal_number in TERMINATION_SIGNALS:
             loop.add_signal_handler(signal_number, dismissed.set)
         echo(
-            f"status page open for {seconds:g} s more: http://{address}/ (Enter or Ctrl-C closes it)"
+            f"status page open for {seconds:g} s more: {page_url(address, self._token)} "
+            "(Enter or Ctrl-C closes it)"
         )
         interactive = os.isatty(0)
         if interactive:  # the input is not consumed: it may be the user's next shell command

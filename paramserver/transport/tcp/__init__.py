@@ -8,6 +8,7 @@
     frame_stream      frame I/O, backpressure and closing
     liveness          detects dead connections
     sender            zero-copy writes
+    tls/              mutual TLS on every TCP connection of a cluster with credentials
     same_host         Unix sockets between local processes
     shared_memory     large bodies between local processes
     sockets           socket options and addresses

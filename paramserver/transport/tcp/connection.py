@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ssl
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from paramserver.errors import (
     AuthenticationFailed,
+    BadFrame,
     BadMessage,
     ConnectionLost,
     DeadlineExceeded,
@@ -55,9 +57,11 @@ from paramserver.transport.tcp.shared_memory import (
     ShmRef,
     ShmWriter,
 )
-from paramserver.transport.tcp.sockets import unix_socket
-from paramserver.wire.frames import Flags, FrameMac, Header, Limits
-from paramserver.wire.handshake import ClientHandshake, Identity, ServerHandshake
+from paramserver.transport.tcp.sockets import is_unix, unix_socket
+from paramserver.transport.tcp.tls.credentials import Credentials, describe
+from paramserver.transport.tcp.tls.session import TlsSession
+from paramserver.wire.frames import Flags, Header, Limits
+from paramserver.wire.handshake import ClientHandshake, Identity, ServerHandshake, channel_binding
 from paramserver.wire.messages.handshake import (
     Failure,
     MemoryOpened,
@@ -93,8 +97,9 @@ class Connection(FrameStream):
 
     Args:
         handshake: The client's or the server's handshake state machine.
+        credentials: Decide whether TLS is required, and provide its certificates.
         limits: Maximum frame sizes after the handshake.
-        checksum: Whether to checksum bodies; by default only between different hosts.
+        checksum: Whether to checksum bodies; by default only between different hosts, without TLS.
         handler: Serves incoming requests. Without a handler they are protocol errors.
         budget: Bounds the memory of incoming request bodies; required with ``handler``.
         handshake_timeout: Seconds that the remote end has to authenticate.
@@ -104,6 +109,7 @@ class Connection(FrameStream):
     def __init__(
         self,
         handshake: ClientHandshake | ServerHandshake,
+        credentials: Credentials,
         limits: Limits,
         checksum: bool | None = None,
         *,
@@ -114,6 +120,9 @@ class Connection(FrameStream):
     ) -> None:
         super().__init__(limits, checksum, traffic or Traffic())
         self._handshake = handshake
+        self._credentials = credentials
+        self._certificate = b""
+        self._unix = False
         self.is_client = isinstance(handshake, ClientHandshake)
         self._handshake_timeout = handshake_timeout
         self._pending = PendingRequests(self._loop, self._timeout_error)
@@ -146,8 +155,44 @@ class Connection(FrameStream):
             self._close_transport()
             return
         self._call_later(self._handshake_timeout, self._on_handshake_timeout)
-        if isinstance(self._handshake, ClientHandshake):
+        assert self._transport is not None
+        self._unix = is_unix(self._transport)
+        if isinstance(self._handshake, ServerHandshake):
+            self._attach_tls()
+        elif self._credentials.requires_tls(unix=self._unix):
+            tls = self._attach_tls()
+            tls.start(self._credentials.contexts().client)
+            tls.do_handshake()
+        else:
             self._send(self._handshake.hello, _NONE, 0)
+
+    def _negotiate_tls(self, tls: TlsSession) -> None:
+        if tls.remote_speaks_tls is None:
+            return
+        if not tls.remote_speaks_tls:
+            # If TLS is required, `_handle_handshake` accepts only a reason for closing.
+            self._detach_tls()
+            return
+        if not tls.started:
+            if not self._credentials.requires_tls(unix=False):
+                raise self._credentials.mode_mismatch(self._handshake.me)
+            contexts = self._credentials.contexts()
+            self._certificate = contexts.certificate
+            tls.start(contexts.server)
+        tls.do_handshake()
+        if tls.established:
+            assert self._sender is not None
+            self._sender.checksum = False
+            certificate = tls.remote_certificate if self.is_client else self._certificate
+            self._handshake.binding = channel_binding(certificate, unix=self._unix)
+            if isinstance(self._handshake, ClientHandshake):
+                self._send(self._handshake.hello, _NONE, 0)
+
+    def _tls_error(self, error: ssl.SSLError) -> ParamserverError:
+        if self.opened.done():
+            return BadFrame(f"a TLS record was corrupted in transit: {describe(error)}")
+        rejection = self._credentials.rejection(error, self._handshake.me, self.address)
+        return rejection or ConnectionLost(f"the TLS handshake failed: {describe(error)}")
 
     def _is_other_user(self) -> bool:
         """Return True if this is a Unix socket whose remote process belongs to another user."""
@@ -160,16 +205,21 @@ class Connection(FrameStream):
         if isinstance(message, Failure):
             self._begin_close(handshake_error(message))
             return
+        if self._tls is None and self._credentials.requires_tls(unix=self._unix):
+            if self.is_client:
+                raise AuthenticationFailed(f"the server at {self.address} answered without TLS")
+            raise self._credentials.mode_mismatch(self._handshake.me)
         reply = self._handshake.receive(message)
         if reply is not None:
             self._send(reply, _NONE, 0)
         if self._handshake.done:
             assert self._handshake.remote is not None
-            assert self._sender is not None
             self.remote = self._handshake.remote
-            self._sender.mac = FrameMac(self._handshake.sending_key)
-            self._receiver.mac = FrameMac(self._handshake.receiving_key)
             self._receiver.open(self._limits)
+            if self._tls is not None:
+                self._tls.authenticated = True
+                if self._unix:  # for both ends, as the binding has shown
+                    self._detach_tls()
             self._start_liveness_checks(
                 self._handshake.idle_timeout,
                 CLIENT_IDLE_TICKS if self._incoming is None else SERVER_IDLE_TICKS,

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from paramserver.base.hosts import connect_to
+from paramserver.config.sections import TlsConfig
 from paramserver.errors import ConnectionLost, ProtocolError, Unreachable, VersionMismatch
 from paramserver.transport.network import Traffic
 from paramserver.transport.tcp import same_host
 from paramserver.transport.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
+from paramserver.transport.tcp.tls.credentials import load_credentials
 from paramserver.wire.frames import Limits
 from paramserver.wire.handshake import ClientHandshake, Identity
 
@@ -19,6 +21,7 @@ async def connect(
     secret: bytes,
     *,
     timeout: float,
+    tls: TlsConfig | None = None,
     idle_timeout: float = IDLE_TIMEOUT,
     limits: Limits | None = None,
     checksum: bool | None = None,
@@ -31,21 +34,24 @@ async def connect(
         identity: This process's identity.
         secret: The cluster secret; may be empty.
         timeout: Seconds allowed for connecting and the handshake together.
+        tls: The site's certificates; by default they are derived from ``secret``.
         idle_timeout: Seconds without data, while a reply is due, that close the connection.
         limits: Maximum frame sizes.
-        checksum: Whether to checksum bodies; by default only between different hosts.
+        checksum: Whether to checksum bodies; by default only between different hosts, without TLS.
         traffic: Counts the frames that are sent.
 
     Raises:
         Unreachable: Nothing responded in time, or the server does not speak this protocol.
-        AuthenticationFailed: The server has another secret or belongs to another cluster.
+        AuthenticationFailed: The server has other credentials or belongs to another cluster.
         VersionMismatch: The server uses another protocol version.
     """
     loop = asyncio.get_running_loop()
+    credentials = load_credentials(secret, tls)
 
     def create_protocol() -> Connection:
         return Connection(
             ClientHandshake(identity, secret, idle_timeout),
+            credentials,
             limits if limits is not None else Limits(),
             checksum,
             handshake_timeout=min(idle_timeout, HANDSHAKE_TIMEOUT),
@@ -54,13 +60,18 @@ async def connect(
 
     connection: Connection | None = None
     try:
-        async with asyncio.timeout(timeout):
+        async with asyncio.timeout(timeout) as deadline:
             if address.startswith("unix:"):
                 _, connection = await loop.create_unix_connection(create_protocol, address[5:])
             elif (unix_sock := same_host.connect(address)) is not None:
                 _, connection = await loop.create_unix_connection(create_protocol, sock=unix_sock)
             else:
                 host, _, port = address.rpartition(":")
+                if credentials.requires_tls(unix=False):
+                    # The first call imports a library, which is not the server's delay.
+                    deadline.reschedule(None)
+                    credentials.contexts()
+                    deadline.reschedule(loop.time() + timeout)
                 tcp_sock = await connect_to(host.strip("[]"), int(port), timeout=timeout)
                 _, connection = await loop.create_connection(create_protocol, sock=tcp_sock)
             connection.address = address

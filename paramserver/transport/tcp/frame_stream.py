@@ -1,7 +1,8 @@
 """Frame I/O over an asyncio transport: backpressure, liveness checks and closing.
 
 `paramserver.wire.receiver.Receiver` parses incoming bytes, and
-`paramserver.transport.tcp.sender.Sender` writes frames, large ones without copying.
+`paramserver.transport.tcp.sender.Sender` writes frames, large ones without copying. A
+`paramserver.transport.tcp.tls.session.TlsSession` may lie between them and the transport.
 
 A stream shuts down in two stages. Once *closed*, it sends and receives nothing, and all its
 requests have failed. It has *ended* once the transport has released all buffers, at most
@@ -14,6 +15,7 @@ import abc
 import asyncio
 import contextlib
 import logging
+import ssl
 from collections.abc import Callable, Sequence
 from typing import cast
 
@@ -31,6 +33,7 @@ from paramserver.transport.requests import Buffer, to_failure
 from paramserver.transport.tcp.liveness import TICKS_PER_IDLE_TIMEOUT, Liveness, LivenessAction
 from paramserver.transport.tcp.sender import Sender
 from paramserver.transport.tcp.sockets import is_local, peer_address, tune
+from paramserver.transport.tcp.tls.session import TlsSession
 from paramserver.wire.frames import HANDSHAKE_LIMITS, Flags, Header, Limits
 from paramserver.wire.messages.handshake import Ping, Pong
 from paramserver.wire.receiver import BodySink, Frame, Receiver
@@ -48,7 +51,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
 
     Args:
         limits: Maximum sizes of outgoing frames.
-        checksum: Whether to checksum bodies; if None, only between different hosts.
+        checksum: Whether to checksum bodies; if None, only between different hosts. Never in TLS.
         traffic: Counts the frames that are sent.
 
     Attributes:
@@ -66,6 +69,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self._receiver = Receiver(HANDSHAKE_LIMITS, self._choose_sink)
         self._transport: asyncio.Transport | None = None
         self._sender: Sender | None = None
+        self._tls: TlsSession | None = None
         self._reading = True
         self._close_reason: Exception | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -84,6 +88,14 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
     @abc.abstractmethod
     def _on_connected(self) -> None:
         """Start the protocol once the transport is connected."""
+
+    @abc.abstractmethod
+    def _negotiate_tls(self, tls: TlsSession) -> None:
+        """Handle bytes that arrived before ``tls`` is established; raises as `_receive` does."""
+
+    @abc.abstractmethod
+    def _tls_error(self, error: ssl.SSLError) -> ParamserverError:
+        """Return the reason for closing the stream after ``error``."""
 
     @abc.abstractmethod
     def _choose_sink(self, header: Header) -> BodySink | None:
@@ -131,7 +143,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer to read into next."""
-        return self._receiver.get_buffer()
+        return (self._tls or self._receiver).get_buffer()
 
     def buffer_updated(self, nbytes: int) -> None:
         """Process received bytes. An invalid frame closes this stream only."""
@@ -139,7 +151,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             self._leave_idle()
         self.last_received = self._loop.time()
         self._received += nbytes
-        self._receiver.buffer_updated(nbytes)
+        (self._tls or self._receiver).buffer_updated(nbytes)
         self._process_frames()
 
     def eof_received(self) -> bool:
@@ -153,12 +165,48 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self._cancel_timer()
         if self._sender is not None:
             self._sender.release_all()
+            assert self._transport is not None
+            self._sender.output, self._tls = self._transport, None  # frees the TLS buffers
         if not self.ended.done():
             self.ended.set_result(None)
 
     def resume_writing(self) -> None:
         """Release sent buffers and resume reading, now that the write buffer is empty."""
+        if self._tls is not None:
+            self._tls.flush()
         self._update_reading(self._can_read())
+
+    # TLS
+
+    def _attach_tls(self) -> TlsSession:
+        """Pass all further bytes through a new TLS session."""
+        assert self._transport is not None
+        assert self._sender is not None
+        self._sender.output = self._tls = TlsSession(self._transport, self.resume_writing)
+        return self._tls
+
+    def _detach_tls(self) -> None:
+        """Continue in plaintext, starting with the bytes that the session has not consumed."""
+        assert self._transport is not None
+        assert self._sender is not None
+        assert self._tls is not None
+        rest = self._tls.detach()
+        self._sender.output, self._tls = self._transport, None
+        self._receiver.get_buffer()[: len(rest)] = rest
+        self._receiver.buffer_updated(len(rest))
+
+    def _next_tls_frame(self, tls: TlsSession) -> Frame | None:
+        """Decrypt until a frame is complete. The rest stays encrypted, which is backpressure."""
+        receiver = self._receiver
+        if not tls.established:
+            self._negotiate_tls(tls)
+            if not tls.established:
+                return receiver.next_frame()
+        while (frame := receiver.next_frame()) is None and not receiver.stalled:
+            if not (count := tls.read_into(receiver.get_buffer())):
+                break
+            receiver.buffer_updated(count)
+        return frame
 
     # Frames
 
@@ -171,11 +219,21 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             return
         can_read = True
         try:
-            while can_read and (frame := self._receiver.next_frame()) is not None:
+            while can_read:
+                tls = self._tls
+                frame = self._receiver.next_frame() if tls is None else self._next_tls_frame(tls)
+                if frame is None:
+                    break
                 self._receive(frame)
                 can_read = self._can_read()
         except (ProtocolError, VersionMismatch, AuthenticationFailed) as error:
             self._close_with_error(error)
+            return
+        except ssl.SSLError as error:
+            self._close_with_error(self._tls_error(error))
+            return
+        except EOFError:
+            self._begin_close(None)
             return
         except Exception as error:
             log.error("error while reading from %s", self.address, exc_info=error)
@@ -232,7 +290,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             received=received > 0,
             sent=self._sender.made_progress(),
             reading=self._reading,
-            incomplete=self._receiver.incomplete,
+            incomplete=self._receiver.incomplete
+            or (self._tls is not None and self._tls.incomplete),
             expecting=self._has_pending(),
         )
         self._idle = action is LivenessAction.IDLE
@@ -306,9 +365,10 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
 
     def _close_transport(self) -> None:
         """Close the transport, and abort it if the remote end does not read the remaining bytes."""
-        if self._transport is None or self._transport.is_closing():
+        output = self._tls or self._transport
+        if output is None or output.is_closing():
             return
-        self._transport.close()
+        output.close()
         self._call_later(CLOSE_TIMEOUT, self.abort)
 
     def _mark_closed(self, reason: Exception | None) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from paramserver.config.sections import TlsConfig
 from paramserver.transport.network import Traffic
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Handler
 from paramserver.transport.tcp.connection import IDLE_TIMEOUT, Connection
 from paramserver.transport.tcp.dial import connect
 from paramserver.transport.tcp.server import Server
+from paramserver.transport.tcp.tls.credentials import load_credentials
 from paramserver.wire.handshake import Identity
 
 
@@ -17,12 +19,23 @@ class TcpNetwork:
     Args:
         identity: This process's identity.
         secret: The cluster secret; may be empty.
+        tls: The site's certificates; by default they are derived from ``secret``.
         idle_timeout: Seconds without data, while a reply is due, that close a connection.
+
+    Raises:
+        ConfigurationError: A file of ``tls`` is missing or invalid.
     """
 
     def __init__(
-        self, identity: Identity, secret: bytes, *, idle_timeout: float = IDLE_TIMEOUT
+        self,
+        identity: Identity,
+        secret: bytes,
+        tls: TlsConfig | None = None,
+        *,
+        idle_timeout: float = IDLE_TIMEOUT,
     ) -> None:
+        load_credentials(secret, tls)  # fail early
+        self._tls = tls
         self._identity = identity
         self._secret = secret
         self._patience = idle_timeout
@@ -35,6 +48,7 @@ class TcpNetwork:
             self._identity,
             self._secret,
             timeout=timeout,
+            tls=self._tls,
             idle_timeout=self._patience,
             traffic=self.traffic,
         )
@@ -47,6 +61,7 @@ class TcpNetwork:
             self._identity,
             self._secret,
             handler,
+            tls=self._tls,
             budget=budget,
             idle_timeout=self._patience,
             traffic=self.traffic,

@@ -18,7 +18,8 @@ from collections.abc import Callable, Sequence
 from paramserver.transport.network import Traffic
 from paramserver.transport.requests import Buffer, byte_view
 from paramserver.transport.tcp.shared_memory import ShmWriter
-from paramserver.wire.frames import Flags, FrameMac, Limits, check_size, compute_checksum, serialize
+from paramserver.transport.tcp.tls.session import TlsSession
+from paramserver.wire.frames import Flags, Limits, check_size, compute_checksum, serialize
 from paramserver.wire.registry import encode
 
 log = logging.getLogger(__name__)
@@ -37,15 +38,16 @@ class Sender:
 
     Attributes:
         shm_writer: Once set, large bodies go through this shared memory.
-        mac: Once set, every frame is signed with it.
+        checksum: Whether bodies get a checksum.
+        output: What frames are written to: the transport, or a TLS session over it.
     """
 
     def __init__(self, transport: asyncio.Transport, checksum: bool, traffic: Traffic) -> None:
         self._traffic = traffic
         self._transport = transport
-        self._checksum = checksum
+        self.checksum = checksum
         self.shm_writer: ShmWriter | None = None
-        self.mac: FrameMac | None = None
+        self.output: asyncio.Transport | TlsSession = transport
         self._unsent: deque[tuple[int, Callable[[], None]]] = deque()
         self._written = 0
         self._sent_before = 0
@@ -58,7 +60,7 @@ class Sender:
     @property
     def buffered(self) -> int:
         """Number of bytes written that the kernel has not accepted yet."""
-        return self._transport.get_write_buffer_size()
+        return self.output.get_write_buffer_size()
 
     @property
     def sent(self) -> int:
@@ -96,14 +98,11 @@ class Sender:
                 if ref is not None:
                     flags |= _SHARED_BODY
                     pieces, length = [memoryview(ref)], len(ref)
-            covered = pieces if self._checksum and length else []
+            covered = pieces if self.checksum and length else []
             if covered:
                 flags |= _CHECKED_BODY
-            if self.mac is None:
-                checksum = compute_checksum(meta, covered)
-                header = serialize(kind, flags, number, attempt, size, length, checksum)
-            else:
-                header = self.mac.serialize(kind, flags, number, attempt, meta, length, covered)
+            checksum = compute_checksum(meta, covered)
+            header = serialize(kind, flags, number, attempt, size, length, checksum)
             if length <= MAX_INLINE_BODY:
                 head = b"".join((header, meta, *pieces))
                 pieces = []
@@ -117,10 +116,10 @@ class Sender:
                 on_sent()
         try:
             self._written += len(head)
-            self._transport.write(head)
+            self.output.write(head)
             for piece in pieces:
                 self._written += len(piece)
-                self._transport.write(piece)
+                self.output.write(piece)
         except BaseException:
             self.abort()  # a partly written frame would corrupt the stream
             raise
@@ -149,7 +148,12 @@ class Sender:
 
     def release_all(self) -> None:
         """Release all buffers because the transport is closed."""
+        self._discard_plaintext()
         self._free(math.inf)
+
+    def _discard_plaintext(self) -> None:
+        if isinstance(self.output, TlsSession):
+            self.output.discard()
 
     def _free(self, sent: float) -> None:
         while self._unsent and self._unsent[0][0] <= sent:
@@ -164,6 +168,7 @@ class Sender:
 
         Aborting the transport is not enough: uvloop may write once more before it closes.
         """
+        self._discard_plaintext()
         raw = self._transport.get_extra_info("socket")
         if raw is not None and raw.fileno() != -1:
             with contextlib.suppress(OSError), raw.dup() as reference:

@@ -7,13 +7,15 @@ import errno
 import logging
 from pathlib import Path
 
-from paramserver.config.address import join_address
+from paramserver.config.address import is_loopback, join_address
+from paramserver.config.sections import TlsConfig
 from paramserver.errors import AddressInUse, ConnectionLost, NotReady
 from paramserver.transport.network import Traffic
 from paramserver.transport.receive_budget import BodyProgress, ReceiveBudget, find_stalled
 from paramserver.transport.requests import Handler
 from paramserver.transport.tcp import same_host
 from paramserver.transport.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
+from paramserver.transport.tcp.tls.credentials import load_credentials
 from paramserver.wire.frames import Limits
 from paramserver.wire.handshake import Identity, ServerHandshake
 
@@ -32,6 +34,7 @@ class Server:
         identity: This process's identity.
         secret: The cluster secret; may be empty.
         handler: Produces the response to each request.
+        tls: The site's certificates; by default they are derived from ``secret``.
         limits: Maximum frame sizes.
         budget: Bounds the memory of request bodies.
         max_connections: Maximum number of open connections.
@@ -46,6 +49,7 @@ class Server:
         secret: bytes,
         handler: Handler,
         *,
+        tls: TlsConfig | None = None,
         limits: Limits | None = None,
         budget: ReceiveBudget | None = None,
         max_connections: int = MAX_CONNECTIONS,
@@ -56,6 +60,7 @@ class Server:
         self._traffic = traffic
         self._identity = identity
         self._secret = secret
+        self._credentials = load_credentials(secret, tls)
         self._handler = handler
         self._limits = limits if limits is not None else Limits()
         self._budget = budget if budget is not None else ReceiveBudget()
@@ -92,6 +97,8 @@ class Server:
                 self._path.chmod(0o600)
                 self.address = host
             else:
+                if self._credentials.requires_tls(unix=False) and not is_loopback(host):
+                    self._credentials.contexts()  # now, rather than while a client waits
                 server = await loop.create_server(self._accept, host, port)
                 self._servers.append(server)
                 bound = server.sockets[0].getsockname()[1]
@@ -122,6 +129,7 @@ class Server:
     def _accept(self) -> Connection:
         connection = Connection(
             ServerHandshake(self._identity, self._secret, self._patience),
+            self._credentials,
             self._limits,
             handler=self._handler,
             budget=self._budget,

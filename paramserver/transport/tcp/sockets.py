@@ -24,14 +24,19 @@ def tune(transport: asyncio.BaseTransport) -> None:
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BUFFER)
 
 
+def is_unix(transport: asyncio.BaseTransport) -> bool:
+    """Return True if the transport's socket is a Unix socket."""
+    raw = transport.get_extra_info("socket")
+    return raw is not None and raw.family == socket.AF_UNIX
+
+
 @contextlib.contextmanager
 def unix_socket(transport: asyncio.BaseTransport) -> Iterator[socket.socket | None]:
     """Yield a duplicate of the transport's socket if it is a Unix socket, else None."""
-    raw = transport.get_extra_info("socket")
-    if raw is None or raw.family != socket.AF_UNIX:
+    if not is_unix(transport):
         yield None
         return
-    with raw.dup() as copy:
+    with transport.get_extra_info("socket").dup() as copy:
         yield copy
 
 

@@ -10,7 +10,7 @@ import numpy as np
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
 from paramserver.client.table import PulledTable, TableClient
-from paramserver.config.sections import PeerConfig
+from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import DeadlineExceeded
 from paramserver.peer.peer import Peer
 from paramserver.spec.table import Optimizer
@@ -20,10 +20,18 @@ from scripts.benchmarks.harness.channel import ParentChannel, Workload
 TIMEOUT = 10.0
 
 
+def secret_of(channel: ParentChannel) -> bytes:
+    """Return the cluster's secret; empty unless the suite set one."""
+    return str(channel.settings.get("secret", "")).encode()
+
+
 async def shard_role(channel: ParentChannel) -> None:
-    """Run the only shard of a cluster."""
+    """Run the only shard of a cluster. With a secret, it is reached over TLS."""
     engine = partial(open_optimizer_device, channel.settings["device"])
-    peer = Peer(PeerConfig(), new_identity("shard"), b"", shard=True, open_optimizer_device=engine)
+    secret = secret_of(channel)
+    # A peer that advertises another address than its own offers no Unix socket.
+    config = PeerConfig(cluster=ClusterConfig(advertise="localhost" if secret else None))
+    peer = Peer(config, new_identity("shard"), secret, shard=True, open_optimizer_device=engine)
     async with peer.running():
         await channel.serve(peer.address)
 
@@ -57,7 +65,7 @@ def client_role(
     async def role(channel: ParentChannel) -> None:
         settings, name = channel.settings, PeerConfig().cluster.name
         async with open_client(
-            Client, [settings["address"]], cluster=name, secret=b"", timeout=TIMEOUT
+            Client, [settings["address"]], cluster=name, secret=secret_of(channel), timeout=TIMEOUT
         ) as client:
             await channel.serve_requests("", create_workload(client, quick=settings["quick"]))
 

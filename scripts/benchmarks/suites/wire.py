@@ -16,13 +16,14 @@ from paramserver.client.table import PartialSum, PulledTable, TableClient
 from paramserver.doctor.messages import receive
 from paramserver.errors import ConnectionLost
 from paramserver.spec.table import TableSpec
+from paramserver.transport.tcp.tls.credentials import load_credentials
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.cluster import client_role, create, pull, shard_role
+from scripts.benchmarks.suites.cluster import client_role, create, pull, secret_of, shard_role
 
 KINDS = ("pull", "received", "applied")
 SIZES = (1, 4, 16, 64)
@@ -47,11 +48,18 @@ def cases(quick: bool) -> list[Case]:
 
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure every transfer case."""
+    await measure(settings, reporter, "wire", cases(settings.quick))
+
+
+async def measure(
+    settings: Settings, reporter: Reporter, suite: str, transfers: list[Case], secret: str = ""
+) -> None:
+    """Measure ``transfers``; with a secret, both we and the baseline use TLS."""
     async with AsyncExitStack() as stack:
 
         async def launch(name: str, address: str = "", *, ours: bool) -> BenchProcess:
             return await stack.enter_async_context(
-                spawn("wire", name, settings, ours=ours, address=address)
+                spawn("wire", name, settings, ours=ours, address=address, secret=secret)
             )
 
         shard = await launch("shard", ours=True)
@@ -60,9 +68,9 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         ours = await launch("ours", shard.address, ours=True)
         other = await launch("raw_client", raw.address, ours=False)
         await wait_all_started(ours, other)
-        transfers = cases(settings.quick)
         reporter.note(f"all processes on cores {', '.join(str(core) for core in settings.cores)}")
-        await compare(reporter, "wire", transfers, ours, {"raw socket": other}, settings.rounds)
+        baseline = {"TLS socket" if secret else "raw socket": other}
+        await compare(reporter, suite, transfers, ours, baseline, settings.rounds)
 
 
 SUITE = Suite(
@@ -126,12 +134,14 @@ class Ours:
 
 
 class RawSocket:
-    """Baseline: blocking calls on a plain TCP socket, bounded by the parent's timeout."""
+    """Baseline: blocking calls on a TCP or TLS socket, bounded by the parent's timeout."""
 
-    def __init__(self, address: str, *, quick: bool) -> None:
+    def __init__(self, address: str, secret: bytes, *, quick: bool) -> None:
         host, _, port = address.rpartition(":")
         self._socket = socket.create_connection((host, int(port)))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if secret:
+            self._socket = load_credentials(secret).contexts().client.wrap_socket(self._socket)
         self._quick = quick
 
     async def prepare(self, kind: str, size: int) -> Prepared:
@@ -159,7 +169,8 @@ class RawSocket:
 async def raw_client_role(channel: ParentChannel) -> None:
     """Run the client of the raw socket baseline."""
     settings = channel.settings
-    await channel.serve_requests("", RawSocket(settings["address"], quick=settings["quick"]))
+    baseline = RawSocket(settings["address"], secret_of(channel), quick=settings["quick"])
+    await channel.serve_requests("", baseline)
 
 
 async def raw_server_role(channel: ParentChannel) -> None:
@@ -169,6 +180,8 @@ async def raw_server_role(channel: ParentChannel) -> None:
         channel.send(address=f"{host}:{port}")
         client, _ = listener.accept()
     client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if secret := secret_of(channel):
+        client = load_credentials(secret).contexts().server.wrap_socket(client, server_side=True)
     header = memoryview(bytearray(HEADER.size))
     buffer = bytearray()
     while receive(client, header):

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 BENCH = (sys.executable, "-m", "scripts.benchmarks")
 FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"}
 SUITES = (
-    "gemm, conv, step, optimizers, wire, latency, scheduler, train, scaling, checkpoint, "
+    "gemm, conv, step, optimizers, wire, tls, latency, scheduler, train, scaling, checkpoint, "
     "replication, memory, faults, start, tables, data, engines, serving"
 )
 

@@ -40,7 +40,9 @@ class StatusStub:
         self.status = status
         self.ready = ready
 
-    async def start(self, host: str, port: int, advertise: str | None = None) -> str:
+    async def start(
+        self, host: str, port: int, advertise: str | None = None, token: str | None = None
+    ) -> str:
         """Return an empty address, because nothing listens."""
         return ""
 

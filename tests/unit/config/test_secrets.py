@@ -5,26 +5,31 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.config.secrets import create_secret_file, read_secret, read_secret_file
-from paramserver.config.sections import PeerConfig
+from paramserver.config.secrets import (
+    create_secret_file,
+    read_secret,
+    read_secret_file,
+    read_status_token,
+)
+from paramserver.config.sections import PeerConfig, StatusConfig
 from paramserver.errors import ConfigurationError
 
 
 def test_secret_is_stripped(tmp_path: Path) -> None:
     path = tmp_path / "secret"
-    path.write_text("  sixteen bytes or more\n")
+    path.write_text("  thirty-two bytes or more, at the least\n")
     path.chmod(0o600)
-    assert read_secret_file(path) == b"sixteen bytes or more"
+    assert read_secret_file(path) == b"thirty-two bytes or more, at the least"
 
 
 def test_only_a_root_owned_secret_may_be_group_readable(tmp_path: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("chown requires root")
     path = tmp_path / "secret"
-    path.write_text("sixteen bytes or more")
+    path.write_text("thirty-two bytes or more, at the least")
     path.chmod(0o440)
     os.chown(path, 0, 2000)  # as Kubernetes mounts it for a group
-    assert read_secret_file(path) == b"sixteen bytes or more"
+    assert read_secret_file(path) == b"thirty-two bytes or more, at the least"
     os.chown(path, 1000, 2000)
     with pytest.raises(ConfigurationError, match="accessible to other users"):
         read_secret_file(path)
@@ -33,8 +38,8 @@ def test_only_a_root_owned_secret_may_be_group_readable(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "mode", "words"),
     [
-        (b"short", 0o600, "shorter than 16 bytes"),
-        (b"", 0o600, "shorter than 16 bytes"),
+        (b"x" * 31, 0o600, "shorter than 32 bytes"),
+        (b"", 0o600, "shorter than 32 bytes"),
         (b"x" * 40, 0o644, "accessible to other users; run `chmod 600 .* container with mode 0440"),
         (b"x" * 40, 0o620, "accessible to other users"),
         (b"x" * 70_000, 0o600, "over 64 KiB"),
@@ -77,6 +82,7 @@ def test_created_secret_is_private_random_and_never_overwritten(tmp_path: Path) 
         ({"zookeeper": {"address": "localhost"}}, None, False),
         ({}, None, False),
         ({"insecure": True}, "a:7000", False),
+        ({"tls": {"ca_file": "a", "cert_file": "b", "key_file": "c"}}, "a:7000", False),
         ({"name": "other"}, "a:7000", False),
     ],
 )
@@ -91,3 +97,14 @@ def test_default_secret_is_for_its_cluster_beyond_loopback(
     create_secret_file(path := tmp_path / ".paramserver-local.secret")
     secret = read_secret(PeerConfig.model_validate({"cluster": cluster}), join)
     assert secret == (read_secret_file(path) if used else b"")
+
+
+def test_status_token_comes_from_its_file_or_the_secret(tmp_path: Path) -> None:
+    assert read_status_token(StatusConfig(), b"") is None
+    assert len({read_status_token(StatusConfig(), secret) for secret in (b"a", b"a", b"b")}) == 2
+    create_secret_file(path := tmp_path / "token")
+    assert read_status_token(StatusConfig(token_file=path), b"a") == path.read_text().strip()
+    for invalid in ("x" * 31, "x" * 32 + "&", "é" * 32):
+        path.write_text(invalid)
+        with pytest.raises(ConfigurationError, match=f"^status.token_file: {path}: must have 32"):
+            read_status_token(StatusConfig(token_file=path), b"a")

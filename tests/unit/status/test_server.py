@@ -21,6 +21,7 @@ from prometheus_client.openmetrics.parser import (
     text_string_to_metric_families as parse_openmetrics,
 )
 from prometheus_client.parser import text_string_to_metric_families
+from yarl import URL
 
 from paramserver.errors import AddressInUse, NotReady
 from paramserver.status import server as server_module
@@ -431,3 +432,28 @@ async def test_close_takes_under_a_second_with_stalled_clients(server: StatusSer
         assert time.monotonic() - before < 1.0
         for writer in writers:
             writer.close()
+
+
+async def test_token_is_required_except_for_probes(peer: Peer) -> None:
+    server = StatusServer(lambda: peer.document, lambda: peer.ready)
+    address = await server.start("127.0.0.1", 0, token="right")
+
+    async def status(path: str, **headers: str) -> int:
+        async with ClientSession() as session:
+            url = URL(f"http://{address}{path}", encoded=True)
+            async with session.get(url, headers=headers) as response:
+                return response.status
+
+    try:
+        for path in ("/", "/status", "/metrics", "/events"):
+            for wrong in ("", "?token=", "?token=righ", "?token=%C3%A9", "?token=%FF"):
+                assert await status(path + wrong) == 401
+            for header in ("Bearer", "Bearer wrong", "Basic right", "right"):
+                assert await status(path, Authorization=header) == 401
+            assert await status(f"{path}?token=right") == 200
+            assert await status(path, Authorization="Bearer right") == 200
+        for path in ("/livez", "/readyz", "/static/page.js"):
+            assert await status(path) == 200
+        assert await status("/static/../status") == 404
+    finally:
+        await server.close()

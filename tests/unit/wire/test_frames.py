@@ -10,7 +10,6 @@ from paramserver.wire.frames import (
     HEADER_SIZE,
     PROTOCOL,
     Flags,
-    FrameMac,
     Header,
     Limits,
     check_size,
@@ -88,17 +87,3 @@ def test_the_checksum_of_pieces_is_that_of_the_whole() -> None:
     assert compute_checksum(b"meta", pieces) == compute_checksum(b"meta" + whole)
     assert compute_checksum(b"meta", pieces) != compute_checksum(b"meta", pieces[::-1])
     assert compute_checksum(b"meta") != compute_checksum(b"mete")
-
-
-def test_mac_covers_header_metadata_and_body() -> None:
-    mac, body = FrameMac(b"key"), [memoryview(b"bo"), memoryview(b"dy")]
-    data = mac.serialize(68, Flags.CHECKED_BODY, 7, 2, b"meta", 4, body)
-    assert parse_header(data, LIMITS)[:6] == (68, Flags.CHECKED_BODY, 7, 2, 4, 4)
-    assert mac.verify(data, b"meta", [memoryview(b"body")])
-    assert not mac.verify(data, b"mete", body)
-    assert not mac.verify(data, b"meta", body[::-1])
-    assert not FrameMac(b"another").verify(data, b"meta", body)
-    for place in range(36):
-        damaged = bytearray(data)
-        damaged[place] ^= 1
-        assert not mac.verify(bytes(damaged), b"meta", body)

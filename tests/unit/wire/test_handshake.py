@@ -6,7 +6,13 @@ import re
 import pytest
 
 from paramserver.errors import AuthenticationFailed, BadMessage
-from paramserver.wire.handshake import NONCE_SIZE, ClientHandshake, Identity, ServerHandshake
+from paramserver.wire.handshake import (
+    NONCE_SIZE,
+    ClientHandshake,
+    Identity,
+    ServerHandshake,
+    channel_binding,
+)
 from paramserver.wire.messages.handshake import Challenge, Failure, Hello, Proof, Welcome
 
 SECRET = b"the cluster's secret"
@@ -35,15 +41,18 @@ def test_both_learn_the_others_identity() -> None:
     assert str(SHARD) == "shard-2 of cluster north"
 
 
-def test_keys_depend_on_direction_connection_and_secret() -> None:
-    keys = set()
-    for secret, nonce in ((SECRET, 1), (SECRET, 3), (b"another", 1)):
-        one, other = client(secret=secret, nonce=nonce), server(secret=secret)
-        one.receive(other.receive(one.receive(other.receive(one.hello))))
-        assert one.sending_key == other.receiving_key
-        assert one.receiving_key == other.sending_key
-        keys |= {one.sending_key, one.receiving_key}
-    assert len(keys) == 6
+@pytest.mark.parametrize(("certificate", "unix"), [(b"a relay's", False), (b"shard-2's", True)])
+def test_proofs_cannot_be_relayed_into_another_tls_session(certificate: bytes, unix: bool) -> None:
+    one, other, relay = client(), server(), server()
+    one.binding = relay.binding = channel_binding(certificate, unix=unix)
+    other.binding = channel_binding(b"shard-2's", unix=False)
+    challenge = other.receive(one.hello)
+    with pytest.raises(AuthenticationFailed):
+        other.receive(one.receive(relay.receive(one.hello)))
+    again = client()
+    again.binding = one.binding
+    with pytest.raises(AuthenticationFailed):
+        again.receive(challenge)
 
 
 def test_nonces_are_fresh_each_time() -> None:
