@@ -38,6 +38,7 @@ nav:
       - how-to/slurm.md
       - how-to/kubernetes.md
       - how-to/operations.md
+      - how-to/share-a-cluster.md
       - how-to/bottlenecks.md
       - how-to/tracking.md
       - how-to/packaging.md

@@ -94,7 +94,7 @@ COMMANDS = {
         ),
         "status": LazyCommand(
             "nodes.cli.status:status",
-            "Show the cluster's peers and the active run.",
+            "Show the cluster's peers, runs and queue.",
             "{0} status --join 127.0.0.1:7000",
         ),
         "tables": LazyCommand(

@@ -1,7 +1,8 @@
-"""The ``paramserver status`` command: show a cluster's peers and its active run."""
+"""The ``paramserver status`` command: show a cluster's peers and its runs."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,7 +15,7 @@ from paramserver.cli.operate import connect_operator, resolve_cluster
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper, load_peer
 from paramserver.cli.tables import TableDocument, describe
 from paramserver.config.secrets import read_status_token
-from paramserver.errors import UserError
+from paramserver.errors import RequestFailed, UserError
 from paramserver.training.events.progress import (
     format_activity,
     format_epoch,
@@ -26,6 +27,8 @@ from paramserver.transport.tcp.sockets import is_local
 from paramserver.wire.messages.run_document import RunDocument
 
 if TYPE_CHECKING:
+    from paramserver.client.operator import Operator
+    from paramserver.cluster.listing import ListedRun
     from paramserver.coordination.coordinator import MemberInfo
 
 
@@ -41,8 +44,9 @@ def status(
     config: ConfigFile = None,
     set_: Sets = None,
 ) -> None:
-    """Show a cluster's peers and its active run. Default: the run on this machine."""
+    """Show a cluster's peers, active runs and queue. Default: the run on this machine."""
     from paramserver.client.operator import list_members
+    from paramserver.cluster.listing import list_active, list_queued
     from paramserver.status.document import encode_json
 
     target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
@@ -58,17 +62,33 @@ def status(
     async def fetch() -> dict[str, Any]:
         members = await list_members(target.cluster, target.join, target.secret)
         async with connect_operator(target, [member.address for member in members]) as client:
-            state = await client.state()
-            tables = describe(await client.cluster_map())
+            cluster_map = await client.cluster_map()
+            tables = describe(cluster_map)
+            listed, queue = list_active(cluster_map, members), list_queued(cluster_map)
+            if target.run is not None and cluster_map.queued(target.run) is None:
+                listed = [run for run in listed if run["name"] == client.run]
+            runs = await asyncio.gather(*(_with_state(client, run) for run in listed))
         return {
             "cluster": target.cluster.name,
             "peers": [_peer(member, tables, target.join) for member in members],
             "tables": tables,
-            "run": state,
+            "run": runs[0]["state"]
+            if len(runs) == 1 and target.run in (None, runs[0]["name"])
+            else None,
+            "runs": runs,
+            "queue": queue,
         }
 
     document = run_loop(fetch())
     print(encode_json(document).decode() if json_ else "\n".join(_lines(document)))
+
+
+async def _with_state(client: Operator, run: ListedRun) -> dict[str, Any]:
+    """Add a run's progress, or the error of its scheduler, which must not hide the other runs."""
+    try:
+        return {**run, "state": await client.state(run["name"]), "error": None}
+    except RequestFailed as error:
+        return {**run, "state": None, "error": str(error)}
 
 
 def _peer(member: MemberInfo, tables: dict[str, TableDocument], join: str | None) -> dict[str, Any]:
@@ -86,7 +106,7 @@ def _peer(member: MemberInfo, tables: dict[str, TableDocument], join: str | None
 
 def _lines(document: dict[str, Any]) -> list[str]:
     """Format the status document as lines of text."""
-    peers, state = document["peers"], document["run"]
+    peers, queue = document["peers"], document["queue"]
     multi_host = not all(is_local(peer["address"]) for peer in peers)
     rows = [
         (f"  {peer['name']}", peer["address"], _duties(peer), _page(peer, multi_host))
@@ -96,13 +116,24 @@ def _lines(document: dict[str, Any]) -> list[str]:
         f"cluster {document['cluster']}: {pluralize(len(peers), 'peer')}",
         *format_columns(rows),
     ]
-    if state is None:
+    runs = [line for run in document["runs"] for line in _run_lines(run)]
+    runs += [
+        f"run {run['name']}: queued ({place} of {len(queue)}), waiting for {run['waits_for']}"
+        for place, run in enumerate(queue, 1)
+    ]
+    if not runs:
         driver = next((peer for peer in peers if peer["driver"]), None)
         if driver is not None:
             return [*lines, f"a run is waiting to start: see {_page(driver, multi_host)}"]
         return [*lines, "no run in progress"]
+    return [*lines, *runs]
+
+
+def _run_lines(run: dict[str, Any]) -> list[str]:
+    """Describe an active run and its workers; no lines if it has just ended."""
+    if (state := run["state"]) is None:
+        return [f"run {run['name']}: unreachable: {run['error']}"] if run["error"] else []
     return [
-        *lines,
         f"run {state['run']}: {_progress(state)}",
         *_worker_times(state),
         *_worker_problems(state),

@@ -116,7 +116,7 @@ def worker(
         secret,
         me=new_identity(name, kind),
         shard="shard" in role_set,
-        role=WorkerRole(backend),
+        role=WorkerRole(backend, exit_on_failure=launched),
         join=join,
         listen=listen,
         lifeline=lifeline,

@@ -65,7 +65,12 @@ async def train_on_cluster(
         await _wait_for_peers(peer, plan)
         present = [member for member in members.current.values() if not member.leaving]
         workers = sum(member.serves(plan.run, RECIPE_TASK) for member in present)
-        spec = plan.spec(workers=workers, min_workers=cluster.min_workers, min_shards=1)
+        spec = plan.spec(
+            workers=min(workers, cluster.max_workers or workers),
+            min_workers=cluster.min_workers,
+            max_workers=cluster.max_workers,
+            min_shards=1,
+        )
         result.peers = sum(bool(member.roles) for member in present)
         driver = Driver(plan, spec, peer, output, listener)
         return await drive(

@@ -30,6 +30,16 @@ def escape_controls(text: str) -> str:
     return text.translate(CONTROL_ESCAPES)
 
 
+def describe_shortfall(counts: Mapping[str, tuple[int, int]]) -> str | None:
+    """Return a text such as "2 workers, has 1" from (required, present) by noun; None if none lacks."""
+    missing = [
+        f"{pluralize(required, noun)}, has {present}"
+        for noun, (required, present) in counts.items()
+        if present < required
+    ]
+    return "; ".join(missing) or None
+
+
 def format_columns(rows: Sequence[Sequence[str]], align: str = "") -> list[str]:
     """Format a table as lines with aligned columns, escaping control characters.
 

@@ -98,19 +98,15 @@ class BlobClient:
             task.cancel()
         return task
 
-    def abort(self) -> None:
-        """Fail all current and future downloads."""
+    async def close(self) -> None:
+        """Fail all current and future downloads, and wait until they have ended."""
         self._closed = True
         for task in self._tasks:
             task.cancel()
-
-    async def close(self) -> None:
-        """Abort the downloads, and wait until they have ended."""
-        self.abort()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _ended(self) -> TryAgain:
-        return TryAgain(f"run {self._spec.name} ended while this worker was fetching its data")
+        return TryAgain(f"this worker left run {self._spec.name} while it was fetching its data")
 
     async def _download(self, digest: str) -> bytearray:
         async with self._downloads:

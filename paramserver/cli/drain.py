@@ -49,7 +49,7 @@ def drain(
         )
         if short and "shard" in peer.roles:
             echo(f"warning: fewer replicas than configured for {', '.join(short):.200}")
-        if cluster_map.default_run is not None and _is_last_worker(peer, members):
+        if cluster_map.runs and _is_last_worker(peer, members):
             echo(
                 f"warning: {name} was the last worker: the run fails unless another one joins "
                 "within cluster.recovery_timeout"

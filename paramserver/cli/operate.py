@@ -109,11 +109,15 @@ def _parse_setting(key: str, text: str) -> bool | int | float:
 
 
 class ClusterTarget(NamedTuple):
-    """How to connect to a cluster: through the coordinator at ``join``, or ZooKeeper if None."""
+    """How to connect to a cluster: through the coordinator at ``join``, or ZooKeeper if None.
+
+    ``run`` is the name of the cluster's run that the command is about, if one was given.
+    """
 
     cluster: ClusterConfig
     secret: bytes
     join: str | None
+    run: str | None = None
 
 
 def resolve_cluster(
@@ -130,16 +134,22 @@ def resolve_cluster(
         UserError: The options conflict, or several local runs match.
         NotReady: No cluster is specified and no local run matches.
     """
-    check_single_cluster(join, zookeeper, local)
+    check_single_cluster(join, zookeeper)
     flags: dict[str, object] = {
         "cluster.secret_file": secret_file,
         "cluster.zookeeper.address": zookeeper,
     }
     loaded = load_peer(config, sets, flags)
     cluster = loaded.config.cluster
-    if join is not None or (local is None and cluster.zookeeper.address is not None):
-        return ClusterTarget(cluster, read_secret(loaded.config, join), join)
-    local_run = find_local_run(local)
+    configured, local_run = cluster.zookeeper.address is not None, None
+    if join is None and zookeeper is None and (local is not None or not configured):
+        try:
+            local_run = find_local_run(local)
+        except NotReady:
+            if not configured:
+                raise
+    if local_run is None:
+        return ClusterTarget(cluster, read_secret(loaded.config, join), join, local)
     named = cluster.model_copy(update={"name": local_run.cluster, "tls": TlsConfig()})
     return ClusterTarget(named, bytes.fromhex(local_run.secret), local_run.address)
 
@@ -188,6 +198,7 @@ async def connect_operator(
             tls=cluster.tls,
             timeout=cluster.timeout,
         ) as client:
+            client.selected = target.run
             yield client
     except (RequestFailed, Unsupported) as error:
         raise NotReady(str(error)) from error

@@ -52,7 +52,7 @@ LocalRun = Annotated[
     str | None,
     typer.Option(
         "--run",
-        help="Name of a local run; needed only if several are active.",
+        help="Name of the run; needed only if several are active.",
         rich_help_panel=CLUSTER_PANEL,
     ),
 ]
@@ -146,12 +146,12 @@ def name_listen_in_errors(listen: str | None) -> Iterator[None]:
         raise type(error)(text.replace("cluster.host", "--listen"), **error.detail) from error
 
 
-def check_single_cluster(join: str | None, zookeeper: str | None, local: str | None = None) -> None:
+def check_single_cluster(join: str | None, zookeeper: str | None) -> None:
     """Check that the options select at most one cluster.
 
     Raises:
-        UserError: More than one option is set, or ``join`` is not HOST:PORT.
+        UserError: Both options are set, or ``join`` is not HOST:PORT.
     """
     check_join(join)
-    if [join, zookeeper, local].count(None) < 2:
-        raise UserError("--run, --join and --zookeeper are mutually exclusive")
+    if join is not None and zookeeper is not None:
+        raise UserError("--join and --zookeeper are mutually exclusive")

@@ -1,4 +1,4 @@
-"""Administrative requests to a cluster and its run in progress."""
+"""Administrative requests to a cluster and its runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
 from paramserver.config.sections import ClusterConfig
 from paramserver.coordination.connecting import connect_observer
 from paramserver.coordination.coordinator import MemberInfo
-from paramserver.errors import NotReady, ParamserverError
+from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.cluster import DrainPeer, DrainStatus
@@ -39,27 +39,39 @@ DRAIN_POLL_INTERVAL = 0.2
 
 
 class Operator(Client):
-    """A `Client` that can also inspect and control the cluster's current run."""
+    """A `Client` that can also inspect and control the cluster's runs.
+
+    Attributes:
+        selected: The name of the run to control; None for the only one in progress.
+    """
+
+    selected: str | None = None
 
     @property
     def run(self) -> str:
-        """The name of the run in progress.
+        """The name of the run to control.
 
         Raises:
-            NotReady: No run is in progress.
+            NotReady: No run is in progress, or the selected one is not.
+            UserError: Several runs are in progress, and none is selected.
         """
-        entry = self._maps.view.map.default_run
-        if entry is None:
+        cluster_map, name = self._maps.view.map, self.selected
+        names = ", ".join(cluster_map.runs)
+        if name is None and len(cluster_map.runs) > 1:
+            raise UserError(f"several runs are in progress; select one with --run: {names}")
+        if name is None and not cluster_map.runs:
             raise NotReady(f"cluster {self._cluster} has no run in progress")
-        return entry.name
+        if name is None or name in cluster_map.runs:
+            return name or next(iter(cluster_map.runs))
+        if (queued := cluster_map.queued(name)) is not None:
+            raise NotReady(f"run {name} is queued: it is waiting for {queued.waits_for}")
+        others = f" (available: {names})" if names else ""
+        raise NotReady(f"cluster {self._cluster} has no run {name} in progress{others}")
 
-    async def state(self) -> RunDocument | None:
-        """Return the status document of the run in progress, or None if there is no run."""
-        run = (await self.cluster_map()).default_run
-        if run is None:
-            return None
+    async def state(self, run: str) -> RunDocument | None:
+        """Return the status document of a run, or None if it is not in progress."""
         try:
-            status = await self._request_scheduler(run.name, WatchRun(run=run.name, after=-1))
+            status = await self._request_scheduler(run, WatchRun(run=run, after=-1))
         except NotReady:  # the run has just ended
             return None
         return status.state
@@ -130,7 +142,7 @@ class Operator(Client):
         """
         run = self.run
         await self._request_scheduler(run, SetLearningRate(run=run, learning_rate=rate))
-        state = await self.state()
+        state = await self.state(run)
         for event in reversed(state["events"] if state is not None else []):
             if event["kind"] == "learning_rate" and event["learning_rate"] == rate:
                 return event["first_step"]

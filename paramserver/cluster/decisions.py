@@ -6,15 +6,13 @@ import json
 from dataclasses import dataclass, field
 from functools import reduce
 
+from paramserver.cluster.admission import schedule_runs
 from paramserver.cluster.failover import lost_chains, repair_chains
 from paramserver.cluster.map import ClusterMap, RunEntry
 from paramserver.cluster.moves import rebalance
-from paramserver.cluster.view import LeaderView, available_shards, is_registered, workers_for
+from paramserver.cluster.view import LeaderView, available_shards, is_registered
 from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
 from paramserver.spec.table import TableSpec
-
-MAX_ACTIVE_RUNS = 1
-"""Runs beyond this number wait in the queue: every worker computes for one run at a time."""
 
 MAX_DIFFS = 5
 """Maximum number of differences between two table specs that an error message lists."""
@@ -43,11 +41,10 @@ def decide(view: LeaderView) -> Decision:
     if view.map_lost:
         decision = _restore_map(view)
     else:
-        decision = _end_or_start_run(view)
-        if decision.map is None and (repaired := repair_chains(view)) is not view.map:
-            decision.map = repaired
-        if decision.map is None and (rebalanced := rebalance(view)) is not view.map:
-            decision.map = rebalanced
+        decision = _end_run(view)
+        for step in (repair_chains, schedule_runs, rebalance):
+            if decision.map is None and (changed := step(view)) is not view.map:
+                decision.map = changed
         if decision.map is None and view.map_conflict:  # peers only accept a higher revision
             decision.map = view.map.model_copy(update={"revision": view.map.revision + 1})
     decision.expired_outcomes = sorted(
@@ -160,21 +157,11 @@ def _flatten_spec(spec: TableSpec) -> dict[str, object]:
     return {**arrays, **values, **optimizer}
 
 
-def _end_or_start_run(view: LeaderView) -> Decision:
-    """End one active run that is over or, if there is room, start a queued one."""
+def _end_run(view: LeaderView) -> Decision:
+    """End one active run that is over, if any."""
     for run in view.map.runs.values():
         if (decision := _check_run(view, run)).map is not None:
             return decision
-    return _start_run(view) if len(view.map.runs) < MAX_ACTIVE_RUNS else Decision()
-
-
-def _start_run(view: LeaderView) -> Decision:
-    """Start the first queued run for which enough shards and workers are available."""
-    shards = available_shards(view)
-    for name in view.queued_runs:
-        spec = view.runs[name]
-        if len(shards) >= spec.min_shards and len(workers_for(view, spec)) >= spec.min_workers:
-            return Decision(map=view.map.with_run(spec, shards, replicas=view.replicas))
     return Decision()
 
 
@@ -182,14 +169,14 @@ def _check_run(view: LeaderView, run: RunEntry) -> Decision:
     """End an active run if it was withdrawn, lost all replicas of a chain, or blocks another run.
 
     A finished run keeps its weights until its driver fetches them and withdraws the run or, if the
-    driver is gone, until another run is queued.
+    driver is gone, until another run waits for it.
     """
     spec = view.runs.get(run.name)
     if spec is None or run.name in view.outcomes:
         return Decision(map=view.map.without_run(run.name))
     if spec.attempt != run.attempt or not view.map.has_tables_of(spec):  # resubmitted
         return Decision(map=view.map.without_run(run.name))
-    if run.name in view.finished and view.queued_runs and not is_registered(view, spec.driver):
+    if run.name in view.finished and view.has_backlog and not is_registered(view, spec.driver):
         outcome = {"status": "finished", "attempt": run.attempt}
         return Decision(map=view.map.without_run(run.name), outcomes={run.name: outcome})
     lost = lost_chains(view, run.name)

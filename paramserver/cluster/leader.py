@@ -186,7 +186,7 @@ class Leader:
             await self._write(cluster_map, version)
         except ValueTooLarge as error:
             started = [run for name, run in cluster_map.runs.items() if name not in view.map.runs]
-            if not cluster_map.runs:
+            if not cluster_map.runs or cluster_map.chains == view.map.chains:  # no run is to blame
                 raise
             text = (
                 f"the run does not fit in the cluster map ({error}): shorten its learning rate "
@@ -198,9 +198,9 @@ class Leader:
                 await self._coordinator.records.put_outcome(run.name, outcome)
 
     async def _withdraw_orphaned_runs(self, view: LeaderView) -> None:
-        """Withdraw each active run whose driver has been gone for its ``recovery_timeout``."""
-        for spec in map(view.runs.get, view.map.runs):
-            if spec is None or spec.driver is None or not view.quiesced:
+        """Withdraw each run whose driver has been gone for its ``recovery_timeout``."""
+        for spec in view.runs.values():
+            if spec.driver is None or not view.quiesced:
                 continue
             if not is_registered(view, spec.driver) and spec.driver not in view.awaited:
                 log.warning("withdrawing run %s: its driver %s is gone", spec.name, spec.driver[0])
@@ -327,6 +327,8 @@ class Leader:
                 tuple(info.roles),
                 info.leaving,
                 WorkerScope(info.task, info.run),
+                info.declined,
+                info.memory,
             )
             for info in self._coordinator.members.current.values()
         }
@@ -409,11 +411,11 @@ class Leader:
         return frozenset(outcomes.keys() - unreadable.keys() - stale_outcomes), stale_outcomes
 
     def _may_preempt(self, view: LeaderView, run: str) -> bool:
-        """Return True if another run is queued and the driver of the active ``run`` is gone."""
+        """Return True if another run is waiting and the driver of the active ``run`` is gone."""
         scheduler, spec = view.map.scheduler(run), view.runs.get(run)
         if scheduler is None or scheduler.id in view.unreachable:
             return False
-        return bool(view.queued_runs) and spec is not None and not is_registered(view, spec.driver)
+        return view.has_backlog and spec is not None and not is_registered(view, spec.driver)
 
     async def _has_finished(self, cluster_map: ClusterMap, run: str) -> bool:
         """Query an active run's scheduler for whether the run has finished."""

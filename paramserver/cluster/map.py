@@ -23,7 +23,7 @@ from paramserver.cluster.placement import place
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, VersionMismatch
 from paramserver.spec.rates import MAX_SAFE_INTEGER
-from paramserver.spec.run import RECIPE_TASK, Attempt, RunSpec, TaskKind
+from paramserver.spec.run import RECIPE_TASK, Attempt, RunSpec, TaskKind, WorkerScope
 from paramserver.spec.table import FrozenModel, TableSpec
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
@@ -31,6 +31,9 @@ NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
 
 REQUIRED_KEYS = ("revision", "members", "tables", "runs")
 """The keys that every release writes into a map. Keys added by later releases have defaults."""
+
+STARVED = "a worker: all are busy with other runs"
+"""What a run waits for while `RunEntry.starved` is set."""
 
 
 class Member(FrozenModel):
@@ -178,6 +181,9 @@ class RunEntry(FrozenModel):
         tables: The names of the tables that are created and dropped with the run. The scheduler has
             as many replicas as the first.
         task: The kind of task, which tells workers whether they can compute for the run.
+        workers: The names of the workers allotted to the run. None stands for all that can compute
+            for it, so that workers join the only run without waiting for the leader.
+        starved: True if the run has no worker only because other runs have them all.
     """
 
     name: str
@@ -187,6 +193,22 @@ class RunEntry(FrozenModel):
     chain_version: NonNegativeInt64
     joining: int | None = None
     task: TaskKind = RECIPE_TASK
+    workers: tuple[str, ...] | None = None
+    starved: bool = False
+
+
+class QueuedRun(FrozenModel):
+    """A submitted run that cannot start yet.
+
+    Attributes:
+        name: The run's name.
+        waits_for: The reason; it completes "waiting for".
+        behind_others: True if it could start but for other runs, so that its wait has no timeout.
+    """
+
+    name: str
+    waits_for: str
+    behind_others: bool = False
 
 
 class ClusterMap(FrozenModel):
@@ -196,13 +218,15 @@ class ClusterMap(FrozenModel):
         revision: The map's version, which increases with every change.
         members: The peers that chains refer to by index.
         tables: The tables by name.
-        runs: The active runs by name. `paramserver.cluster.decisions` limits their number.
+        runs: The active runs by name, the oldest first.
+        queue: The runs that wait to start, in order; see `paramserver.cluster.admission`.
     """
 
     revision: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
     members: tuple[Member, ...] = ()
     tables: dict[str, TableEntry] = Field(default_factory=dict)
     runs: dict[str, RunEntry] = Field(default_factory=dict)
+    queue: tuple[QueuedRun, ...] = ()
 
     @model_validator(mode="after")
     def _check(self) -> ClusterMap:
@@ -245,12 +269,23 @@ class ClusterMap(FrozenModel):
 
     @property
     def default_run(self) -> RunEntry | None:
-        """The run that commands and status pages refer to if none is named: the first by name."""
+        """The run that a status page shows if its peer serves none: the first by name."""
         return self.runs[min(self.runs)] if self.runs else None
 
     def has_run(self, name: str, attempt: int) -> bool:
         """Return True if this attempt of a run is active."""
         return name in self.runs and self.runs[name].attempt == attempt
+
+    def queued(self, name: str) -> QueuedRun | None:
+        """Return a run's entry in the queue, or None if it has none."""
+        return next((run for run in self.queue if run.name == name), None)
+
+    def run_for(self, worker: str, scope: WorkerScope) -> RunEntry | None:
+        """Return the run that the worker with this name is allotted to, if any."""
+        for run in self.runs.values():
+            if scope.covers(run.name, run.task) and (run.workers is None or worker in run.workers):
+                return run
+        return None
 
     def has_tables_of(self, spec: RunSpec) -> bool:
         """Return True if the map holds a run's tables as ``spec`` describes them."""
@@ -320,6 +355,7 @@ class ClusterMap(FrozenModel):
             members=tuple(members),
             tables={**self.tables, name: entry},
             runs=self.runs,
+            queue=self.queue,
         )
 
     def with_run(self, spec: RunSpec, shards: Sequence[Member], *, replicas: int = 1) -> ClusterMap:
@@ -336,7 +372,10 @@ class ClusterMap(FrozenModel):
             chain_version=cluster_map.revision,
             task=spec.task,
         )
-        return cluster_map.model_copy(update={"runs": {**self.runs, spec.name: run}})
+        queue = tuple(queued for queued in self.queue if queued.name != spec.name)
+        return cluster_map.model_copy(
+            update={"runs": {**self.runs, spec.name: run}, "queue": queue}
+        )
 
     def without_table(self, table: str) -> ClusterMap:
         """Return the next map, without ``table``."""
@@ -426,7 +465,11 @@ class ClusterMap(FrozenModel):
             for name, entry in self.tables.items()
         }
         return ClusterMap(
-            revision=self.revision + 1, members=tuple(members), tables=tables, runs=runs
+            revision=self.revision + 1,
+            members=tuple(members),
+            tables=tables,
+            runs=runs,
+            queue=self.queue,
         )
 
     def _least_loaded_first(self, shards: Sequence[Member]) -> list[Member]:

@@ -12,6 +12,7 @@ from collections.abc import Collection, Sequence
 from itertools import groupby
 
 from paramserver.base.identity import PeerId
+from paramserver.cluster.admission import BSP_VERSIONS
 from paramserver.cluster.balance import merge, next_move
 from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.view import LeaderView, available_shards
@@ -21,8 +22,6 @@ from paramserver_kernels.optimizer import state_count
 
 MAX_MOVE_BYTES = 24 * 1024 * 1024
 """Size of one move's snapshot: updates wait while a new primary sends it."""
-BSP_VERSIONS = 3
-"""Versions of the weights in a BSP snapshot: the current one, and those of the retained steps."""
 MAX_MOVES = 2
 """Maximum number of moves in flight, each in another table."""
 MAX_SPLITS = 16

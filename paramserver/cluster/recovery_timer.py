@@ -1,4 +1,4 @@
-"""Tracks how long active runs have been waiting for missing peers or their drivers. No I/O."""
+"""Tracks how long runs have been waiting for missing peers or their drivers. No I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MAX_POLL_GAP = 5.0
 
 
 class RecoveryTimer:
-    """Records since when each peer that an active run depends on has been missing.
+    """Records since when each peer that a submitted run depends on has been missing.
 
     Such a peer is the driver or holds the last replica of a chain. The run can resume when the peer
     returns, so it waits for its ``recovery_timeout``.
@@ -31,11 +31,10 @@ class RecoveryTimer:
         """Update the timers, and return the missing peers still within a run's recovery timeout."""
         now = self._awake.read(now)
         previous, self._missing_since = self._missing_since, {}
-        for run in view.map.runs:
-            spec = view.runs.get(run)
-            if spec is None or not view.quiesced:
-                continue
-            missing: set[tuple[str, int]] = {*missing_replicas(view, run)}
+        for run, spec in view.runs.items() if view.quiesced else ():
+            missing = set[tuple[str, int]](
+                missing_replicas(view, run) if run in view.map.runs else ()
+            )
             if spec.driver is not None and not is_registered(view, spec.driver):
                 missing.add(spec.driver)
             self._missing_since |= {(run, peer): previous.get((run, peer), now) for peer in missing}

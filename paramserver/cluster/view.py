@@ -13,12 +13,14 @@ from paramserver.spec.run import RunSpec, WorkerScope
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """A peer's registration in the coordinator. A ``leaving`` peer is assigned no new slices."""
+    """A peer's registration in the coordinator. See `paramserver.coordination.members.MemberInfo`."""
 
     member: Member
     roles: tuple[str, ...]
     leaving: bool = False
     scope: WorkerScope = field(default_factory=WorkerScope)
+    declined: tuple[tuple[str, int], ...] = ()
+    memory: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +79,16 @@ class LeaderView:
 
     @property
     def queued_runs(self) -> list[str]:
-        """The sorted names of the submitted runs that have neither started nor ended."""
-        return sorted(self.runs.keys() - self.outcomes - self.map.runs.keys())
+        """The submitted runs that have neither started nor ended: the map's queue, then new ones."""
+        waiting = self.runs.keys() - self.outcomes - self.map.runs.keys()
+        listed = [run.name for run in self.map.queue if run.name in waiting]
+        return [*dict.fromkeys([*listed, *sorted(waiting)])]
+
+    @property
+    def has_backlog(self) -> bool:
+        """True if a run waits for memory or workers that active runs have."""
+        waiting = (run.behind_others for run in self.map.queue)
+        return any(waiting) or any(run.starved for run in self.map.runs.values())
 
 
 def available_shards(view: LeaderView) -> list[Member]:
@@ -94,7 +104,10 @@ def workers_for(view: LeaderView, spec: RunSpec) -> list[str]:
     return sorted(
         name
         for name, peer in view.present.items()
-        if "worker" in peer.roles and not peer.leaving and peer.scope.covers(spec.name, spec.task)
+        if "worker" in peer.roles
+        and not peer.leaving
+        and peer.scope.covers(spec.name, spec.task)
+        and (spec.name, spec.attempt) not in peer.declined
     )
 
 

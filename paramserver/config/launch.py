@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
-from paramserver.config.sections import FilePath, Seconds, Section, Text
+from paramserver.config.sections import FilePath, Seconds, Section, Text, parse_size
 
 EngineName = Literal["local", "ray", "spark", "slurm", "kubernetes"]
 
@@ -27,18 +26,10 @@ _RESERVED_SBATCH_OPTIONS = frozenset(
         "wrap",
     }
 )
-_SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt])(i?b?)", re.IGNORECASE)
 
 
 def _parse_memory(value: object) -> object:
-    """Convert a size such as "4G" to bytes. Units are binary, as in Slurm and Spark."""
-    if isinstance(value, str):
-        if (match := _SIZE.fullmatch(value.strip())) is not None:
-            value = int(float(match[1]) * 1024 ** ("kmgt".index(match[2].lower()) + 1))
-        elif value.isdecimal():
-            value = int(value)
-        else:
-            raise ValueError(f"{value!r} is not a size such as 512M or 4G")
+    value = parse_size(value)
     if isinstance(value, int) and value < MIN_PEER_BYTES:
         raise ValueError(f"a peer needs at least {MIN_PEER_BYTES >> 20}M; give a unit, as in 4G")
     return value

@@ -39,6 +39,7 @@ Text = Annotated[str, Field(min_length=1)]
 
 MAX_MICROBATCHES = 65536
 DEFAULT_TIMEOUT = 10.0
+_SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt])(i?b?)", re.IGNORECASE)
 _CREDENTIALS = re.compile(r"\w+:/+([^/]*:|.*[?&](sig|X-Amz-\w+|AWSAccessKeyId|X-Goog-\w+)=)")
 
 
@@ -68,6 +69,17 @@ def expand_path(path: str | Path) -> Path:
 
 def _expand(value: object) -> object:
     return expand_path(value) if isinstance(value, str) and value else value
+
+
+def parse_size(value: object) -> object:
+    """Convert a size such as "4G" to bytes. Units are binary, as in Slurm and Spark."""
+    if not isinstance(value, str):
+        return value
+    if (match := _SIZE.fullmatch(value.strip())) is not None:
+        return int(float(match[1]) * 1024 ** ("kmgt".index(match[2].lower()) + 1))
+    if value.isdecimal():
+        return int(value)
+    raise ValueError(f"{value!r} is not a size such as 512M or 4G")
 
 
 def _without_brackets(host: str) -> str:
@@ -191,6 +203,9 @@ class ClusterConfig(Section):
         min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
             by default 500 kB or more. Smaller slices spread a small model over more shards.
         min_workers: The number of workers that a run waits for before it starts.
+        max_workers: The most workers that a run gets on a standing cluster; by default no limit.
+        shard_memory: The memory that a shard offers for slices, in bytes or with a binary unit: "4G".
+            A run that would exceed it is queued. Defaults to 80 % of the machine's or container's.
         timeout: How long a request may go without progress.
         recovery_timeout: How long a run survives without workers, or while it is unreachable.
         session_timeout: How long the coordinator keeps a silent peer's session. Defaults to 4, or to
@@ -223,6 +238,8 @@ class ClusterConfig(Section):
     replicas: PositiveInt = 2
     min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
     min_workers: PositiveInt = 1
+    max_workers: PositiveInt | None = None
+    shard_memory: Annotated[PositiveInt, BeforeValidator(parse_size)] | None = None
     timeout: Seconds = DEFAULT_TIMEOUT
     recovery_timeout: Seconds = 60.0
     session_timeout: Seconds = SESSION_TIMEOUT
@@ -251,6 +268,10 @@ class ClusterConfig(Section):
             self.__dict__["shards"] = 1
         if self.workers is None and self.shards is not None:
             raise field_error("shards", "requires cluster.workers: set both")
+        if self.max_workers is not None and self.max_workers < self.min_workers:
+            raise field_error(
+                "max_workers", f"must be at least cluster.min_workers ({self.min_workers})"
+            )
         if self.timeout < MIN_TIMEOUT:
             raise field_error("timeout", f"must be at least {MIN_TIMEOUT}, not {self.timeout:g}")
         if self.session_timeout > self.timeout:

@@ -57,6 +57,8 @@ class MemberInfo:
         leaving: True while the peer drains: it hands off its slices and is assigned no new ones.
         task: The kind of task that a worker computes; see `WorkerScope`.
         run: The only run that a worker computes for, if it is pinned to one.
+        declined: The (name, attempt) of the active runs that a worker failed at or was banned from.
+        memory: The bytes that a shard offers for slices; None for no limit.
     """
 
     name: str
@@ -69,6 +71,8 @@ class MemberInfo:
     leaving: bool = False
     task: str = RECIPE_TASK
     run: str | None = None
+    declined: tuple[tuple[str, int], ...] = ()
+    memory: int | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "roles", tuple(self.roles))
@@ -85,7 +89,7 @@ class MemberInfo:
 
     def dump(self) -> dict[str, object]:
         """Return the fields as a JSON-serializable dict."""
-        return {**asdict(self), "roles": list(self.roles)}
+        return {**asdict(self), "roles": list(self.roles), "declined": [*map(list, self.declined)]}
 
     @classmethod
     def read(cls, reader: NodeReader, data: bytes, stat: Stat) -> MemberInfo:
@@ -120,6 +124,8 @@ class _MemberSchema(BaseModel):
     leaving: bool = False
     task: str = RECIPE_TASK
     run: str | None = None
+    declined: tuple[tuple[str, int], ...] = ()
+    memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +185,7 @@ class Members:
         if self._own_info is not None:
             self._own_info = info  # or a concurrent refresh would revert the update
         await self._create_znode(info)
-        self._own_info = info
+        self._own_info = self._own_info or info  # a later update may have begun meanwhile
         self._watches.invalidate()
         self.changes.notify()
 

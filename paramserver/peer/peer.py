@@ -36,6 +36,7 @@ from paramserver.coordination.store.service import StoreService
 from paramserver.errors import NotReady
 from paramserver.peer.drain import Drain
 from paramserver.peer.joining import WILDCARDS, announced_address, register, verify_membership
+from paramserver.peer.memory_limit import default_shard_memory
 from paramserver.peer.open_files import raise_open_file_limit
 from paramserver.peer.requests import RequestRouter
 from paramserver.peer.role import Role
@@ -342,6 +343,7 @@ class Peer:
         members = self.coordinator.members
         await verify_membership(self.me, members, self.pool, timeout=self._timeout)
         scope = self._role.scope if self._role is not None else WorkerScope(task="")
+        memory = self.config.cluster.shard_memory or default_shard_memory()
         info = MemberInfo(
             name=self.me.name,
             incarnation=self.me.incarnation,
@@ -352,6 +354,7 @@ class Peer:
             driver=not self._candidate,
             task=scope.task,
             run=scope.run,
+            memory=memory if self._shard is not None else None,
         )
         await register(info, members)
 

@@ -45,7 +45,7 @@ class RoleHost(Protocol):
 
     @property
     def runs(self) -> SchedulerHost:
-        """Locates the active run and its scheduler."""
+        """Locates the active runs and their schedulers."""
 
 
 class Role(Protocol):

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from paramserver.base.identity import PeerId
+from paramserver.cluster.listing import list_active, list_queued
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator
@@ -85,6 +86,8 @@ class PeerStatus:
         """Return the status document."""
         cluster_map = self._view.map
         run_document = self.driver_document or self._runs.document
+        members = self.coordinator.members.current if self.coordinator is not None else {}
+        between_runs = self.driver_document is None and not cluster_map.runs
         return {
             "version": VERSION,
             "time": time.time(),
@@ -103,7 +106,9 @@ class PeerStatus:
             "members": self.coordinator.members_document() if self.coordinator is not None else {},
             "map": {"revision": cluster_map.revision, "tables": self._tables(cluster_map)},
             "run": run_document(),
-            "last_run": self._runs.last_document() if self.driver_document is None else None,
+            "last_run": self._runs.last_document() if between_runs else None,
+            "runs": list_active(cluster_map, members.values()),
+            "queue": list_queued(cluster_map),
         }
 
     def _coordinator_document(self) -> dict[str, object] | None:

@@ -61,9 +61,10 @@ async def watch_coordinator(peer: Peer) -> None:
         if peer.coordinator.state == "connected":
             since, finished = now, False
         elif now - since > timeout:
-            state, was_finished = await peer.runs.fetch_summary(), finished
-            finished = state is None or state["phase"] == "finished"
-            if finished and (was_finished or (state is None and not peer.view.map.runs)):
+            states = await asyncio.gather(*map(peer.runs.fetch_summary, peer.view.map.runs))
+            was_finished = finished
+            finished = all(state is None or state["phase"] == "finished" for state in states)
+            if finished and (was_finished or not peer.view.map.runs):
                 raise TryAgain(
                     f"the coordinator at {peer.join} was unreachable for {timeout:g} s and no run "
                     "is active: restart the peer that hosts it, then this peer"

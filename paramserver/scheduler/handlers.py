@@ -106,6 +106,8 @@ def _dispatch(
             if event.transferring and peer in run.workers.active:
                 run.workers.active[peer].transferred_at = now
         case Tick():
+            if event.starved:
+                run.workers.empty_since = now
             _tick(run, now)
         case RequestExpired():
             peer = PeerId(event.worker, event.incarnation)

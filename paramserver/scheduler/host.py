@@ -24,7 +24,7 @@ from paramserver.errors import ParamserverError, StoreError, UnknownTable, Unsup
 from paramserver.scheduler.replicated.replica import RunReplica
 from paramserver.scheduler.report import RunSummary
 from paramserver.scheduler.serving.service import SchedulerService
-from paramserver.spec.run import RunSpec, WorkerScope
+from paramserver.spec.run import RunSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler, HandlerResult, Request
 from paramserver.wire.messages.scheduler import WatchRun
@@ -106,9 +106,10 @@ class SchedulerHost:
         The map must already be in the view.
         """
         removed = removed_members(self._map, cluster_map)
+        for run in self._map.runs.values():
+            if not cluster_map.has_run(run.name, run.attempt):
+                self._last = _remote_status(self._map, run)
         self._map = cluster_map
-        if (shown := cluster_map.default_run) is not None and not self.is_primary(shown.name):
-            self._last = self._remote_status()
         for name, hosted in list(self._hosted.items()):
             position, replica = self._position(name), hosted.replica
             deposed = replica is not None and replica.is_primary and not self.is_primary(name)
@@ -243,26 +244,6 @@ class SchedulerHost:
             return spec if spec is not None and spec.attempt == run.attempt else None
         return None
 
-    async def next_run(self, scope: WorkerScope, other_than: tuple[str, int] | None) -> RunEntry:
-        """Wait for an active run in ``scope`` whose (name, attempt) differs from `other_than`."""
-
-        def new_runs() -> list[RunEntry]:
-            runs = [run for run in self._view.map.runs.values() if scope.covers(run.name, run.task)]
-            return [run for run in runs if (run.name, run.attempt) != other_than]
-
-        while not (runs := new_runs()):
-            await self._view.changes.until(lambda: bool(new_runs()), self._timeout)
-        return runs[0]
-
-    async def wait_for_end(self, name: str, attempt: int) -> None:
-        """Wait until this attempt of the run is no longer in the cluster map."""
-
-        def gone() -> bool:
-            return not self._view.map.has_run(name, attempt)
-
-        while not await self._view.changes.until(gone, self._timeout):
-            pass
-
     def address(self, name: str) -> str:
         """Return the address of a run's scheduler.
 
@@ -274,41 +255,41 @@ class SchedulerHost:
             raise UnknownTable(f"the cluster has no run {name!r} now")
         return scheduler.address
 
-    async def fetch_summary(self) -> dict[str, object] | None:
-        """Fetch the default run's `RunSummary` from its scheduler.
+    async def fetch_summary(self, run: str) -> dict[str, object] | None:
+        """Fetch a run's `RunSummary` from its scheduler.
 
         Returns:
-            The summary as a dict, or None if there is no run or no valid reply.
+            The summary as a dict, or None if the run is not active or there is no valid reply.
         """
-        run = self._view.map.default_run
-        if run is None:
-            return None
         try:
             reply = await self._pool.request(
-                self.address(run.name), WatchRun(run=run.name, after=-1), timeout=PROBE_TIMEOUT
+                self.address(run), WatchRun(run=run, after=-1), timeout=PROBE_TIMEOUT
             )
             return parse_strict(RunSummary, reply.state).model_dump()
         except ParamserverError as error:
-            log.debug("cannot fetch the status of run %s: %s", run.name, error)
+            log.debug("cannot fetch the status of run %s: %s", run, error)
             return None
 
-    def document(self) -> Mapping[str, object] | None:
-        """Return the default run's status if this peer serves it, else its name and its scheduler's.
+    def document(self, name: str | None = None) -> Mapping[str, object] | None:
+        """Return a run's status if this peer serves it, else its name and its scheduler's.
 
-        Returns None if the cluster has no run.
+        Args:
+            name: The run; by default one that this peer serves, or else the map's default run.
+
+        Returns:
+            The status, or None if no such run is active.
         """
-        run = self._view.map.default_run
-        hosted = self._hosted.get(run.name) if run is not None else None
-        if hosted is not None and hosted.service is not None:
-            return hosted.service.describe()
-        return self._remote_status()
+        for served, hosted in self._hosted.items():
+            if hosted.service is not None and name in (None, served):
+                return hosted.service.describe()
+        cluster_map = self._view.map
+        run = cluster_map.default_run if name is None else cluster_map.runs.get(name)
+        return _remote_status(cluster_map, run) if run is not None else None
 
     def last_document(self) -> Mapping[str, object] | None:
-        """Return the final `document` of the previous run, or None while a run is active."""
-        return None if self._view.map.runs else self._last
+        """Return the final `document` of the run that ended last, if any."""
+        return self._last
 
-    def _remote_status(self) -> dict[str, object] | None:
-        cluster_map = self._view.map
-        if (run := cluster_map.default_run) is None:
-            return None
-        return {"run": run.name, "at": cluster_map.members[run.chain[0]].name}
+
+def _remote_status(cluster_map: ClusterMap, run: RunEntry) -> dict[str, object]:
+    return {"run": run.name, "at": cluster_map.members[run.chain[0]].name}

@@ -148,6 +148,7 @@ class RunSpec(FrozenModel):
         data_fingerprint: A hash of the data set, to check that all workers loaded the same data.
         workers: The number of workers that could compute for the run when it was submitted.
         min_workers: The number of workers required to start.
+        max_workers: The most workers that the run gets; None for no limit.
         min_shards: The number of shards required to start.
         timeout: ``cluster.timeout``, in seconds.
         recovery_timeout: ``cluster.recovery_timeout``, in seconds.
@@ -178,12 +179,19 @@ class RunSpec(FrozenModel):
     data_fingerprint: str = ""
     workers: Count = 1
     min_workers: Count = 1
+    max_workers: Count | None = None
     min_shards: Count = 1
     timeout: Annotated[float, Field(ge=MIN_TIMEOUT)] = 10.0
     recovery_timeout: Annotated[float, Field(gt=0)] = 60.0
     driver: tuple[str, int] | None = None
     resumed: bool = False
     recipe: dict[str, object] = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def _check_worker_limits(self) -> Self:
+        if self.max_workers is not None and self.max_workers < self.min_workers:
+            raise ValueError(f"max_workers must be at least min_workers ({self.min_workers})")
+        return self
 
     @model_validator(mode="after")
     def _check_step_limit(self) -> Self:

@@ -27,7 +27,8 @@ any other key being missing or null.
 - ``coordinator``: ``kind state leader`` (a peer's name) ``term is_leader``, and ``faults``, the
   errors of invalid documents in the coordinator, by path.
 - ``members``: by name, ``incarnation roles address device driver``; ``status``, the host:port
-  of the member's status server; and a worker's ``task`` and the only ``run`` it works for, or null.
+  of the member's status server; and a worker's ``task`` and the only ``run`` it works for, or null,
+  and the runs that it ``declined``; a shard's ``memory`` for slices, in bytes.
 - ``map``: the cluster map's ``revision``, and ``tables`` by name: ``size`` in float32 values,
   ``slices``, ``replicas`` (the minimum over slices), ``target_replicas``, and ``local_slices``,
   the number for which this peer is the primary. If it has any, also ``step applied duplicate
@@ -36,6 +37,9 @@ any other key being missing or null.
   `paramserver.wire.messages.run_document.RunDocument`; other peers have only ``run`` (the name)
   and ``at`` (the scheduler's peer). The driver adds ``output``, the run directory, and has only
   ``waits_for`` until the run starts.
+- ``runs``: the active runs, the oldest first, each a `paramserver.cluster.listing.ListedRun`. If there
+  are several, ``run`` is one that this peer drives or serves, or else the first by name.
+- ``queue``: the runs that wait to start, in order: ``name``, and what each ``waits_for``.
 - ``last_run``: between runs, the final ``run`` of the previous one, plus ``ended`` in Unix seconds.
 
 The size of a run's document is bounded. Each curve has at most 128 points, each a mean over its

@@ -41,7 +41,7 @@ async def test_waits_for_the_active_run_to_finish(
 ) -> None:
     phases = ["train", None, "validate", last, last]
 
-    async def fetch_summary() -> dict[str, str] | None:
+    async def fetch_summary(run: str) -> dict[str, str] | None:
         phase = phases.pop(0)
         return {"phase": phase} if phase is not None else None
 

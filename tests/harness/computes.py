@@ -18,7 +18,7 @@ from paramserver.training.worker.role import WorkerRole
 
 
 def worker_role(
-    device: str = "numpy", wrap: Callable[[Compute], Compute] | None = None
+    device: str = "numpy", wrap: Callable[[Compute], Compute] | None = None, **scope: Any
 ) -> WorkerRole:
     """Return a worker for the built-in models; ``wrap`` replaces the `Compute` of each run."""
 
@@ -29,7 +29,7 @@ def worker_role(
             compute, fingerprint = super().build(spec, report, blobs)
             return (wrap(compute) if wrap else compute), fingerprint
 
-    return WorkerRole(Backend(DeviceConfig(select=device, tune=False)))
+    return WorkerRole(Backend(DeviceConfig(select=device, tune=False)), **scope)
 
 
 class StartTogether:

@@ -27,7 +27,12 @@ from paramserver.wire.registry import message
 
 @message(176)
 class Tick:
-    """Periodic timer event that triggers timeout checks for workers and the driver."""
+    """Periodic timer event that triggers timeout checks for workers and the driver.
+
+    While ``starved``, other runs have all the workers, and the run waits for one without a timeout.
+    """
+
+    starved: bool = False
 
 
 @message(177)

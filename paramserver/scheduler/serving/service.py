@@ -19,7 +19,7 @@ from paramserver.base.timing import (
     PROBE_INTERVAL,
 )
 from paramserver.base.waiting import Notifier
-from paramserver.cluster.map import Member
+from paramserver.cluster.map import STARVED, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
 from paramserver.scheduler.commands.events import (
@@ -144,6 +144,7 @@ class SchedulerService:
         self._snapshots = Notifier()
         self._evictions = Evictions(replicated, pool, view, self.handle, self._tick_interval)
         self._pool = pool
+        self._view = view
         self._max_wait = LONG_POLL_FRACTION * spec.timeout
         self._watched: set[tuple[Requester, PeerId]] = set()
         self._driver_deadline = self._active_clock.read(clock()) + spec.recovery_timeout
@@ -310,14 +311,23 @@ class SchedulerService:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._evictions.run())
                 while True:
-                    self.handle(Tick())
+                    self.handle(Tick(self._starved))
                     await asyncio.sleep(self._tick_interval)
         finally:
             self._watched.clear()
 
     def describe(self) -> RunDocument:
         """Return the run's status document."""
-        return describe(self.run, self._replicated.time(self._now()))
+        document = describe(self.run, self._replicated.time(self._now()))
+        if self._starved and document["waits_for"] is not None:
+            document["waits_for"] = STARVED
+        return document
+
+    @property
+    def _starved(self) -> bool:
+        """True if the leader has allotted all of the run's possible workers to other runs."""
+        entry = self._view.map.runs.get(self.spec.name)
+        return entry is not None and entry.starved
 
     def _check_worker(self, request: Request[Report | Heartbeat | RequestPull | Leave]) -> None:
         """Reject a request from a worker that is on another attempt of the run."""

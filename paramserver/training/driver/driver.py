@@ -14,6 +14,8 @@ from paramserver.base.waiting import root_cause
 from paramserver.base.wording import echo, pluralize
 from paramserver.blobs.server import BlobServer
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE
+from paramserver.cluster.admission import MAX_QUEUED_RUNS
+from paramserver.cluster.map import STARVED
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import (
     InvalidDocument,
@@ -82,7 +84,7 @@ class Driver:
         self._device_kinds = frozenset(kinds if spec.table.consistency == "bsp" else ())
         self._stop_reason: str | None = None
         self._stop_timeout: asyncio.Timeout | None = None
-        self._queued_behind: str | None = None
+        self._announced_wait: str | None = None
         self._unreachable = self._warned_unreachable = self._warned_idle = False
         self._solver: RunSolver | None = None
         self._solving: asyncio.Task[None] | None = None
@@ -97,6 +99,7 @@ class Driver:
             workers=last.workers,
             microbatches=last.table.microbatches,
             min_workers=last.min_workers,
+            max_workers=last.max_workers,
             min_shards=last.min_shards,
         )
         spec = spec.model_copy(update={"attempt": max(spec.attempt, last.attempt + 1)})
@@ -117,15 +120,30 @@ class Driver:
         self._stop_reason = reason
         self._arm_stop_timeout()
 
-    def _run_ahead(self) -> str | None:
-        """Return the name of an active run behind which this run is queued, if any."""
-        active = self._peer.view.map.runs
-        return None if self._spec.name in active else min(active, default=None)
+    def _behind_others(self) -> str | None:
+        """Describe what this run waits for, if it only waits because of other runs."""
+        cluster_map, name = self._peer.view.map, self._spec.name
+        if name in cluster_map.runs:
+            return STARVED if cluster_map.runs[name].starved else None
+        if (queued := cluster_map.queued(name)) is not None:
+            return queued.waits_for if queued.behind_others else None
+        full = len(cluster_map.queue) >= MAX_QUEUED_RUNS and not self.started
+        return "a place in the queue" if full else None
+
+    def _announce_wait(self) -> None:
+        """Tell the user each new reason for which this run waits for other runs."""
+        reason, last = self._behind_others(), self._announced_wait
+        self._announced_wait = reason
+        if reason not in (None, last):
+            state = "paused" if reason == STARVED else "queued"
+            echo(f"run {self._spec.name} is {state}: waiting for {reason}")
 
     def waits_for(self) -> str | None:
         """Describe what the run is waiting for; return None if it is in progress."""
-        if (ahead := self._run_ahead()) is not None:
-            return f"run {ahead} to end"
+        if (queued := self._peer.view.map.queued(self._spec.name)) is not None:
+            return queued.waits_for
+        if (reason := self._behind_others()) is not None:
+            return reason
         if self._unreachable:
             return "an unreachable peer"
         if self.started:
@@ -296,6 +314,7 @@ class Driver:
         while True:
             if self._poll_peers():
                 failing_since = None
+            self._announce_wait()
             try:
                 address = self._peer.runs.address(name)
                 if self._stop_reason is not None and not stop_sent:
@@ -369,11 +388,14 @@ class Driver:
         """Submit the run again if the coordinator has lost all its data.
 
         A wiped coordinator has lost the cluster map too. If only the run's configuration is gone,
-        someone withdrew the run on purpose.
+        someone withdrew the run on purpose, unless it was never placed: the leader restores the
+        map without waiting for queued runs, and withdraws those whose driver was unreachable.
         """
         coordinator, view, spec = self._peer.coordinator, self._peer.view, self._spec
         placed = view.map.has_run(spec.name, spec.attempt)
-        if not view.lost or (self.started and not placed) or coordinator.state != "connected":
+        dropped = not self.started and not placed and view.map.queued(spec.name) is None
+        wiped = view.lost and (placed or not self.started)
+        if not (wiped or dropped) or coordinator.state != "connected":
             return
         try:
             if await coordinator.records.get_config(spec.name) is None:
@@ -431,10 +453,7 @@ class Driver:
         """
         spec, now = self._spec, self._clock.read(self._loop.time())
         since = since if since is not None else now
-        if (ahead := self._run_ahead()) is not None:
-            if self._queued_behind != ahead:
-                self._queued_behind = ahead
-                echo(f"the cluster is training run {ahead}: this run starts when that one ends")
+        if self._behind_others() not in (None, STARVED):
             return now
         self._unreachable |= self.started
         elapsed = now - since

@@ -27,7 +27,7 @@ T = TypeVar("T", bound=Task, covariant=True)
 MUTABLE_ON_RESUME = (
     *("staleness", "local_optimizer", "pull_every", "epochs", "untrained_loss", "early_stopping"),
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
-    *("elastic_microbatches", "max_steps"),
+    *("elastic_microbatches", "max_steps", "max_workers"),
 )
 """Fields of `RunSpec` that a resumed run takes from its task instead of from its checkpoint."""
 
@@ -89,7 +89,13 @@ class Plan(Generic[T]):
     url: str | None = None
 
     def spec(
-        self, *, workers: int, min_workers: int, min_shards: int, microbatches: int | None = None
+        self,
+        *,
+        workers: int,
+        min_workers: int,
+        min_shards: int,
+        max_workers: int | None = None,
+        microbatches: int | None = None,
     ) -> RunSpec:
         """Return the specification to submit to the cluster.
 
@@ -99,13 +105,16 @@ class Plan(Generic[T]):
             workers: Number of workers available now.
             min_workers: Number of workers to wait for before starting.
             min_shards: Number of shards to wait for before starting.
+            max_workers: Largest number of workers to use; None for no limit.
             microbatches: Microbatches per step of an earlier attempt, if there was one.
         """
         if self.resume is not None:
             microbatches = self.resume.checkpoint.spec.table.microbatches
         peers = {"workers": workers, "min_workers": min_workers, "min_shards": min_shards}
         spec = self.task.spec(self.run, workers, microbatches)
-        spec = spec.model_copy(update={**peers, "resumed": self.weights is not None})
+        spec = spec.model_copy(
+            update={**peers, "max_workers": max_workers, "resumed": self.weights is not None}
+        )
         if self.resume is None:
             return spec
         old = self.resume.checkpoint.spec

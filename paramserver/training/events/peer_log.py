@@ -1,4 +1,4 @@
-"""A peer's operator log: membership changes, coordinator outages, and the current run's events."""
+"""A peer's operator log: membership changes, coordinator outages, and the events of its runs."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import cast
 
 from paramserver.base.clock import Clock
@@ -33,23 +34,35 @@ async def log_cluster_events(peer: Peer) -> None:
     """Log membership, coordinator and run events as `peer` observes them, until cancelled."""
     coordinator, runs, view = peer.coordinator, peer.runs, peer.view
     membership = MembershipLog(peer.me.name, coordinator.host, peer.config.cluster.session_timeout)
-    run_log = RunLog(log.info)
+    run_logs: dict[str, RunLog] = {}
     loop, next_poll, cluster_map = asyncio.get_running_loop(), 0.0, view.map
 
     def map_changed() -> bool:
         return view.map is not cluster_map
 
+    def write(run: str, line: str) -> None:
+        ambiguous = len(run_logs) > 1 and not line.startswith(f"run {run} ")
+        log.info("%s", f"run {run}: {line}" if ambiguous else line)
+
     while True:
         cluster_map = view.map
-        run, document = cluster_map.default_run, runs.document() or runs.last_document()
-        if run is not None and not runs.is_primary(run.name) and loop.time() >= next_poll:
-            document = await runs.fetch_summary() or document
+        documents = {name: runs.document(name) for name in cluster_map.runs}
+        remote = [name for name in documents if not runs.is_primary(name)]
+        if remote and loop.time() >= next_poll:
+            summaries = await asyncio.gather(*map(runs.fetch_summary, remote))
+            documents |= {name: one for name, one in zip(remote, summaries, strict=True) if one}
             peers = len(coordinator.members.current)
             next_poll = loop.time() + max(EPOCH_LOG_INTERVAL, peers / MAX_POLL_RATE)
         connected = coordinator.state == "connected"
         for line in membership.update(coordinator.members.current, connected, loop.time()):
             log.info("%s", line)
-        run_log.update((run.name, run.attempt) if run is not None else None, document)
+        for name in [name for name in run_logs if name not in documents]:
+            run_logs[name].update(None, runs.last_document())
+            del run_logs[name]
+        for name, document in documents.items():
+            if name not in run_logs:
+                run_logs[name] = RunLog(partial(write, name))
+            run_logs[name].update((name, cluster_map.runs[name].attempt), document)
         await view.changes.until(map_changed, POLL_INTERVAL)  # a run may be shorter than one poll
 
 
@@ -104,7 +117,7 @@ class MembershipLog:
 
 
 class RunLog:
-    """Writes the start, the events and the outcome of each run in the cluster.
+    """Writes the start, the events and the outcome of each attempt of a run.
 
     Args:
         write: Called with each line.

@@ -8,7 +8,7 @@ import os
 from collections.abc import AsyncIterator, Callable, Collection
 
 from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
-from paramserver.base.wording import echo, pluralize
+from paramserver.base.wording import describe_shortfall, echo
 from paramserver.config.sections import PeerConfig
 from paramserver.coordination.coordinator import MemberInfo
 from paramserver.errors import ParamserverError
@@ -119,13 +119,6 @@ def missing_peers(
     Returns:
         A text such as "2 workers, has 1", or None if there are enough of both.
     """
-    present = {
-        "worker": sum(member.serves(run, task) for member in members),
-        "shard": sum("shard" in member.roles and not member.leaving for member in members),
-    }
-    missing = [
-        f"{pluralize(required, role)}, has {present[role]}"
-        for role, required in (("worker", workers), ("shard", shards))
-        if present[role] < required
-    ]
-    return "; ".join(missing) or None
+    has_workers = sum(member.serves(run, task) for member in members)
+    has_shards = sum("shard" in member.roles and not member.leaving for member in members)
+    return describe_shortfall({"worker": (workers, has_workers), "shard": (shards, has_shards)})

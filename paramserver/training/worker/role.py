@@ -1,4 +1,4 @@
-"""The worker role of a peer: open the device, then join each run that the cluster starts."""
+"""The worker role of a peer: open the device, then work for the run that it is allotted to."""
 
 from __future__ import annotations
 
@@ -6,21 +6,23 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import POLL_INTERVAL
 from paramserver.base.waiting import Notifier, cancel_and_wait
 from paramserver.blobs.client import BlobClient
 from paramserver.client.table import TableClient
-from paramserver.errors import Banned, ParamserverError, TryAgain
+from paramserver.cluster.map import RunEntry
+from paramserver.errors import Banned, ParamserverError, StoreError, TryAgain
 from paramserver.peer.role import RoleHost
 from paramserver.spec.run import RECIPE_TASK, RunSpec, WorkerScope
 from paramserver.training.task import Backend, Compute
 from paramserver.training.worker.loop import RunWorker
 from paramserver.training.worker.reporter import Reporter
-from paramserver_kernels.errors import KernelError
+from paramserver_kernels.errors import DeviceError, KernelError
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +35,27 @@ compiler takes longer, and the run should know that a worker is on its way.
 MAX_BACKOFF_EXPONENT = 15
 
 
+@dataclass(slots=True)
+class _Participation:
+    """What a worker remembers about an attempt of a run, to which it may be allotted repeatedly.
+
+    Attributes:
+        incarnation: The last one under which it joined. The run never accepts that one again.
+        over: True once the run has finished, or this worker has declined it.
+        declined: True if this worker failed at the run or was banned from it.
+    """
+
+    incarnation: int | None = None
+    over: bool = False
+    declined: bool = False
+
+    def next_identity(self, peer: PeerId) -> PeerId:
+        """Return the identity under which to join the run: first the peer's own, then later ones."""
+        last = self.incarnation
+        self.incarnation = peer.incarnation if last is None else max(time.time_ns(), last + 1)
+        return PeerId(peer.name, self.incarnation)
+
+
 class WorkerRole:
     """Trains on the cluster's runs, one at a time; implements `paramserver.peer.role.Role`.
 
@@ -40,11 +63,20 @@ class WorkerRole:
         backend: The device and the kind of model that this worker computes with.
         task: The `RunSpec.task` of the runs that ``backend`` can compute for.
         run: The name of the only run to work for; None for any run of that task.
+        exit_on_failure: True if a launcher replaces this worker when a run bans it or a computation
+            raises an exception. Otherwise it stays for other runs, unless it is pinned to ``run``.
     """
 
     name = "worker"
 
-    def __init__(self, backend: Backend, task: str = RECIPE_TASK, run: str | None = None) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        task: str = RECIPE_TASK,
+        run: str | None = None,
+        *,
+        exit_on_failure: bool = False,
+    ) -> None:
         self.scope = WorkerScope(task, run)
         self._backend = backend
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compute")
@@ -52,6 +84,8 @@ class WorkerRole:
         self._worker: RunWorker | None = None
         self._idle = Notifier()
         self._leaving = False
+        self._exit_on_failure = exit_on_failure or run is not None
+        self._history: dict[tuple[str, int], _Participation] = {}  # by active run and attempt
 
     @property
     def device(self) -> str:
@@ -71,11 +105,19 @@ class WorkerRole:
         Returns early if the scheduler is unreachable; other workers then repeat the step.
         """
         self._leaving = True
+        await self._finish_step(seconds)
+
+    async def _finish_step(
+        self, seconds: float, has_ended: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Let the current incarnation, if any, leave its run at the end of its step."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         if self._worker is not None:
             self._worker.leave()
-        while not await self._idle.until(lambda: self._worker is None, POLL_INTERVAL):
+        while not await self._idle.until(
+            lambda: self._worker is None or has_ended(), POLL_INTERVAL
+        ):
             if self._worker is not None and self._worker.scheduler_unreachable:
                 log.warning("leaving in the middle of a step: the scheduler is unreachable")
                 return
@@ -89,8 +131,9 @@ class WorkerRole:
         An error in a run only ends this worker's part in that run.
 
         Raises:
-            Banned: This worker was banned from a run and has no shard role to keep serving.
-            KernelError: The device could not be opened.
+            Banned: This worker was banned from a run, and has neither a shard role nor other runs
+                to stay for.
+            KernelError: The device could not be opened, or has failed.
         """
         try:
             async with asyncio.TaskGroup() as group:
@@ -99,26 +142,97 @@ class WorkerRole:
         finally:
             self._thread.shutdown(wait=False, cancel_futures=True)
 
-    async def _work_on_runs(self, peer: RoleHost) -> None:
-        done: tuple[str, int] | None = None
-        while True:
-            run = await peer.runs.next_run(self.scope, other_than=done)
-            if self._leaving:
-                return
-            if (spec := await peer.runs.spec(run)) is not None:
-                try:
-                    async with _blob_client(peer, spec) as blobs:
-                        await self._work(peer, spec, blobs)
-                except Banned as error:
-                    if "shard" not in peer.roles:
-                        raise
-                    log.error("stopped computing for this run, still serving slices: %s", error)
-                except ParamserverError as error:
-                    log.error("stopped computing for run %s: %s", run.name, error)
-            done = (run.name, run.attempt)
+    def _allotted(self, peer: RoleHost) -> RunEntry | None:
+        """Return the run that the cluster map allots this worker to, unless it is done with it."""
+        run = peer.view.map.run_for(peer.me.name, self.scope)
+        past = self._history.get((run.name, run.attempt)) if run is not None else None
+        return None if past is not None and past.over else run
 
-    async def _work(self, peer: RoleHost, spec: RunSpec, blobs: BlobClient) -> None:
-        """Work on one run until it leaves the cluster map.
+    async def _work_on_runs(self, peer: RoleHost) -> None:
+        def forget_ended_runs() -> None:
+            self._history = {k: v for k, v in self._history.items() if peer.view.map.has_run(*k)}
+
+        unsubscribe = peer.view.changes.subscribe(forget_ended_runs)
+        try:
+            while not self._leaving:
+                await self._publish_declined(peer)
+                if (run := self._allotted(peer)) is not None:
+                    await self._work_while_allotted(peer, run)
+                else:
+                    await peer.view.changes.until(lambda: bool(self._allotted(peer)), POLL_INTERVAL)
+        finally:
+            unsubscribe()
+
+    async def _publish_declined(self, peer: RoleHost) -> None:
+        """Register the runs that this worker has declined, so that the leader allots it to others."""
+        members = peer.coordinator.members
+        declined = tuple(key for key, past in self._history.items() if past.declined)
+        if members.own_info is not None and members.own_info.declined != declined:
+            with contextlib.suppress(StoreError):  # the membership task repeats the write
+                await members.register(replace(members.own_info, declined=declined))
+
+    async def _work_while_allotted(self, peer: RoleHost, run: RunEntry) -> None:
+        """Work on a run until it ends or this worker is allotted to another.
+
+        Raises:
+            Banned: See `run`.
+        """
+
+        def is_moved() -> bool:
+            allotted = peer.view.map.run_for(peer.me.name, self.scope)
+            return allotted is None or (allotted.name, allotted.attempt) != (run.name, run.attempt)
+
+        async def wait_until_moved() -> None:
+            while not await peer.view.changes.until(is_moved, POLL_INTERVAL):
+                pass
+
+        past = self._history.setdefault((run.name, run.attempt), _Participation())
+        if (spec := await peer.runs.spec(run)) is None:
+            # The run has ended, or its driver is about to submit a lost configuration again.
+            await peer.view.changes.until(is_moved, POLL_INTERVAL)
+            return
+        moved = asyncio.create_task(wait_until_moved())
+        working = asyncio.create_task(self._work(peer, spec, past, moved.done))
+        try:
+            await asyncio.wait({working, moved}, return_when=asyncio.FIRST_COMPLETED)
+            if self._worker is not None and peer.view.map.has_run(run.name, run.attempt):
+                log.info("leaving run %s after this step: another run needs a worker", run.name)
+                await self._hand_over(peer, spec)
+            if working.done():
+                working.result()
+        except ParamserverError as error:
+            past.over = past.declined = True
+            if isinstance(error, Banned) and self._exit_on_failure and "shard" not in peer.roles:
+                raise
+            log.error("stopped computing for run %s: %s", run.name, error)
+        finally:
+            for task in (working, moved):
+                await cancel_and_wait(task)
+
+    async def _hand_over(self, peer: RoleHost, spec: RunSpec) -> None:
+        """Leave a run at the end of the step, while telling the next run to wait for this worker."""
+
+        async def announce() -> None:
+            with contextlib.suppress(ParamserverError):  # joining that run deals with its errors
+                run = self._allotted(peer)
+                if run is not None and (following := await peer.runs.spec(run)) is not None:
+                    reporter = self._reporter(peer.me, peer, following, "")
+                    reporter.activity = f"finishing a step of run {spec.name}"
+                    await reporter.send_heartbeats()
+
+        def has_ended() -> bool:
+            return not peer.view.map.has_run(spec.name, spec.attempt)
+
+        announcing = asyncio.create_task(announce())
+        try:
+            await self._finish_step(spec.recovery_timeout, has_ended)
+        finally:
+            await cancel_and_wait(announcing)
+
+    async def _work(
+        self, peer: RoleHost, spec: RunSpec, past: _Participation, is_moved: Callable[[], bool]
+    ) -> None:
+        """Work on one run until it finishes or this worker has left it.
 
         A live worker that was evicted, or that lost contact with the scheduler, rejoins as a new
         incarnation. It backs off exponentially while its incarnations complete no work, as when it
@@ -127,34 +241,42 @@ class WorkerRole:
         Raises:
             Banned: It was evicted for a fault of its own.
         """
-        if (built := await self._build(peer, spec, blobs)) is None:
-            return
-        compute, fingerprint = built
-        me, failures = peer.me, 0
-        while not self._leaving:
-            reporter = self._reporter(me, peer, spec, fingerprint)
-            table = TableClient(
-                peer.pool, peer.maps, spec.table_name, spec.attempt, me, timeout=spec.timeout
-            )
-            try:
-                await self._train(
-                    peer, spec, RunWorker(spec, reporter, table, compute, self._thread, blobs)
-                )
+        async with _blob_client(peer, spec) as blobs:
+            if (built := await self._build(peer, spec, blobs)) is None:
+                past.over = past.declined = True
                 return
-            except Banned:
-                raise
-            except TryAgain as error:
-                failures = 0 if reporter.has_reported_work else failures + 1
-                exponent = min(max(failures - 1, 0), MAX_BACKOFF_EXPONENT)
-                delay = min(spec.timeout * (2**exponent - 1), spec.recovery_timeout)
-                log.warning("%s: rejoining in %g s", error, delay)
-                me = PeerId(me.name, max(time.time_ns(), me.incarnation + 1))
-                loop = asyncio.get_running_loop()
-                await loop.run_in_executor(self._thread, compute.release_buffers)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay):
-                    await peer.runs.wait_for_end(spec.name, spec.attempt)
+            compute, fingerprint = built
+            failures = 0
+            while not self._leaving and not is_moved():
+                me = past.next_identity(peer.me)
+                reporter = self._reporter(me, peer, spec, fingerprint)
+                table = TableClient(
+                    peer.pool, peer.maps, spec.table_name, spec.attempt, me, timeout=spec.timeout
+                )
+                try:
+                    status = await self._train(
+                        RunWorker(spec, reporter, table, compute, self._thread, blobs)
+                    )
+                    log.debug("run %s is over: %s", spec.name, status)
+                    past.over = status != "left"
                     return
+                except Banned:
+                    raise
+                except TryAgain as error:
+                    failures = 0 if reporter.has_reported_work else failures + 1
+                    exponent = min(max(failures - 1, 0), MAX_BACKOFF_EXPONENT)
+                    delay = min(spec.timeout * (2**exponent - 1), spec.recovery_timeout)
+                    log.warning("%s: rejoining in %g s", error, delay)
+                    loop = asyncio.get_running_loop()
+                    await loop.run_in_executor(self._thread, compute.release_buffers)
+                except Exception as error:
+                    broken = isinstance(error, DeviceError) and bool(error.reason)
+                    if isinstance(error, ParamserverError) or broken or self._exit_on_failure:
+                        raise
+                    past.over = past.declined = True
+                    await _decline(spec, reporter, error)
+                    return
+                await asyncio.sleep(delay)
 
     async def _build(
         self, peer: RoleHost, spec: RunSpec, blobs: BlobClient
@@ -172,9 +294,7 @@ class WorkerRole:
         except Exception as error:  # a run's recipe is untrusted input and must not end this peer
             if self._opening.exception() is error:
                 return None  # `run` raises it
-            traceback = None if isinstance(error, ParamserverError | KernelError) else error
-            log.error("cannot work on run %s: %s", spec.name, error, exc_info=traceback)
-            await reporter.decline(str(error) or type(error).__name__)
+            await _decline(spec, reporter, error)
             return None
         finally:
             await cancel_and_wait(heartbeats)
@@ -185,38 +305,33 @@ class WorkerRole:
 
         return Reporter(spec, me, self.device, self._backend.kind, fingerprint, peer.pool, address)
 
-    async def _train(self, peer: RoleHost, spec: RunSpec, worker: RunWorker) -> None:
-        """Run one incarnation until the run finishes or is withdrawn."""
+    async def _train(self, worker: RunWorker) -> str:
+        """Run one incarnation; return the run's final status, or "left"."""
         self._worker = worker
-        working = asyncio.create_task(worker.run())
-        withdrawn = asyncio.create_task(peer.runs.wait_for_end(spec.name, spec.attempt))
         try:
-            await asyncio.wait({working, withdrawn}, return_when=asyncio.FIRST_COMPLETED)
-            status = working.result().status if working.done() else "withdrawn"
-            log.debug("run %s is over: %s", spec.name, status)
+            return (await worker.run()).status
         finally:
-            for task in (working, withdrawn):
-                await cancel_and_wait(task)
             self._worker = None
             self._idle.notify()
 
 
+async def _decline(spec: RunSpec, reporter: Reporter, error: Exception) -> None:
+    """Log why this worker cannot work on a run, and tell its scheduler."""
+    traceback = None if isinstance(error, ParamserverError | KernelError) else error
+    log.error("cannot work on run %s: %s", spec.name, error, exc_info=traceback)
+    await reporter.decline(str(error) or type(error).__name__)
+
+
 @contextlib.asynccontextmanager
 async def _blob_client(peer: RoleHost, spec: RunSpec) -> AsyncIterator[BlobClient]:
-    """Yield the client of a run's blobs; its downloads fail as soon as the run is withdrawn."""
+    """Yield the client of a run's blobs; its downloads fail once the context is left."""
 
     def driver() -> str | None:
         member = peer.coordinator.members.current.get(spec.driver[0]) if spec.driver else None
         return member.address if member is not None else None
 
-    def abort_if_ended() -> None:
-        if not peer.view.map.has_run(spec.name, spec.attempt):
-            client.abort()
-
     client = BlobClient(spec, peer.blob_pool, driver, lambda: peer.runs.address(spec.name))
-    unsubscribe = peer.view.changes.subscribe(abort_if_ended)
     try:
         yield client
     finally:
-        unsubscribe()
         await client.close()

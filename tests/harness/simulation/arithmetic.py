@@ -12,6 +12,7 @@ weight decay, which shrinks the elements of other steps' examples unless they ar
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -36,6 +37,8 @@ from tests.harness.simulation.blobs import BlobCache
 
 INITIAL_WEIGHT = 64.0
 """The initial value of every weight."""
+DIVERGING_RUN = "diverging"
+"""The name of a run whose gradients are not finite from the middle of its first epoch."""
 OVERRIDDEN_RATE = 1000.0
 """The table's learning rate in a run whose workers send parameter groups."""
 
@@ -88,6 +91,8 @@ class Arithmetic:
         marked = out.reshape(-1, spec.examples)
         marked[:] = 0
         marked[:, start:stop] = 1
+        if spec.name == DIVERGING_RUN and start >= spec.examples // 2:
+            return StepResult(stop - start, {"loss": math.nan}, finite=False)
         if spec.table.optimizer.learning_rate == OVERRIDDEN_RATE:
             return self._with_groups(start, stop, out, info.step)
         return _result(stop - start)

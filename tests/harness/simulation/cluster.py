@@ -161,6 +161,7 @@ class Cluster:
         work: Maximum seconds per minibatch.
         replicas: Target number of replicas per slice.
         hosts: The host name of each member; by default all share one host.
+        shard_memory: ``cluster.shard_memory`` in bytes; by default more than any simulation needs.
     """
 
     def __init__(
@@ -173,11 +174,15 @@ class Cluster:
         work: float,
         replicas: int,
         hosts: Sequence[str] = (),
+        shard_memory: int | None = None,
     ) -> None:
         self.fabric = fabric
         self.work = work
         config = ClusterConfig(
-            timeout=timeout, recovery_timeout=recovery_timeout, replicas=replicas
+            timeout=timeout,
+            recovery_timeout=recovery_timeout,
+            replicas=replicas,
+            shard_memory=shard_memory or 1 << 40,
         )
         self.config = PeerConfig(cluster=config)
         self.host = Member(self, "host", shard=False, worker=False)

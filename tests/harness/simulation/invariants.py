@@ -8,6 +8,7 @@ from paramserver.base.arrays import Floats
 from paramserver.coordination.store.messages import Transact, TransactReply
 from paramserver.shard.table import ShardTable
 from paramserver.spec.run import RunSpec
+from paramserver.spec.table import RUN_TABLE_SUFFIX
 from paramserver.wire.messages.replication import ReplicateSlices
 from paramserver.wire.messages.scheduler import PullPermit, RequestPull
 from paramserver.wire.messages.shard import Pull, PullReply, PushSums, PushSumsReply
@@ -26,7 +27,7 @@ class InvariantChecker:
 
     Args:
         cluster: The simulated cluster.
-        spec: The run being trained.
+        spec: The run whose slices and permits are checked.
         expects_repair: True if the faults leave enough time to replace each lost replica.
     """
 
@@ -44,13 +45,13 @@ class InvariantChecker:
         return f"<InvariantChecker over {len(self._versions)} slices>"
 
     def _on_request(self, request: object) -> None:
-        if isinstance(request, PushSums):
+        if isinstance(request, PushSums) and request.table == self._spec.table_name:
             self._pushed_step = max(self._pushed_step, request.step)
         elif isinstance(request, ReplicateSlices) and any(
             batch.prev_index is None for batch in request.batches
         ):
             for peer in filter(None, (member.peer for member in self._cluster.members)):
-                for table in peer.store.tables.values():
+                if (table := peer.store.tables.get(self._spec.table_name)) is not None:
                     self._note_local_pushes(table)
 
     def _note_local_pushes(self, table: ShardTable) -> None:
@@ -61,6 +62,8 @@ class InvariantChecker:
 
     def on_reply(self, client: Process, process: Process, request: object, reply: object) -> None:
         """Check a reply from ``process`` to ``client``."""
+        if self._is_for_another_run(request):
+            return
         if isinstance(reply, PullReply) and isinstance(request, Pull) and reply.ready:
             self._check_versions(process, request, reply)
         elif isinstance(reply, PushSumsReply) and isinstance(request, PushSums) and reply.closed:
@@ -76,13 +79,24 @@ class InvariantChecker:
             self._next_repair_check = now + REPAIR_CHECK_INTERVAL
             self._check_scheduler_repair(now)
 
+    def _is_for_another_run(self, request: object) -> bool:
+        if isinstance(request, Pull | PushSums):
+            return (
+                request.table.endswith(RUN_TABLE_SUFFIX) and request.table != self._spec.table_name
+            )
+        return isinstance(request, RequestPull) and request.run != self._spec.name
+
     def _check_scheduler_repair(self, now: float) -> None:
         """Check that the scheduler's chain regains lost replicas, as the table's chains do."""
         peers = [m.peer for m in self._cluster.members if m.peer is not None and not m.down]
         alive = {peer.me for peer in peers}
         maps = (peer.view.map for peer in peers)
         newest = max(maps, key=lambda cluster_map: cluster_map.revision, default=None)
-        chains = [c for run in newest.runs for c in newest.chains_of_run(run)] if newest else []
+        chains = (
+            newest.chains_of_run(self._spec.name)
+            if newest and self._spec.name in newest.runs
+            else []
+        )
         replicas = [sum(member.id in alive for member in chain.members) for chain in chains[1:]]
         if not replicas or chains[0].joining or len(chains[0].members) >= min(replicas):
             self._repair_deadline = math.inf

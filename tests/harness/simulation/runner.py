@@ -22,8 +22,9 @@ from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
 from tests.harness.simulation.faults import inject
 from tests.harness.simulation.invariants import InvariantChecker, check_final_state
-from tests.harness.simulation.loop import START_TIME, InvariantViolation, SimulatedLoop
+from tests.harness.simulation.loop import START_TIME, InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.moves import Library
+from tests.harness.simulation.neighbors import allotment_errors, train_neighbor
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
 from tests.harness.simulation.trace import Trace
@@ -136,9 +137,18 @@ async def _run_scenario(
         recovery_timeout=spec.recovery_timeout,
         work=scenario.work,
         replicas=scenario.replicas,
+        shard_memory=scenario.shard_memory,
     )
-    checker = InvariantChecker(cluster, spec, expects_repair=scenario.keeps_a_replica)
-    fabric.on_reply = checker.on_reply
+    checkers = [
+        InvariantChecker(cluster, one, expects_repair=scenario.keeps_a_replica)
+        for one in (spec, *(neighbor.spec for neighbor in scenario.neighbors))
+    ]
+
+    def on_reply(client: Process, process: Process, request: object, reply: object) -> None:
+        for checker in checkers:
+            checker.on_reply(client, process, request, reply)
+
+    fabric.on_reply = on_reply
     cluster.host.start()
     peer = await cluster.host.running()
     cluster.first_map = cluster.tree.get(f"{cluster.base}/map")[0]
@@ -151,6 +161,16 @@ async def _run_scenario(
     fabric.lossy = scenario.lossy
     driver = SimulatedRun(peer, spec, directory, scenario.checkpoint_interval)
     training = loop.create_task(driver.run(), context=cluster.host.process.context.copy())
+    peer.view.changes.subscribe(
+        lambda: loop.violations.extend(allotment_errors(peer.view.map, scenario.neighbors))
+    )
+    others = [
+        loop.create_task(
+            train_neighbor(peer, neighbor, directory, keeps_a_replica=scenario.keeps_a_replica),
+            context=cluster.host.process.context.copy(),
+        )
+        for neighbor in scenario.neighbors
+    ]
     started = loop.time()
     chaos = [asyncio.create_task(inject(cluster, fault)) for fault in scenario.faults]
     controls = Controls(cluster, driver) if scenario.controlled else None
@@ -162,11 +182,15 @@ async def _run_scenario(
         library = Library(cluster, keeps_a_replica=scenario.keeps_a_replica or not crashes)
         context = cluster.host.process.context.copy()
         using = loop.create_task(library.run([*scenario.drains]), context=context)
-    done, _ = await asyncio.wait({training}, timeout=RUN_TIMEOUT)
-    if not done:
+    limit = RUN_TIMEOUT * (1 + len(others))
+    _, unfinished = await asyncio.wait({training, *others}, timeout=limit)
+    if unfinished:
         raise InvariantViolation(
-            f"the run did not finish within {RUN_TIMEOUT:g} s: {_describe_state(driver.state)}"
+            f"{[*peer.view.map.runs, *peer.view.map.queue]} did not finish within {limit:g} s: "
+            f"{_describe_state(driver.state)}"
         )
+    for other in others:
+        other.result()
     outcome = training.result()
     applied = controls.check(outcome) if controls is not None else None
     check_final_state(outcome, fault_free=scenario.is_fault_free, applied=applied)
@@ -202,6 +226,7 @@ async def _wait_for_cleanup(cluster: Cluster) -> None:
             member.document is None
             or (status := member.document.status())["map"]["tables"]
             or status["run"]
+            or status["queue"]
             for member in cluster.members
         ):
             await asyncio.sleep(0.1)

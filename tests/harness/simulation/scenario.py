@@ -7,12 +7,14 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from paramserver.base.identity import Consistency
+from paramserver.cluster.admission import table_bytes
 from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
 from tests.harness.simulation.arithmetic import OVERRIDDEN_RATE
 from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.faults import KINDS, Fault
+from tests.harness.simulation.neighbors import Neighbor, draw_neighbors
 from tests.harness.simulation.network import MAX_SLOW_LATENCY
 
 RECOVERY_TIMEOUT = 30.0
@@ -44,6 +46,8 @@ CONTROLS_EVERY = 3
 """In one of this many seeds, unless it is fault-free, an operator changes the run's settings."""
 GROUPS_EVERY = 3
 """In one of this many BSP seeds, workers send weights, unused ranges and parameter groups."""
+SHARED_EVERY = 5
+"""In one of this many seeds, several runs share the cluster."""
 MOVES_DURATION = 1.5
 """Seconds after a shard joins or starts to drain in which faults are likely to hit a move."""
 MAX_WORK = 0.3
@@ -66,6 +70,8 @@ class Scenario:
         joins: The (seconds into the run, name) of the members that start late.
         drains: The (seconds into the run, name) of the members that an operator drains.
         controlled: Whether an operator changes the learning rate and disables workers.
+        neighbors: Other runs that share the cluster with ``spec``.
+        shard_memory: Each shard's memory for slices, in bytes; None for plenty.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -79,11 +85,13 @@ class Scenario:
     joins: tuple[tuple[float, str], ...] = ()
     drains: tuple[tuple[float, str], ...] = ()
     controlled: bool = False
+    neighbors: tuple[Neighbor, ...] = ()
+    shard_memory: int | None = None
 
     @property
     def is_fault_free(self) -> bool:
-        """True if there are no faults, no message loss and no moves."""
-        return not self.faults and not self.lossy and not self.resizes
+        """True if there are no faults, no message loss, no moves and no other runs."""
+        return not (self.faults or self.lossy or self.resizes or self.neighbors)
 
     @property
     def resizes(self) -> bool:
@@ -135,6 +143,8 @@ class Scenario:
             + "".join(f"; {name} drains at {at:.2f}" for at, name in self.drains)
             + "; controlled" * self.controlled
             + "; groups" * (spec.table.optimizer.learning_rate == OVERRIDDEN_RATE)
+            + "".join(f"; {neighbor}" for neighbor in self.neighbors)
+            + f"; {self.shard_memory} bytes per shard" * bool(self.shard_memory)
         )
 
 
@@ -151,6 +161,8 @@ def generate_scenario(seed: int) -> Scenario:
         scenario = replace(scenario, spec=scenario.spec.model_copy(update={"recipe": recipe}))
     if seed % CONTROLS_EVERY == CONTROLS_EVERY - 1 and not scenario.is_fault_free:
         scenario = replace(scenario, controlled=True)
+    if seed % SHARED_EVERY == SHARED_EVERY - 1:
+        scenario = _with_neighbors(rng, scenario)
     kind, rest = seed % RUN_VARIANTS, seed // RUN_VARIANTS
     consistency = scenario.spec.table.consistency
     if kind == 0 and consistency == "bsp":
@@ -168,6 +180,26 @@ def generate_scenario(seed: int) -> Scenario:
     if kind == 1 and consistency == "asp":
         return _with_local_steps(scenario, 1 + rest % 2, 1 + rest % 5)
     return scenario
+
+
+def _with_neighbors(rng: Random, scenario: Scenario) -> Scenario:
+    """Add runs that compete for the workers, and perhaps too little memory for all of them."""
+    members = (*scenario.members, *[(False, True)] * rng.choice((0, 1, 2)))
+    workers = sum(worker for _, worker in members) - len(scenario.drains)
+    spec = scenario.spec.model_copy(update={"min_workers": 1})
+    neighbors = draw_neighbors(rng, spec, workers, scenario.work)
+    tables = [spec.table, *(neighbor.spec.table for neighbor in neighbors)]
+    scarce = rng.random() < 0.3 and not scenario.resizes
+    memory = max(table_bytes(table, scenario.replicas) for table in tables) if scarce else None
+    # An operator may not disable a run's last worker, and which one that is keeps changing.
+    return replace(
+        scenario,
+        members=members,
+        spec=spec,
+        neighbors=neighbors,
+        shard_memory=memory,
+        controlled=False,
+    )
 
 
 def _with_solver(scenario: Scenario) -> Scenario:

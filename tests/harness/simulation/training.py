@@ -27,6 +27,10 @@ from tests.harness.simulation.blobs import SimulatedData
 MAX_RESTARTS = 1000
 
 
+class NoModel(AssertionError):
+    """A run ended without saving a model."""
+
+
 class ArithmeticTask:
     """A task with a fixed specification, whose model file is the flat weight vector."""
 
@@ -147,7 +151,10 @@ class SimulatedRun:
             self._spec,
         )
         spec = plan.spec(
-            workers=given.workers, min_workers=given.min_workers, min_shards=given.min_shards
+            workers=given.workers,
+            min_workers=given.min_workers,
+            max_workers=given.max_workers,
+            min_shards=given.min_shards,
         )
         driver = Driver(plan, spec, self._peer, self._output, self._receive)
         result = Result(spec.name, "simulation")
@@ -157,5 +164,5 @@ class SimulatedRun:
         assert self._driver is not None
         assert self.state is not None
         if result.model_file is None:
-            raise AssertionError(f"the run left no model: {result.status}: {result.error}")
+            raise NoModel(f"the run left no model: {result.status}: {result.error}")
         return RunOutcome(self._driver._spec, self.state, plan.task.load(self._output / MODEL_FILE))

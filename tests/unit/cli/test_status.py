@@ -21,6 +21,10 @@ def peer(name: str, *roles: str, **more: Any) -> dict[str, Any]:
     }
 
 
+def only(run: Any) -> dict[str, Any]:
+    return {"runs": [{"state": run}] if run else [], "queue": []}
+
+
 def test_peers_and_progress_are_formatted() -> None:
     peers = [
         peer("w", "worker", device="abacus", address="lab:7000"),
@@ -33,7 +37,7 @@ def test_peers_and_progress_are_formatted() -> None:
     run = state(
         run="digits-1", total_epochs=3, stragglers={"w": "its device hangs"}, consistency="bsp"
     )
-    assert _lines({"cluster": "lab", "peers": peers, "run": run}) == [
+    assert _lines({"cluster": "lab", "peers": peers, **only(run)}) == [
         "cluster lab: 6 peers",
         "  both      a:1       shard (3 primary slices), worker (unknown device)  http://a:2/",
         "  idle      a:1       no role                                            http://a:2/",
@@ -54,7 +58,7 @@ def test_time_of_each_active_worker_is_shown() -> None:
         "gone": {"compute": 1.0, "network": 0.0, "waiting": 0.0},
     }
     run = state(run="r", time_breakdown={"workers": times})
-    assert _lines({"cluster": "lab", "peers": [peer("a")], "run": run})[3:] == [
+    assert _lines({"cluster": "lab", "peers": [peer("a")], **only(run)})[3:] == [
         "  worker-0  70 % compute  25 % network   5 % waiting",
         "  worker-1   5 % compute   5 % network  90 % waiting",
     ]
@@ -62,7 +66,7 @@ def test_time_of_each_active_worker_is_shown() -> None:
 
 def test_loopback_status_page_is_marked_as_local() -> None:
     driver = peer("a-driver", driver=True, address="127.0.0.1:7002", status="127.0.0.1:41000")
-    found = {"cluster": "lab", "peers": [driver, peer("b", address="b:7001")], "run": None}
+    found = {"cluster": "lab", "peers": [driver, peer("b", address="b:7001")], **only(None)}
     _, first, second, last = _lines(found)
     assert first.endswith("  http://127.0.0.1:41000/ (on that host only)")
     assert second.endswith("  http://a:2/")
@@ -79,12 +83,13 @@ def test_non_training_phases_are_shown() -> None:
     ]:
         run = state(run="r", phase=phase)
         assert (
-            _lines({"cluster": "lab", "peers": [peer("a")], "run": run})[-1] == f"run r: {activity}"
+            _lines({"cluster": "lab", "peers": [peer("a")], **only(run)})[-1]
+            == f"run r: {activity}"
         )
 
 
 def test_pending_run_is_shown() -> None:
-    found = {"cluster": "lab", "peers": [peer("a"), peer("host-driver", driver=True)], "run": None}
+    found = {"cluster": "lab", "peers": [peer("a"), peer("host-driver", driver=True)], **only(None)}
     assert _lines(found)[-1] == "a run is waiting to start: see http://a:2/"
     found["peers"] = [peer("a")]
     assert _lines(found)[-1] == "no run in progress"
@@ -92,7 +97,7 @@ def test_pending_run_is_shown() -> None:
 
 def test_driver_and_drained_peers_are_marked() -> None:
     peers = [peer("d", driver=True), peer("s", "shard", leaving=True)]
-    assert _lines({"cluster": "lab", "peers": peers, "run": None})[1:3] == [
+    assert _lines({"cluster": "lab", "peers": peers, **only(None)})[1:3] == [
         "  d  a:1  driver                       http://a:2/",
         "  s  a:1  shard (no slices), draining  http://a:2/",
     ]
@@ -101,8 +106,23 @@ def test_driver_and_drained_peers_are_marked() -> None:
 def test_run_without_workers_says_where_they_went_and_that_it_waits() -> None:
     evicted = {"a": "graceful shutdown", "b": "no heartbeat"}
     run = state(run="r", workers={}, evicted=evicted, left=["a"], waits_for="a worker")
-    assert _lines({"cluster": "lab", "peers": [peer("a")], "run": run})[3:] == [
+    assert _lines({"cluster": "lab", "peers": [peer("a")], **only(run)})[3:] == [
         "  a left",
         "  evicted b: no heartbeat",
         "  waiting for a worker",
+    ]
+
+
+def test_each_active_and_queued_run_is_shown() -> None:
+    runs = [
+        {"name": "r", "state": state(run="r", phase="initialize")},
+        {"name": "s", "state": None, "error": "b:1 timed out"},
+        {"name": "ended", "state": None, "error": None},
+    ]
+    queue = [{"name": "t", "waits_for": "2 workers, has 1"}, {"name": "u", "waits_for": "memory"}]
+    assert _lines({"cluster": "lab", "peers": [peer("a")], "runs": runs, "queue": queue})[2:] == [
+        "run r: initializing the weights",
+        "run s: unreachable: b:1 timed out",
+        "run t: queued (1 of 2), waiting for 2 workers, has 1",
+        "run u: queued (2 of 2), waiting for memory",
     ]

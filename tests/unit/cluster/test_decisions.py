@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.cluster.decisions import add_table, decide, drop_table
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.cluster.map import ClusterMap, Member, QueuedRun
 from paramserver.cluster.view import LeaderView, Registration
 from paramserver.errors import NotReady, Rejected, TableExists
 from paramserver.spec.run import RunSpec, WorkerScope
@@ -35,7 +35,12 @@ RUN = RunSpec(
 def test_run_starts_once_enough_members_are_registered() -> None:
     runs = {"r": RUN}
     few = LeaderView(present(a="shard worker"), ClusterMap(), runs)
-    assert decide(few).map is None
+    waiting = decide(few).map
+    assert waiting is not None
+    assert (waiting.runs, waiting.queue) == (
+        {},
+        (QueuedRun(name="r", waits_for="2 workers, has 1"),),
+    )
     enough = LeaderView(present(a="shard worker", b="worker", c="shard", d=""), ClusterMap(), runs)
     cluster_map = decide(enough).map
     assert cluster_map is not None
@@ -81,7 +86,9 @@ def test_finished_run_is_preempted_only_by_a_queued_run() -> None:
     cluster_map = ClusterMap().with_run(RUN, [member("a")])
     assert decide(LeaderView(here, cluster_map, {"r": RUN}, finished=frozenset({"r"}))).map is None
     runs = {"r": RUN, "s": RUN.model_copy(update={"name": "s"})}
-    assert decide(LeaderView(here, cluster_map, runs)).map is None
+    cluster_map = decide(LeaderView(here, cluster_map, runs)).map
+    assert cluster_map is not None
+    assert (list(cluster_map.runs), [run.name for run in cluster_map.queue]) == (["r"], ["s"])
     driven = {**runs, "r": RUN.model_copy(update={"driver": ("b", 1)})}
     assert decide(LeaderView(here, cluster_map, driven, finished=frozenset({"r"}))).map is None, (
         "b fetches the result"
@@ -246,11 +253,11 @@ def test_add_table_is_idempotent_and_rejects_conflicts() -> None:
 
 def test_table_beyond_the_map_size_limit_is_rejected() -> None:
     here, spec = present(a="shard"), TableSpec(size=3)
-    one = add_table(LeaderView(here, ClusterMap(), {}), "t", spec, 210)
+    one = add_table(LeaderView(here, ClusterMap(), {}), "t", spec, 250)
     with pytest.raises(
-        Rejected, match=r"the limit is 210; drop tables with `paramserver tables drop"
+        Rejected, match=r"the limit is 250; drop tables with `paramserver tables drop"
     ):
-        add_table(LeaderView(here, one, {}), "u", spec, 210)
+        add_table(LeaderView(here, one, {}), "u", spec, 250)
 
 
 def test_drop_table_checks_the_attempt_and_protects_the_active_run() -> None:

@@ -37,14 +37,14 @@ def host_with_reply(answer: dict[str, Any]) -> SchedulerHost:
 
 
 async def test_remote_run_document_is_read() -> None:
-    result = await host_with_reply(STATUS).fetch_summary()
+    result = await host_with_reply(STATUS).fetch_summary("r")
     assert result is not None
     assert result["events"] == STATUS["events"]
 
 
 @pytest.mark.parametrize("invalid", [{"phase": None}, {"workers": 3}, {"events": [{}]}])
 async def test_invalid_summary_returns_none(invalid: dict[str, Any]) -> None:
-    assert await host_with_reply({**STATUS, **invalid}).fetch_summary() is None
+    assert await host_with_reply({**STATUS, **invalid}).fetch_summary("r") is None
 
 
 async def test_requests_reach_the_scheduler_of_the_run_that_they_name() -> None:

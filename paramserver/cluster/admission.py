@@ -1,0 +1,162 @@
+"""Decides which submitted runs start, why the others wait, and who works for which. No I/O.
+
+Runs start in the order of their submission. A run may only overtake one that does not compete with
+it, or that could not start even if it had the cluster to itself, so none starves.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from paramserver.base.wording import describe_shortfall
+from paramserver.cluster.allocation import Demand, allocate
+from paramserver.cluster.map import ClusterMap, Member, QueuedRun
+from paramserver.cluster.view import LeaderView, available_shards, is_registered, workers_for
+from paramserver.spec.run import RunSpec
+from paramserver.spec.slicing import ITEMSIZE
+from paramserver.spec.table import TableSpec
+from paramserver_kernels.optimizer import state_count
+
+MAX_ACTIVE_RUNS = 32
+MAX_QUEUED_RUNS = 100
+"""The most runs that the map lists as queued; further ones enter the queue as it advances."""
+BSP_VERSIONS = 3
+"""Versions of a replicated BSP slice's weights: the current one, and those of the retained steps."""
+
+
+def schedule_runs(view: LeaderView) -> ClusterMap:
+    """Return the map with the next run started, or else with its queue and workers brought up to date.
+
+    Returns ``view.map`` itself if nothing changes. Every active run must be in ``view.runs``.
+    """
+    demands = {name: _demand(view, view.runs[name]) for name in view.map.runs}
+    shares = allocate(demands)
+    queue: list[QueuedRun] = []
+    reserved_by: dict[str, str] = {}  # by worker: the first queued run that waits for it
+    barrier: str | None = None  # the first queued run that waits for what all runs need
+    for name in view.queued_runs[:MAX_QUEUED_RUNS]:
+        spec = view.runs[name]
+        if (lacks := _lacks(view, spec)) is not None:
+            queue.append(QueuedRun(name=name, waits_for=lacks))
+            continue
+        demand = _demand(view, spec)
+        ahead = barrier or next(
+            (reserved_by[w] for w in demand.candidates if w in reserved_by), None
+        )
+        if ahead is not None:
+            reason = f"run {ahead}, which is ahead in the queue"
+        elif len(demands) >= MAX_ACTIVE_RUNS:
+            reason, barrier = f"one of the {MAX_ACTIVE_RUNS} active runs to end", name
+        elif memory := _missing_memory(view, placed := _place(view, view.map, spec), spec):
+            reason, barrier = f"another run to free {memory}", name
+        elif _keeps_minimums(wanted := {**demands, name: demand}, shares, new := allocate(wanted)):
+            return _with_shares(placed, wanted, new)
+        else:
+            needed = describe_shortfall(
+                {"worker": (spec.min_workers, _spare(wanted, shares, name))}
+            )
+            reason = f"{needed or 'workers'}: other runs need the rest"
+        reserved_by = dict.fromkeys(demand.candidates, name) | reserved_by
+        queue.append(QueuedRun(name=name, waits_for=reason, behind_others=True))
+    updated = _with_shares(view.map, demands, shares)
+    if updated.runs == view.map.runs and tuple(queue) == view.map.queue:
+        return view.map
+    return updated.model_copy(update={"revision": view.map.revision + 1, "queue": tuple(queue)})
+
+
+def table_bytes(spec: TableSpec, replicas: int) -> int:
+    """Estimate the memory that one replica of a whole table takes on the shards, in bytes.
+
+    It has the versions of the weights, the optimizer state, and one buffer for pushes and updates.
+    """
+    versions = BSP_VERSIONS if spec.consistency == "bsp" and replicas > 1 else 1
+    return spec.size * ITEMSIZE * (versions + state_count(spec.optimizer.name) + 1)
+
+
+def _demand(view: LeaderView, spec: RunSpec) -> Demand:
+    candidates, run = workers_for(view, spec), view.map.runs.get(spec.name)
+    held = () if run is None else candidates if run.workers is None else run.workers
+    if not view.quiesced:  # they are probably still at work, and about to register again
+        candidates = [*candidates, *(name for name in held if name not in view.present)]
+    return Demand(candidates, spec.min_workers, spec.max_workers, held)
+
+
+def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
+    """Return what a run would wait for even without any other run, or None."""
+    if spec.driver is not None and not is_registered(view, spec.driver):
+        return f"its driver {spec.driver[0]:.128}"
+    peers = {
+        "worker": (spec.min_workers, len(workers_for(view, spec))),
+        "shard": (spec.min_shards, len(available_shards(view))),
+    }
+    if (shortfall := describe_shortfall(peers)) is not None:
+        return shortfall
+    alone = view.map
+    for run in view.map.runs:
+        alone = alone.without_run(run)
+    if (memory := _missing_memory(view, _place(view, alone, spec), spec)) is not None:
+        return f"{memory}: add a shard, or raise its cluster.shard_memory"
+    return None
+
+
+def _place(view: LeaderView, cluster_map: ClusterMap, spec: RunSpec) -> ClusterMap:
+    return cluster_map.with_run(spec, available_shards(view), replicas=view.replicas)
+
+
+def _missing_memory(view: LeaderView, placed: ClusterMap, spec: RunSpec) -> str | None:
+    """Describe the first shard of a run that ``placed`` gives more than its memory, if any."""
+    total, own = Counter[Member](), Counter[Member]()
+    for name, entry in placed.tables.items():
+        for chain in placed.chains_of(name):
+            size = table_bytes(entry.spec, len(chain.members)) * chain.slices // entry.slices
+            total.update(dict.fromkeys(chain.all_members, size))
+            if name == spec.table_name:
+                own.update(dict.fromkeys(chain.all_members, size))
+    for shard, needed in own.items():
+        limit = view.present[shard.name].memory
+        if limit is not None and total[shard] > limit:
+            free = max(limit - total[shard] + needed, 0)
+            return f"memory on {shard.name} (needs {_mib(needed)}, has {_mib(free)})"
+    return None
+
+
+def _mib(size: int) -> str:
+    return f"{size / 2**20:,.1f} MiB"
+
+
+def _keeps_minimums(
+    demands: Mapping[str, Demand],
+    before: Mapping[str, tuple[str, ...]],
+    after: Mapping[str, tuple[str, ...]],
+) -> bool:
+    """Return True if a new run has its minimum, and no other run loses a worker that it needs."""
+    return all(
+        len(after[run])
+        >= min(demand.minimum, len(before[run]) if run in before else demand.minimum)
+        for run, demand in demands.items()
+    )
+
+
+def _spare(demands: Mapping[str, Demand], shares: Mapping[str, tuple[str, ...]], run: str) -> int:
+    """Count the workers that a queued run could have without breaking another's minimum."""
+    usable = set(demands[run].candidates)
+    needed = (
+        max(min(demands[other].minimum, len(share)) - len(set(share) - usable), 0)
+        for other, share in shares.items()
+    )
+    return len(usable) - sum(needed)
+
+
+def _with_shares(
+    cluster_map: ClusterMap, demands: Mapping[str, Demand], shares: Mapping[str, tuple[str, ...]]
+) -> ClusterMap:
+    """Return the map with each run's workers, at the same revision."""
+    tasks = Counter(run.task for run in cluster_map.runs.values())
+    runs = {}
+    for name, run in cluster_map.runs.items():
+        takes_all = tasks[run.task] == 1 and demands[name].maximum is None
+        starved = not shares[name] and bool(demands[name].candidates)
+        workers = None if takes_all else shares[name]
+        runs[name] = run.model_copy(update={"workers": workers, "starved": starved})
+    return cluster_map.model_copy(update={"runs": runs})
