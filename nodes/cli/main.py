@@ -29,6 +29,15 @@ COMMANDS = {
 {0} train mine.toml --workers 3
 {0} train --resume runs/NAME""",
         ),
+        "run": LazyCommand(
+            "nodes.cli.run:run",
+            "Train with a PyTorch or JAX script.",
+            """\
+{0} run --peers 4 train.py --lr 0.01
+{0} run --on slurm --peers 2:8 --gpus 1 train.py
+{0} run --resume runs/NAME train.py --lr 0.01""",
+            runs_script=True,
+        ),
         "search": LazyCommand(
             "nodes.cli.search:search",
             "Search for the best hyperparameters.",
@@ -90,7 +99,10 @@ COMMANDS = {
         "worker": LazyCommand(
             "nodes.cli.worker:worker",
             "Start a worker, which computes gradients.",
-            "{0} worker --join 127.0.0.1:7000",
+            """\
+{0} worker --join 127.0.0.1:7000
+{0} worker --run NAME train.py --lr 0.01""",
+            runs_script=True,
         ),
         "status": LazyCommand(
             "nodes.cli.status:status",

@@ -1,4 +1,4 @@
-"""The options that ``train`` and ``search`` share, and their recipe keys."""
+"""The options that ``train``, ``run`` and ``search`` share, and their recipe keys."""
 
 from __future__ import annotations
 
@@ -21,6 +21,12 @@ RecipeArgument = Annotated[
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+Output = Annotated[
+    Path | None, typer.Option(help="Output directory or URL (s3://…). Default: a new one in runs/.")
+]
+Resume = Annotated[
+    Path | None, typer.Option(help="Resume from this run or checkpoint: a directory or URL.")
+]
 Epochs = Annotated[int | None, typer.Option(help="Number of epochs.")]
 Data = Annotated[Path | None, typer.Option(help="Training data file or directory.")]
 Label = Annotated[

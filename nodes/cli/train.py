@@ -33,13 +33,8 @@ if TYPE_CHECKING:
 def train(
     recipe: options.RecipeArgument = None,
     json_: options.Json = False,
-    output: Annotated[
-        Path | None,
-        typer.Option(help="Output directory or URL (s3://…). Default: a new one in runs/."),
-    ] = None,
-    resume: Annotated[
-        Path | None, typer.Option(help="Resume from this run or checkpoint: a directory or URL.")
-    ] = None,
+    output: options.Output = None,
+    resume: options.Resume = None,
     seed: Annotated[int | None, typer.Option(help="Seed for initialization and shuffling.")] = None,
     consistency: Annotated[
         str | None,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
@@ -14,6 +15,7 @@ from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
 from paramserver.base.wording import echo
 from paramserver.cli.console import start_logging
 from paramserver.cli.options import (
+    CLUSTER_PANEL,
     Bootstrap,
     ConfigFile,
     Insecure,
@@ -42,8 +44,22 @@ if TYPE_CHECKING:
 
 
 def worker(
+    script: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="SCRIPT ARGS",
+            help="Add a copy of this script to its run, instead of a built-in worker.",
+        ),
+    ] = None,
     join: Join = None,
     zookeeper: ZooKeeper = None,
+    run: Annotated[
+        str | None,
+        typer.Option(
+            help="The run for SCRIPT; needed only if several are active.",
+            rich_help_panel=CLUSTER_PANEL,
+        ),
+    ] = None,
     roles: Annotated[
         str, typer.Option(help="worker, or shard,worker to also store weights.")
     ] = "worker",
@@ -63,6 +79,7 @@ def worker(
     lifeline: Lifeline = None,
     bootstrap: Bootstrap = None,
     launcher: Lifeline = None,
+    directory: Annotated[Path | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Start a worker, which computes gradients for a cluster until Ctrl-C or SIGTERM."""
     for pipe in (lifeline, launcher):
@@ -75,11 +92,30 @@ def worker(
         )
     flags = listener_flags(listen, secret_file, insecure, zookeeper)
     loaded = load_listener(config, set_, {**flags, "device.select": device})
-    start_logging(verbose)
+    launched = lifeline is not None or bootstrap is not None
+    if script and not launched and not os.path.isfile(script[0]):
+        raise UserError(f"{script[0]}: no such script; a cluster's address goes after --join")
+    start_logging(verbose, root=not script)
     check_join(join)
+    if script:
+        if "shard" in role_set or device is not None:
+            raise UserError(
+                "a script chooses its device, and is no shard: omit --device and --roles"
+            )
+        if join and zookeeper:
+            raise UserError("pass either --join or --zookeeper, not both")
+        if directory is not None and (directory / script[0]).is_file():
+            os.chdir(directory)  # the driver's, on a shared file system
+        from nodes.frameworks.membership import find_membership
+        from nodes.frameworks.worker import run_script
+
+        me = new_identity(name, "worker")
+        membership = find_membership(loaded.config, me, join, run, lifeline, bootstrap)
+        raise typer.Exit(run_script(membership, script[0], script[1:]))
+    if run is not None:
+        raise UserError("--run selects the run of a script: add the script and its arguments")
     secret = read_secret(loaded.config, join)
     address = loaded.config.cluster.zookeeper.address
-    launched = lifeline is not None or bootstrap is not None
     if (join and zookeeper) or not (join or address or launched):
         raise UserError(
             "specify one coordinator: --join HOST:PORT (a `paramserver serve --embedded` peer) "

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shlex
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
 
-from nodes.driver.peers import peer_config
+from nodes.driver.peers import RunSettings, peer_config
 from nodes.driver.task import RecipeTask
 from paramserver.base.identity import new_identity
 from paramserver.base.wording import echo, pluralize
@@ -27,6 +28,19 @@ from paramserver.training.result import Result
 FIRST_NOTICE_AFTER = 0.5
 NOTICE_INTERVAL = 10.0
 """Seconds between notices about missing peers."""
+
+
+@contextlib.asynccontextmanager
+async def existing_cluster(
+    settings: RunSettings, join: str | None, page: RunPage
+) -> AsyncIterator[Peer]:
+    """Join the cluster at ``join``, or else that of the configured ZooKeeper, as a driver."""
+    config = peer_config(settings)
+    peer = Peer(
+        config, new_identity(None, "driver"), read_secret(config, join), join=join, candidate=False
+    )
+    async with peer.running(), page.attach(peer):
+        yield peer
 
 
 async def train_on_cluster(
@@ -53,11 +67,7 @@ async def train_on_cluster(
         NotReady: The peers did not join within ``cluster.recovery_timeout`` seconds.
     """
     cluster = plan.task.recipe.cluster
-    config = peer_config(plan.task.recipe)
-    peer = Peer(
-        config, new_identity(None, "driver"), read_secret(config, join), join=join, candidate=False
-    )
-    async with peer.running(), page.attach(peer):
+    async with existing_cluster(plan.task.recipe, join, page) as peer:
         members = peer.coordinator.members
         page.waits_for = lambda: missing_peers(
             members.current.values(), plan.run, RECIPE_TASK, cluster.min_workers, 1
@@ -78,9 +88,8 @@ async def train_on_cluster(
         )
 
 
-def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int) -> tuple[str, str]:
-    """Describe the peers that a cluster is missing for a run, and the commands that start them."""
-    cluster = plan.task.recipe.cluster
+def join_options(cluster: ClusterConfig, join: str | None) -> list[str]:
+    """Return the options with which a peer joins the cluster at ``join``, or at its ZooKeeper."""
     address = join or cluster.zookeeper.address or ""
     options = ["--join" if join else "--zookeeper", address]
     if cluster.name != ClusterConfig().name:
@@ -89,6 +98,14 @@ def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int)
         options += ["--set", f"cluster.secret_file={cluster.secret_file}"]
     for key, path in cluster.tls:
         options += ["--set", f"cluster.tls.{key}={path}"] if path is not None else []
+    return options
+
+
+def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int) -> tuple[str, str]:
+    """Describe the peers that a cluster is missing for a run, and the commands that start them."""
+    cluster = plan.task.recipe.cluster
+    address = join or cluster.zookeeper.address or ""
+    options = join_options(cluster, join)
     lacks, commands = [], []
     if workers < cluster.min_workers:
         has = f", and has {workers}" if workers else ""

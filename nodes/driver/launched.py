@@ -7,13 +7,14 @@ import secrets
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
-from nodes.driver.peers import Launch, RunSettings, loopback_host
+from nodes.driver.peers import Launch, RunSettings, loopback_host, peer_config
 from paramserver.base.identity import new_identity
 from paramserver.config.address import is_loopback
+from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig, PeerConfig, StatusConfig
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.local_runs import register_local_run
-from paramserver.launch.supervisor import Supervisor
+from paramserver.launch.supervisor import Supervisor, Verdict
 from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver, StateListener
 from paramserver.training.driver.plan import Plan
@@ -27,12 +28,13 @@ DEFAULT_MAX_RESTARTS = 3
 """Restarts of a launched run after lost slices, unless ``train.max_restarts`` is set."""
 
 
-def driver_config(settings: RunSettings, host: str) -> PeerConfig:
+def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> PeerConfig:
     """Return the configuration of the peer that hosts the coordinator.
 
     Args:
         settings: The run's settings. On an engine, ``cluster.port`` and ``cluster.advertise`` apply.
         host: What `Launcher.connect` returned.
+        shared: Listen on ``cluster.host`` and ``cluster.port`` even if the peers are local.
     """
     cluster = settings.cluster
     own = ClusterConfig(
@@ -41,8 +43,10 @@ def driver_config(settings: RunSettings, host: str) -> PeerConfig:
         session_timeout=cluster.session_timeout,
         host=loopback_host(cluster),
     )
-    if settings.launch.on != "local":
-        if cluster.advertise is not None:  # it may be a NAT's address, which cannot be bound
+    if shared or settings.launch.on != "local":
+        if shared and (settings.launch.on == "local" or not is_loopback(cluster.host)):
+            host = cluster.host
+        elif cluster.advertise is not None:  # it may be a NAT's address, which cannot be bound
             any_address = "::" if ":" in cluster.advertise else "0.0.0.0"
             host = cluster.advertise if is_loopback(cluster.advertise) else any_address
         # Not validated, which would ask for a secret file: the run generates its secret.
@@ -56,7 +60,7 @@ def driver_config(settings: RunSettings, host: str) -> PeerConfig:
 
 @contextlib.asynccontextmanager
 async def new_cluster(
-    settings: RunSettings, run: str, host: str, page: RunPage
+    settings: RunSettings, run: str, host: str, page: RunPage, *, shared: bool = False
 ) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
     """Host the coordinator of a cluster for one run; yield its peer, and what others need to join.
 
@@ -65,9 +69,18 @@ async def new_cluster(
         run: Its name, under which this user's commands find the cluster.
         host: What `Launcher.connect` returned.
         page: The run's status page.
+        shared: Whether peers may also be started by hand. The cluster then has the configured
+            address and secret, if there are any, instead of generated ones.
     """
     secret = secrets.token_bytes(32)
-    peer = Peer(driver_config(settings, host), new_identity("launcher"), secret, candidate=False)
+    if shared and (settings.cluster.secret_file is not None or settings.cluster.insecure):
+        secret = read_secret(peer_config(settings), None)
+    peer = Peer(
+        driver_config(settings, host, shared=shared),
+        new_identity("launcher"),
+        secret,
+        candidate=False,
+    )
     async with peer.running(), page.attach(peer):
         with register_local_run(run, settings.cluster.name, peer.address, secret):
             remote = settings.launch.on != "local"
@@ -82,14 +95,24 @@ class LaunchedPeers:
         launch: The peers and their launcher.
         peer: The driver's running peer.
         bootstrap: What the peers need to join its cluster.
+        review: Judges the peers that exit; see `Supervisor`.
+        own: False if the peers are workers that join an existing cluster, and use its shards.
 
     Attributes:
         supervisor: Restarts the peers that die.
     """
 
     def __init__(
-        self, settings: RunSettings, launch: Launch, peer: Peer, bootstrap: BootstrapInfo
+        self,
+        settings: RunSettings,
+        launch: Launch,
+        peer: Peer,
+        bootstrap: BootstrapInfo,
+        review: Callable[[str], Verdict | None] | None = None,
+        *,
+        own: bool = True,
     ) -> None:
+        self._own = own
         self._settings, self._peers, self._peer = settings, launch.peers, peer
         self.supervisor = Supervisor(
             launch.launcher,
@@ -97,6 +120,7 @@ class LaunchedPeers:
             launch.peers.workers,
             bootstrap,
             recovery_timeout=settings.cluster.recovery_timeout,
+            review=review,
         )
 
     @contextlib.asynccontextmanager
@@ -121,7 +145,8 @@ class LaunchedPeers:
         """Drive a run on the running peers; see `nodes.driver.joined.train_on_cluster`."""
         cluster, supervisor = self._settings.cluster, self.supervisor
         peers, peer = self._peers, self._peer
-        least = {"min_workers": cluster.worker_count, "min_shards": cluster.shard_count}
+        min_shards = cluster.shard_count if self._own else 1
+        least = {"min_workers": cluster.worker_count, "min_shards": min_shards}
         spec = plan.spec(workers=cluster.worker_count, **least)
         if not spec.elastic_microbatches:  # leave a microbatch for each peer that may come
             spec = plan.spec(workers=len(peers.workers), **least)
@@ -131,7 +156,7 @@ class LaunchedPeers:
             members = peer.coordinator.members.current
             gone = supervisor.gone.keys() | {name for name in members if members[name].leaving}
             workers = min(max(len(peers.workers - gone), 1), cluster.worker_count)
-            shards = min(max(len(peers.shards - gone), 1), cluster.shard_count)
+            shards = min(max(len(peers.shards - gone), 1), min_shards)
             driver.require_peers(workers=workers, shards=shards)
             supervisor.needed = workers, shards
             on_driver(driver)
@@ -142,6 +167,7 @@ class LaunchedPeers:
             listener(state)
 
         restarts = self._settings.train.max_restarts
-        restarts = restarts if restarts is not None else DEFAULT_MAX_RESTARTS
+        if restarts is None:
+            restarts = DEFAULT_MAX_RESTARTS if self._own else 0
         driver = Driver(plan, spec, peer, output, on_state, supervisor.check)
         return await drive(driver, result, begin, restarts=restarts)

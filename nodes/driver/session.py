@@ -138,6 +138,7 @@ class Session(ABC, Generic[T]):
         self._launched: Launch | None = None
         self._driver: Driver | None = None
         self._page: RunPage | None = None
+        self._progress = Progress()
         self._trackers: list[Tracker] = []
         self._task: asyncio.Task[object] | None = None
         self._stop_requested = False
@@ -214,7 +215,7 @@ class Session(ABC, Generic[T]):
         from paramserver.training.events.event_log import EVENTS_FILE, EventLog
         from paramserver.training.events.run_page import RunPage
 
-        self._task = asyncio.current_task()
+        self._task, self._progress = asyncio.current_task(), progress
         page = self._page = RunPage(result)
         history = History()
         if (checkpoint := self._checkpoint) is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from queue import SimpleQueue
@@ -63,12 +63,14 @@ class ScriptBackend:
         state: "training" while the script is in its loop, "completed" once it has the final weights,
             and "left" if it has ended the loop in any other way.
         final_weights: The argument of `finish`, once `requests` has ended.
+        on_close: Called when the loop ends, before the open call fails.
     """
 
     def __init__(self, description: Description, device: str, kind: str) -> None:
         self._description, self.device, self.kind = description, device, kind
         self.state: Literal["training", "completed", "left"] = "training"
         self.final_weights: Floats | None = None
+        self.on_close: Callable[[], None] = lambda: None
         self._seed = description.seed
         self._queue: SimpleQueue[Request | Floats | BaseException] = SimpleQueue()
         self._lock = threading.Lock()
@@ -99,6 +101,7 @@ class ScriptBackend:
 
     def close(self) -> None:
         """Record that the loop has ended, and fail the open call and all later ones."""
+        self.on_close()
         with self._lock:
             self.state = "left" if self.final_weights is None else "completed"
             self.final_weights = None

@@ -19,7 +19,7 @@ from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import ClusterConfig
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, UserError
-from paramserver.spec.run import RunSpec
+from paramserver.spec.run import SCRIPT_TASK, RunSpec
 from paramserver.spec.table import TableSpec
 
 if TYPE_CHECKING:
@@ -48,14 +48,24 @@ class ScriptTask:
     Args:
         description: From the first copy of the script.
         cluster: Provides the timeouts and the slice size.
+        microbatches: Fixes the number of microbatches per step, as the script itself can.
     """
 
-    def __init__(self, description: Description, cluster: ClusterConfig) -> None:
-        self.description, self._cluster = description, cluster
+    def __init__(
+        self, description: Description, cluster: ClusterConfig, microbatches: int | None = None
+    ) -> None:
+        self.description, self._cluster, self._microbatches = description, cluster, microbatches
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Translate the description into a run specification; see `Task.spec`."""
         script, cluster, data = self.description, self._cluster, self.description.data
+        microbatches = microbatches or self._microbatches
+        fixed = script.microbatches or self._microbatches or script.uses_batch_statistics
+        if microbatches and microbatches > data.batch_size:
+            raise UserError(
+                f"the script's batch of {data.batch_size} cannot be split into {microbatches} "
+                "microbatches: the batch size is that of a whole step, over all workers"
+            )
         if microbatches and script.microbatches not in (None, microbatches):
             raise UserError(
                 f"the script asks for {script.microbatches} microbatches, but the run has "
@@ -64,7 +74,7 @@ class ScriptTask:
         document = script.model_dump(mode="json", exclude_defaults=True)
         return RunSpec(
             name=name,
-            task="script",
+            task=SCRIPT_TASK,
             seed=script.seed,
             table=TableSpec(
                 size=script.size,
@@ -75,7 +85,7 @@ class ScriptTask:
                 min_slice_bytes=cluster.min_slice_bytes,
             ),
             batch_size=data.batch_size,
-            elastic_microbatches=script.microbatches is None and not script.uses_batch_statistics,
+            elastic_microbatches=not fixed,
             epochs=script.epochs,
             max_steps=script.max_steps,
             examples=data.examples,

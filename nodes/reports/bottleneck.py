@@ -60,6 +60,17 @@ def explain_speed(
     return f"{use}: try {', or '.join(options)}" if options else use
 
 
+def explain_script_speed(time: TimeBreakdownDocument) -> str | None:
+    """Like `explain_speed`, for a run whose script decides the batch size."""
+    if not _seconds(time["total"]):
+        return None
+    compute = shares(time["total"])["compute"]
+    advice = "a larger batch size would make that more"
+    if compute >= COMPUTE_BOUND:
+        advice = "workers on more machines or GPUs should help"
+    return f"{_percent(compute)} of the time went to the script's loop: {advice}"
+
+
 def shares(time: TimeDocument) -> TimeDocument:
     """Return each use as a fraction of the whole; all are 0 if no time has passed."""
     seconds = _seconds(time) or 1.0

@@ -24,11 +24,13 @@ class LazyCommand(NamedTuple):
         target: ``module:function`` or ``module:app``.
         summary: One-line description for the command list.
         examples: Lines appended to the command's help; ``{0}`` is the executable's name.
+        runs_script: True if everything after its first argument belongs to a script.
     """
 
     target: str
     summary: str
     examples: str = ""
+    runs_script: bool = False
 
     def load(self, name: str, program: str) -> Any:
         """Import the subcommand and return it as a Click command of the executable ``program``."""
@@ -42,7 +44,8 @@ class LazyCommand(NamedTuple):
             return typer.main.get_command(command)
         app = plain_app()
         epilog = self.examples.format(program) or None
-        app.command(name, cls=PlainCommand, epilog=epilog, context_settings=HELP_WIDTH)(command)
+        settings = {**HELP_WIDTH, "allow_interspersed_args": not self.runs_script}
+        app.command(name, cls=PlainCommand, epilog=epilog, context_settings=settings)(command)
         return typer.main.get_command(app)
 
 

@@ -160,8 +160,11 @@ def _fail(program: str, text: str, code: int) -> None:
     raise SystemExit(code)
 
 
-def start_logging(verbose: bool) -> None:
-    """Log to stderr: operator-level messages, plus debug messages if ``verbose``."""
+def start_logging(verbose: bool, *, root: bool = True) -> None:
+    """Log to stderr: operator-level messages, plus debug messages if ``verbose``.
+
+    Without ``root``, the root logger is left for a user's script to configure.
+    """
     handler = _LogWriter()
     if verbose:
         text = "%(asctime)s %(levelname)s %(name)s: %(message)s"
@@ -169,9 +172,14 @@ def start_logging(verbose: bool) -> None:
         text = "%(asctime)s %(kind)s%(message)s"
         handler.addFilter(_add_level_prefix)
     handler.setFormatter(logging.Formatter(text, "%Y-%m-%d %H:%M:%S"))
-    logging.basicConfig(level=logging.INFO if verbose else logging.WARNING, handlers=[handler])
+    if root:
+        logging.basicConfig(level=logging.INFO if verbose else logging.WARNING, handlers=[handler])
     for package in ("paramserver_kernels", "nodes", "paramserver"):
-        logging.getLogger(package).setLevel(logging.DEBUG if verbose else logging.INFO)
+        logger = logging.getLogger(package)
+        logger.setLevel(logging.DEBUG if verbose else logging.INFO)
+        if not root:
+            logger.addHandler(handler)
+            logger.propagate = False
 
 
 class _LogWriter(logging.Handler):

@@ -73,7 +73,7 @@ def run_peer(
         cluster = config.cluster.model_copy(update={"tls": TlsConfig()})
         config = config.model_copy(update={"cluster": cluster})
         if info.remote:
-            config, monitor = _listening_toward(config, info.join), watch_driver
+            config, monitor = listening_toward(config, info.join), watch_driver
     peer = Peer(
         without_zookeeper(config) if join is not None or embedded else config,
         me,
@@ -96,7 +96,7 @@ def run_peer(
     signals.reraise()
 
 
-def _listening_toward(config: PeerConfig, driver: str) -> PeerConfig:
+def listening_toward(config: PeerConfig, driver: str) -> PeerConfig:
     """Return ``config`` with the address of the interface that reaches the driver."""
     try:
         host = local_address(split_address(driver)[0])

@@ -44,6 +44,21 @@ class PeerGone(Exception):
     """A peer's address refuses connections or now belongs to another process."""
 
 
+async def has_exited(pool: ConnectionPool, name: str, address: str) -> bool:
+    """Return True if a peer's address refuses connections, or now belongs to another peer.
+
+    A dying process closes its sockets one by one, so a probe that fails otherwise is repeated.
+    """
+    for _ in range(MAX_MISSED_PROBES):
+        try:
+            return (await pool.request(address, Probe(), timeout=PROBE_INTERVAL)).name != name
+        except ParamserverError as error:
+            if isinstance(error.__cause__, ConnectionRefusedError):
+                return True
+        await asyncio.sleep(MIN_RETRY_DELAY)
+    return False
+
+
 class FailureDetector:
     """Keeps a connection to each monitored peer and, on the leader, probes it.
 

@@ -28,7 +28,7 @@ class Child:
     Linux kills it when the thread that created it exits.
 
     Args:
-        command: What to run; ``--lifeline FD`` is appended.
+        command: What to run; ``--lifeline FD`` is added.
         log: The file to which stdout and stderr are appended.
 
     Raises:
@@ -45,8 +45,8 @@ class Child:
                     [
                         sys.executable,
                         *safe_path(),
-                        *("-m", command.module, *command.arguments),
-                        *("--lifeline", str(read)),
+                        *("-m", command.module),
+                        *command.with_options("--lifeline", str(read)),
                     ],
                     stdin=subprocess.DEVNULL,
                     stdout=output,

@@ -37,6 +37,11 @@ class Command:
     cores: frozenset[int] = frozenset()
     gpus: float = 0.0
 
+    def with_options(self, *options: str) -> list[str]:
+        """Return the arguments with further options; those after ``--`` belong to a script."""
+        at = self.arguments.index("--") if "--" in self.arguments else len(self.arguments)
+        return [*self.arguments[:at], *options, *self.arguments[at:]]
+
     def encode(self) -> str:
         """Encode what another machine needs as JSON, which every version can parse."""
         return json.dumps([self.module, self.arguments, dict(self.environment)])

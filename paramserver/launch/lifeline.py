@@ -46,6 +46,12 @@ def read_bootstrap_info(fd: int) -> BootstrapInfo:
     return BootstrapInfo.decode(line, f"on file descriptor {fd}: --lifeline")
 
 
+def die_with_parent() -> None:
+    """Ask Linux to kill this process when the thread that created it exits; elsewhere do nothing."""
+    with contextlib.suppress(OSError, AttributeError):
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+
+
 def die_with_launcher(fd: int) -> None:
     """Ask the kernel to kill this process when its launcher exits, even if this process is stopped.
 
@@ -55,8 +61,7 @@ def die_with_launcher(fd: int) -> None:
     Raises:
         TryAgain: The launcher already exited, so no signal would arrive.
     """
-    with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+    die_with_parent()
     lifeline = select.poll()
     lifeline.register(fd, 0)
     if any(event & select.POLLHUP for _, event in lifeline.poll(0)):

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from typing import Literal
 
 from paramserver.base.loop import TERMINATION_SIGNALS
 from paramserver.base.waiting import cancel_and_wait
@@ -30,6 +31,9 @@ FIRST_NOTICE_AFTER = 2.0
 NOTICE_INTERVAL = 30.0
 """Seconds between notices about peers in the engine's queue."""
 
+Verdict = Literal["healthy", "crashed", "final"]
+"""About a peer that has exited: it had done useful work, it had not, or it must not be restarted."""
+
 
 class Supervisor:
     """Keeps the peers of a job running.
@@ -46,6 +50,8 @@ class Supervisor:
         report: Called with each message for the user.
         recovery_timeout: Seconds for which a new leader waits for missing replicas before it
             declares them lost. After an engine starts a replacement, the run waits that much longer.
+        review: Judges a peer that has exited, instead of its uptime; None leaves that peer to the
+            uptime. The caller then also decides whether the run can go on without ``workers``.
 
     Attributes:
         gone: The peers that will not be restarted, each with the error that ended it.
@@ -64,10 +70,12 @@ class Supervisor:
         bootstrap: BootstrapInfo,
         report: Callable[[str], None] = echo,
         recovery_timeout: float = 0.0,
+        review: Callable[[str], Verdict | None] | None = None,
     ) -> None:
         self._launcher, self._job, self._bootstrap = launcher, job, bootstrap
         self._workers = frozenset(workers)
         self._report, self._recovery_timeout = report, recovery_timeout
+        self._review = review
         self._recovering_until = -math.inf
         self.gone: dict[str, ParamserverError] = {}
         self.replaced = 0
@@ -168,7 +176,7 @@ class Supervisor:
                     self._restart(name, now)
         if now < self._recovering_until:
             self._progressed = True
-        if self._workers <= self.gone.keys():
+        if self._review is None and self._workers <= self.gone.keys():
             raise [*self.gone.values()][-1]
         self._watch_queue(statuses, now)
 
@@ -183,6 +191,11 @@ class Supervisor:
         output, code = self._save_logs(name), status.exit_code
         error = peer_error(name, status, output, str(self._job.directory / f"{name}.log"))
         local = not self._bootstrap.remote
+        verdict = self._review(name) if self._review is not None else None
+        if verdict == "final":
+            self._running_since.pop(name, None)
+            self.gone = {**self.gone, name: error}
+            return
         if not self.run_started and (local or (code and not isinstance(error, TryAgain))):
             raise error
         if local and code is not None and (code == 0 or -code in TERMINATION_SIGNALS):
@@ -191,7 +204,8 @@ class Supervisor:
         reason = failure_reason(output) if code is not None and code > 0 else None
         what = f"{name} {status.describe_exit()}" + (f" ({reason})" if reason else "")
         # A peer that cannot reach its driver takes long to fail, but has never worked.
-        if now - self._running_since.pop(name, now) >= MIN_UPTIME and code != NotReady.exit_code:
+        lasted = now - self._running_since.pop(name, now) >= MIN_UPTIME
+        if verdict == "healthy" or (verdict is None and lasted and code != NotReady.exit_code):
             self._crashes[name] = 0
         self._schedule_restart(name, what, error, now)
 

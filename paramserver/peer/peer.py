@@ -351,7 +351,7 @@ class Peer:
             address=self.address,
             status=self.status_address,
             device=self._role.device if self._role is not None else "",
-            driver=not self._candidate,
+            driver=not self._candidate and not self.roles,
             task=scope.task,
             run=scope.run,
             memory=memory if self._shard is not None else None,

@@ -32,6 +32,8 @@ Attempt = Annotated[int, Field(ge=0, le=MAX_ATTEMPTS)]
 
 RECIPE_TASK = "recipe"
 """The kind of task that ``paramserver train`` submits and ``paramserver worker`` computes."""
+SCRIPT_TASK = "script"
+"""The kind of task that ``paramserver run`` submits, and that only copies of its script compute."""
 TaskKind = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_-]{0,39}$")]
 
 
@@ -204,7 +206,7 @@ class RunSpec(FrozenModel):
     @property
     def runs_script(self) -> bool:
         """True if the workers are copies of a user's script, which owns the optimizer and the data."""
-        return self.task == "script"
+        return self.task == SCRIPT_TASK
 
     @property
     def mode(self) -> Mode:

@@ -77,6 +77,7 @@ class Plan(Generic[T]):
         weights: Initial weights of a new run, shape [table size]; None lets a worker create them.
         cluster_options: Command-line options that a resume command needs to reach the cluster.
         url: Where the run's directory is uploaded to, if anywhere.
+        script: The path and arguments of the run's script, as its user gave them; empty for a recipe.
     """
 
     task: T
@@ -87,6 +88,7 @@ class Plan(Generic[T]):
     weights: Floats | None = None
     cluster_options: tuple[str, ...] = ()
     url: str | None = None
+    script: tuple[str, ...] = ()
 
     def spec(
         self,
@@ -148,11 +150,16 @@ class Plan(Generic[T]):
             location = (
                 ["--resume", self.url] if source == output else [*location, "--output", self.url]
             )
-        command = ["paramserver", "train", *location, *self.cluster_options]
+        command = [
+            "paramserver",
+            "run" if self.script else "train",
+            *location,
+            *self.cluster_options,
+        ]
         given = {option.partition("=")[0] for option in options}
         for override in overrides:
             command += ["--set", override] if override.partition("=")[0] not in given else []
-        return shlex.join([*command, *options])
+        return shlex.join([*command, *options, *self.script])
 
 
 def new_run_name(prefix: str) -> str:

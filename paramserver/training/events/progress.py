@@ -31,6 +31,9 @@ class Progress:
     def __call__(self, event: Event) -> None:
         """Display an event."""
 
+    def show_activity(self, activity: str) -> None:
+        """Name what the driver does once the run has finished, such as "finishing the script"."""
+
     def close(self) -> None:
         """Restore the terminal. Safe to call while the context is still open."""
 

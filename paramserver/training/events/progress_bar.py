@@ -85,6 +85,10 @@ class TerminalProgress(Progress):
         elif event["kind"] == "end":
             self._content.result = event["result"]
 
+    def show_activity(self, activity: str) -> None:
+        """Make ``activity`` the bar's title."""
+        self._content.activity = activity
+
     def _print(self, text: str) -> None:
         self._display.print(Text(text))
 
@@ -136,6 +140,7 @@ class _Content:
     def __init__(self) -> None:
         self.run: RunDocument | None = None
         self.result: Result | None = None
+        self.activity: str | None = None
         self._widths: list[int] = []
 
     def rows(self, columns: int | None) -> int:
@@ -197,7 +202,7 @@ class _Content:
             return Text(result.status + where, style=f"bold {COLORS.get(result.status, 'red')}")
         if run is None:
             return Text("starting", style="bold")
-        return Text(format_activity(run) or format_epoch(run), style="bold")
+        return Text(self.activity or format_activity(run) or format_epoch(run), style="bold")
 
     def _bar_fields(self) -> dict[str, str]:
         """Return the fields to the right of the bar, in display order."""

@@ -109,9 +109,10 @@ def test_both_programs_print_the_version(capsys: pytest.CaptureFixture[str]) -> 
             "unexpected argument seed=3 (set config keys with --set KEY=VALUE): see `node",
         ),
         (
-            "worker a:7000",
-            "unexpected argument a:7000 (as in `node worker --join 127.0.0.1:7000`): see",
+            "drain a a:7000",
+            "unexpected argument a:7000 (as in `node drain NAME --join 127.0.0.1:7000`): see",
         ),
+        ("worker a:7000", "a:7000: no such script; a cluster's address goes after --join"),
         ("--workers 3 train", "unknown option --workers (options go after the command): see `node"),
         ("runs nowhere", "nowhere: no such directory"),
     ],

@@ -112,7 +112,8 @@ def _pod_spec(job: Job, peers: Sequence[str], secret: str, run: str) -> Manifest
 
 def _container(job: Job, peers: Sequence[str]) -> Manifest:
     command = job.commands[peers[0]]
-    arguments = [word.replace("$", "$$") for word in command.arguments]
+    words = command.with_options("--bootstrap", f"{SECRETS}/bootstrap")
+    arguments = [word.replace("$", "$$") for word in words]
     if len(peers) > 1:
         arguments[arguments.index(peers[0])] = f"{peers[0].removesuffix('0')}$(PEER_INDEX)"
     index = {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
@@ -122,7 +123,7 @@ def _container(job: Job, peers: Sequence[str]) -> Manifest:
         "name": CONTAINER,
         "image": job.config.kubernetes.image,
         "command": ["python", "-m", command.module],
-        "args": [*arguments, "--bootstrap", f"{SECRETS}/bootstrap"],
+        "args": arguments,
         "env": [
             {"name": "PEER_INDEX", "valueFrom": {"fieldRef": index}},
             *({"name": key, "value": value} for key, value in variables.items() if value),

@@ -94,7 +94,7 @@ def peer_script(job: Job, name: str, *bootstrap: str) -> str:
         """trap 'echo "paramserver: launch.slurm.setup failed at: $BASH_COMMAND"; exit 3' ERR""",
         *(["{ :", *setup, "} </dev/null"] if setup else []),  # stdin may be the lifeline
         # Without a shell in between, Slurm's signals reach the peer.
-        shlex.join(["exec", "env", *variables, *python, *command.arguments, *bootstrap]),
+        shlex.join(["exec", "env", *variables, *python, *command.with_options(*bootstrap)]),
     ]
     return "\n".join(lines) + "\n"
 

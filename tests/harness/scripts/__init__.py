@@ -1,0 +1,1 @@
+"""Training scripts for `paramserver run` that need only NumPy."""
