@@ -120,6 +120,7 @@ class Progress(Totals):
             raise BadCheckpoint(
                 f"the checkpoint is from a run in {saved.consistency} with "
                 f"{saved.examples_per_epoch} examples, but this run is in {consistency} with "
-                f"{examples}: resume with the same recipe and data"
+                f"{examples}: resume with the same {'script' if spec.runs_script else 'recipe'} and "
+                "data"
             )
         return saved
