@@ -43,6 +43,7 @@ nav:
       - how-to/tracking.md
       - how-to/packaging.md
       - how-to/library.md
+      - how-to/durable-tables.md
       - how-to/custom-task.md
       - how-to/from-deeplearning4j.md
   - Concepts:
@@ -51,6 +52,7 @@ nav:
       - concepts/scaling.md
       - concepts/failures.md
       - concepts/replication.md
+      - concepts/durability.md
       - concepts/data-delivery.md
       - concepts/performance.md
       - concepts/code-walkthrough.md

@@ -10,6 +10,7 @@
     │   ├── AddressInUse
     │   ├── VersionMismatch
     │   ├── AuthenticationFailed
+    │   ├── StorageFailed
     │   └── OutOfMemory
     ├── TryAgain                       exit 75  transient failure: start again
     │   ├── Evicted
@@ -32,6 +33,7 @@
     │   ├── WrongAttempt
     │   ├── TableExists
     │   ├── UnknownTable
+    │   │   └── RolledBack
     │   ├── Fenced
     │   ├── BlobUnavailable
     │   └── Unsupported
@@ -125,6 +127,10 @@ class AuthenticationFailed(NotReady):
     """The remote peer has a different secret, or belongs to a different cluster."""
 
 
+class StorageFailed(NotReady):
+    """``cluster.storage`` is full or unreachable. What it held before is intact."""
+
+
 class OutOfMemory(NotReady):
     """A peer is out of memory for this request; the request may be retried."""
 
@@ -213,6 +219,10 @@ class TableExists(Rejected):
 
 class UnknownTable(Rejected):
     """The peer has no such table."""
+
+
+class RolledBack(UnknownTable):
+    """The table went back to its last checkpoint, so later pushes are lost: open it again."""
 
 
 class Fenced(Rejected):

@@ -11,8 +11,9 @@ from typing import TypeVar
 
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.timing import MAX_MAP_LAG
+from paramserver.client.checkpoints import wait_until_loaded
 from paramserver.client.retry import retry_until
-from paramserver.client.routing import find_table
+from paramserver.client.routing import Router, find_table
 from paramserver.client.table import PulledTable, TableClient
 from paramserver.client.values import concatenate, split_value, unflatten
 from paramserver.cluster.map import ClusterMap, TableEntry
@@ -25,6 +26,7 @@ from paramserver.errors import (
     NotReady,
     ParamserverError,
     RequestFailed,
+    RolledBack,
     UnknownTable,
     UserError,
 )
@@ -34,6 +36,7 @@ from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.cluster import CreateTable, DropTable, TablesChanged
+from paramserver.wire.messages.durability import AwaitRestore
 
 MAX_TIMEOUT = 86_400
 """The longest allowed client timeout, in seconds."""
@@ -62,11 +65,12 @@ class Client:
 
     async def tables(self) -> dict[str, int]:
         """Return the size in elements of each table in the cluster, by name."""
-        cluster_map = await self.cluster_map()
-        return {name: entry.spec.size for name, entry in cluster_map.tables.items()}
+        await self.cluster_map()
+        await self._wait_for_restore()
+        return {name: entry.spec.size for name, entry in self._maps.view.map.tables.items()}
 
     async def open_table(self, name: str) -> TableClient:
-        """Open an existing table.
+        """Open an existing table. If the cluster is restoring it from a checkpoint, wait for that.
 
         Args:
             name: The table's name.
@@ -76,8 +80,19 @@ class Client:
 
         Raises:
             UnknownTable: There is no such table; the message lists the existing ones.
+            BadCheckpoint: The table cannot be restored, because a stored file is damaged.
         """
-        return self._open(name, await self._find(name))
+        with contextlib.suppress(RolledBack):  # the map was from before a restart
+            return await self._open_loaded(name)
+        return await self._open_loaded(name)
+
+    async def _open_loaded(self, name: str) -> TableClient:
+        entry = await self._find(name)
+        table = self._open(name, entry)
+        if entry.storage is not None:
+            router = Router(self._maps, name, entry.attempt)
+            await wait_until_loaded(self._pool, router, name, self._timeout)
+        return table
 
     async def create_table(
         self,
@@ -160,6 +175,11 @@ class Client:
         await self._change_tables(message, deadline)
         entry = find_table(self._maps.view.map, message.name)
         table = self._open(message.name, entry)
+        if entry.creation != message.creation and entry.storage is not None:
+            table = await self.open_table(message.name)
+            stored = find_table(self._maps.view.map, message.name).storage
+            if stored is not None and stored.epoch:  # restored, so it has all its weights
+                return table
         now = asyncio.get_running_loop().time
         if entry.creation != message.creation:
             # Give the creator half of the remaining time, then fill the slices that are still empty.
@@ -179,7 +199,7 @@ class Client:
                 await self._change_tables(DropTable(name=name, attempt=entry.attempt), deadline)
 
     async def drop_table(self, name: str) -> None:
-        """Delete a table, with its weights and optimizer state, for all clients.
+        """Delete a table, with its weights, optimizer state and checkpoints, for all clients.
 
         Args:
             name: The table's name.
@@ -204,7 +224,22 @@ class Client:
         cluster_map = await self.cluster_map()
         if name not in cluster_map.tables:
             await self._maps.wait_for_newer(cluster_map.revision, MAX_MAP_LAG)
+        if name not in self._maps.view.map.tables:
+            await self._wait_for_restore()
         return find_table(self._maps.view.map, name)
+
+    async def _wait_for_restore(self) -> None:
+        """Wait until the known cluster map lists the tables in the cluster's storage, if any."""
+        if not self._maps.view.map.restored:
+            deadline = self._deadline()
+            reply = await retry_until(
+                self._maps,
+                deadline,
+                lambda remaining: self._maps.request(AwaitRestore(), remaining),
+                (RequestFailed, NotReady),
+            )
+            if not await self._maps.wait_for_newer(reply.revision - 1, self._timeout):
+                raise DeadlineExceeded(f"no peer has sent cluster map {reply.revision} yet")
 
     def _open(self, name: str, entry: TableEntry) -> TableClient:
         """Return a table handle with its own incarnation, since each handle numbers its own pushes."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from paramserver.cluster.map import ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import MapPoller, MapSource
-from paramserver.errors import UnknownTable
+from paramserver.errors import RolledBack, UnknownTable
 from paramserver.wire.messages.shard import SliceRef
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
@@ -101,6 +102,8 @@ class Router:
         self.transferred = 0
         self._table = table
         self._attempt = attempt
+        entry = source.view.map.tables.get(table)
+        self._stored = entry.storage if entry is not None and entry.attempt == attempt else None
         self._arrays = arrays
         self._routed: dict[int, tuple[ClusterMap, tuple[TableEntry, list[SliceGroup]]]] = {}
 
@@ -116,10 +119,12 @@ class Router:
 
         Raises:
             UnknownTable: The table was dropped.
+            RolledBack: It went back to a checkpoint.
         """
         cluster_map = self.source.view.map
         routed = self._routed.get(arrays)
         if routed is None or routed[0] is not cluster_map:
+            self._raise_if_rolled_back(cluster_map)
             entry = find_table(cluster_map, self._table)
             if entry.attempt != self._attempt:
                 raise UnknownTable(
@@ -128,6 +133,25 @@ class Router:
             groups = self._group(entry, range(entry.slices), arrays)
             routed = self._routed[arrays] = cluster_map, (entry, groups)
         return routed[1]
+
+    def _raise_if_rolled_back(self, cluster_map: ClusterMap) -> None:
+        entry = cluster_map.tables.get(self._table)
+        if self._stored is None or (entry is not None and entry.attempt == self._attempt):
+            return
+        if entry is None and not cluster_map.restored:
+            raise RolledBack(
+                f"the cluster has restarted, so table {self._table!r} goes back to its last "
+                "checkpoint: open it again"
+            )
+        if entry and entry.storage and entry.storage.folder == self._stored.folder:
+            moment = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(entry.storage.checkpointed))
+            checkpoint = (
+                f"its checkpoint of {moment}" if entry.storage.restoring else "a checkpoint"
+            )
+            raise RolledBack(
+                f"table {self._table!r} was rolled back to {checkpoint}, because the cluster "
+                "restarted or lost all replicas of a slice: open it again"
+            )
 
     def group(self, slices: Sequence[int], arrays: int = 1) -> list[SliceGroup]:
         """Group the given slices by their primaries in the newest cluster map; see `route`."""

@@ -182,6 +182,19 @@ class SyncTable:
         """The BSP step that the table was at in the last `pull`; a restarted worker resumes there."""
         return self._table.step
 
+    def checkpoint(self) -> None:
+        """Save the table in ``cluster.storage``, and block until it is durable.
+
+        The checkpoint has every push that was acknowledged before this call, to any client.
+
+        Raises:
+            UserError: The cluster has no storage, or the table belongs to a run.
+            StorageFailed: The storage is full or unreachable; the previous checkpoint is intact.
+            RequestFailed, NotReady: A shard did not respond; the checkpoint may or may not exist.
+            RolledBack: The table went back to an earlier checkpoint; open it again.
+        """
+        self._client.call(self._table.checkpoint())
+
     def pull(self, *, step: int | None = None) -> Any:
         """Pull the current weights.
 
@@ -343,7 +356,7 @@ class SyncClient:
         return SyncTable(self, self.call(creation))
 
     def drop_table(self, name: str) -> None:
-        """Delete a table, with its weights and optimizer state, for all clients.
+        """Delete a table, with its weights, optimizer state and checkpoints, for all clients.
 
         Args:
             name: The table's name.

@@ -11,6 +11,7 @@ from typing import Any
 
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.spans import Span
+from paramserver.client.checkpoints import request_checkpoint
 from paramserver.client.pulled_table import PulledTable
 from paramserver.client.push_result import PushResult
 from paramserver.client.retry import Deadline, RetryState, send_to_all
@@ -42,6 +43,9 @@ class TableClient:
     Get one from `Client.create_table` or `Client.open_table`. Weights and gradients have the
     structure and shapes of the value that the table was created with: an array, or nested dicts,
     lists and tuples of arrays (see `paramserver.client.values`).
+
+    On a cluster with ``cluster.storage``, a table that loses all replicas of a slice goes back to its
+    last `checkpoint`. All calls of its handles then raise `RolledBack`: open the table again.
 
     Attributes:
         name: The table's name.
@@ -150,6 +154,23 @@ class TableClient:
             yield vectors
         finally:
             await vectors.close()
+
+    async def checkpoint(self) -> None:
+        """Save the weights and the optimizer state in ``cluster.storage``, and wait until done.
+
+        The checkpoint has every push that was acknowledged before this call, to any client. The
+        shards write their own slices in parallel, and pushes go on meanwhile. The call waits for as
+        long as the shards make progress.
+
+        Raises:
+            UserError: The cluster has no storage, or the table belongs to a run.
+            StorageFailed: The storage is full or unreachable; the previous checkpoint is intact.
+            RequestFailed, NotReady: A shard did not respond; the checkpoint may or may not exist.
+            RolledBack: The table went back to an earlier checkpoint; open it again.
+        """
+        await request_checkpoint(
+            self._pool, self._router, self.name, timeout=self._timeout, retry_for=self._timeout
+        )
 
     # Pulls
 

@@ -24,6 +24,7 @@ from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import POLL_INTERVAL, PROBE_INTERVAL, PROBE_TIMEOUT
 from paramserver.base.waiting import Notifier
 from paramserver.cluster.decisions import add_table, decide, drop_table
+from paramserver.cluster.durable import with_durable_table
 from paramserver.cluster.failover import finish_catch_up, remove_unreachable, unreachable_replicas
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.map import ClusterMap, Member, initial_map, parse_map
@@ -219,11 +220,14 @@ class Leader:
             TableExists: A conflicting table with this name exists.
             Rejected: The map would exceed its size limit.
         """
-        return await self._update_map(
-            lambda view: add_table(
+
+        def create(view: LeaderView) -> ClusterMap:
+            added = add_table(
                 view, name, spec, MAX_TABLES_BYTES, creation=creation, exist_ok=exist_ok
             )
-        )
+            return with_durable_table(view, added, name, time.time())
+
+        return await self.update_map(create)
 
     async def drop_table(self, name: str, attempt: int) -> int:
         """Remove one attempt of a table from the cluster map, if it is still there.
@@ -235,7 +239,7 @@ class Leader:
             NotReady: This peer is not the leader.
             Rejected: An active run needs the table.
         """
-        return await self._update_map(lambda view: drop_table(view, name, attempt))
+        return await self.update_map(lambda view: drop_table(view, name, attempt))
 
     async def finish_catch_up(
         self, sender: PeerId, successor: PeerId, chain_version: int, owners: Collection[ChainOwner]
@@ -245,7 +249,7 @@ class Leader:
         Raises:
             NotReady: This peer is not the leader.
         """
-        await self._update_map(
+        await self.update_map(
             lambda view: finish_catch_up(view.map, sender, successor, chain_version, owners)
         )
 
@@ -272,7 +276,7 @@ class Leader:
             self._snapshot_rejects |= {(successor, owner) for owner in owners}
         else:
             self._broken_links.record(sender, successor, self._clock())
-        await self._update_map(
+        await self.update_map(
             lambda view: remove_unreachable(
                 view,
                 sender,
@@ -283,7 +287,19 @@ class Leader:
             )
         )
 
-    async def _update_map(self, change: Callable[[LeaderView], ClusterMap]) -> int:
+    async def read_view(self) -> LeaderView:
+        """Return the state of the cluster as the coordinator has it now.
+
+        Raises:
+            NotReady: The coordinator is unreachable.
+        """
+        async with self._lock:
+            try:
+                return (await self._read_view())[0]
+            except StoreError as error:
+                raise NotReady(f"the leader cannot read the cluster map: {error}") from error
+
+    async def update_map(self, change: Callable[[LeaderView], ClusterMap]) -> int:
         """Write the map that ``change`` returns, if it is new, and return its revision."""
         if not self.leads:
             raise NotReady("this peer is not the cluster leader: retry the request")
@@ -329,6 +345,7 @@ class Leader:
                 WorkerScope(info.task, info.run),
                 info.declined,
                 info.memory,
+                storage=info.storage,
             )
             for info in self._coordinator.members.current.values()
         }

@@ -15,7 +15,13 @@ from functools import cached_property
 from itertools import groupby
 from typing import Annotated, NamedTuple
 
-from pydantic import Field, field_serializer, model_validator
+from pydantic import (
+    Field,
+    SerializerFunctionWrapHandler,
+    field_serializer,
+    model_serializer,
+    model_validator,
+)
 
 from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.cluster.balance import balanced
@@ -24,7 +30,7 @@ from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, VersionMismatch
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import RECIPE_TASK, Attempt, RunSpec, TaskKind, WorkerScope
-from paramserver.spec.table import FrozenModel, TableSpec
+from paramserver.spec.table import FOLDER_PATTERN, FrozenModel, TableSpec
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
 """A non-negative integer that fits in a signed 64-bit message field."""
@@ -125,6 +131,23 @@ class Block(NamedTuple):
     handoff: bool = False
 
 
+class TableStorage(FrozenModel):
+    """Where a durable table is checkpointed; see `paramserver.durability.log`.
+
+    Attributes:
+        folder: The table's folder in ``cluster.storage``. It stays the same across restores.
+        epoch: The number of times that the table was restored, or more.
+        checkpointed: The Unix time up to which the storage has all acknowledged pushes. Before the
+            first checkpoint, the time of the table's creation.
+        restoring: Until all slices are known to be loaded, the name of the manifest to restore.
+    """
+
+    folder: Annotated[str, Field(pattern=FOLDER_PATTERN)]
+    epoch: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
+    checkpointed: float
+    restoring: str | None = None
+
+
 class TableEntry(FrozenModel):
     """A table in the cluster map.
 
@@ -135,6 +158,7 @@ class TableEntry(FrozenModel):
         blocks: The chains, run-length encoded so that the map does not grow with the table.
         creation: Idempotency token of the `CreateTable` request that created the table.
         replicas: The target number of replicas per chain.
+        storage: Set if the table is durable.
     """
 
     spec: TableSpec
@@ -142,6 +166,12 @@ class TableEntry(FrozenModel):
     blocks: tuple[Block, ...]
     creation: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
     replicas: Annotated[int, Field(gt=0)] = 1
+    storage: TableStorage | None = None
+
+    @model_serializer(mode="wrap")
+    def _write(self, write: SerializerFunctionWrapHandler) -> dict[str, object]:
+        """Omit ``storage`` unless the table is durable, to keep the map small."""
+        return {key: value for key, value in write(self).items() if value is not None}
 
     @field_serializer("blocks")
     def _write_blocks(self, blocks: tuple[Block, ...]) -> list[tuple[object, ...]]:
@@ -220,6 +250,7 @@ class ClusterMap(FrozenModel):
         tables: The tables by name.
         runs: The active runs by name, the oldest first.
         queue: The runs that wait to start, in order; see `paramserver.cluster.admission`.
+        restored: True once all tables in ``cluster.storage`` are in the map; False without storage.
     """
 
     revision: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
@@ -227,6 +258,7 @@ class ClusterMap(FrozenModel):
     tables: dict[str, TableEntry] = Field(default_factory=dict)
     runs: dict[str, RunEntry] = Field(default_factory=dict)
     queue: tuple[QueuedRun, ...] = ()
+    restored: bool = False
 
     @model_validator(mode="after")
     def _check(self) -> ClusterMap:
@@ -356,6 +388,7 @@ class ClusterMap(FrozenModel):
             tables={**self.tables, name: entry},
             runs=self.runs,
             queue=self.queue,
+            restored=self.restored,
         )
 
     def with_run(self, spec: RunSpec, shards: Sequence[Member], *, replicas: int = 1) -> ClusterMap:
@@ -461,6 +494,7 @@ class ClusterMap(FrozenModel):
                 blocks=_merge_blocks(blocks[ChainOwner("table", name)]),
                 creation=entry.creation,
                 replicas=entry.replicas,
+                storage=entry.storage,
             )
             for name, entry in self.tables.items()
         }
@@ -470,6 +504,7 @@ class ClusterMap(FrozenModel):
             tables=tables,
             runs=runs,
             queue=self.queue,
+            restored=self.restored,
         )
 
     def _least_loaded_first(self, shards: Sequence[Member]) -> list[Member]:

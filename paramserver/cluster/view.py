@@ -21,6 +21,7 @@ class Registration:
     scope: WorkerScope = field(default_factory=WorkerScope)
     declined: tuple[tuple[str, int], ...] = ()
     memory: int | None = None
+    storage: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -227,6 +227,9 @@ class ClusterConfig(Section):
         storage: A folder that all shards share, or an object store URL such as ``s3://bucket/prefix``,
             for the cluster's durable state. The cluster writes under ``STORAGE/NAME``. Set it on
             every shard of a standing cluster, or on none; peers that ``train`` starts ignore it.
+        checkpoint_interval: With ``storage``, how often a table that has changed is checkpointed.
+        restore_delay: With ``storage``, how long a cluster that has fewer shards than a table had
+            waits for the next shard to join before it restores the table.
         zookeeper: An external coordinator.
         generation: Increase this after wiping the coordinator, so that leader terms keep increasing.
     """
@@ -251,6 +254,8 @@ class ClusterConfig(Section):
     insecure: bool = False
     shared_cache: Annotated[Text, AfterValidator(reject_credentials)] | None = None
     storage: Annotated[Text, AfterValidator(reject_credentials)] | None = None
+    checkpoint_interval: Seconds = 60.0
+    restore_delay: Annotated[float, Field(ge=0)] = 3.0
     zookeeper: ZooKeeperConfig = Field(default_factory=ZooKeeperConfig)
     generation: PositiveInt = 1
 

@@ -59,6 +59,7 @@ class MemberInfo:
         run: The only run that a worker computes for, if it is pinned to one.
         declined: The (name, attempt) of the active runs that a worker failed at or was banned from.
         memory: The bytes that a shard offers for slices; None for no limit.
+        storage: True for a shard with ``cluster.storage``.
     """
 
     name: str
@@ -73,6 +74,7 @@ class MemberInfo:
     run: str | None = None
     declined: tuple[tuple[str, int], ...] = ()
     memory: int | None = None
+    storage: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "roles", tuple(self.roles))
@@ -126,6 +128,7 @@ class _MemberSchema(BaseModel):
     run: str | None = None
     declined: tuple[tuple[str, int], ...] = ()
     memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
+    storage: bool = False
 
 
 @dataclass(frozen=True, slots=True)

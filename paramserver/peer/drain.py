@@ -14,6 +14,7 @@ from paramserver.base.wording import pluralize
 from paramserver.cluster.map import Chain, RunEntry
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator, MemberInfo
+from paramserver.durability.service import DurableTables
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.peer.role import Role
 from paramserver.scheduler.host import SchedulerHost
@@ -38,6 +39,7 @@ class Drain:
         recovery_timeout: Seconds allowed for the handoff, and for the run to stop and be saved. If
             a required peer is unreachable, the wait ends after `LEAVE_TIMEOUT` instead.
         hosts_coordinator: True if this peer hosts the embedded coordinator.
+        durable: Checkpoints tables; None unless this peer is a shard with a storage.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class Drain:
         *,
         recovery_timeout: float,
         hosts_coordinator: bool,
+        durable: DurableTables | None = None,
     ) -> None:
         self._me = me
         self._role = role
@@ -58,6 +61,7 @@ class Drain:
         self._runs = runs
         self._pool = pool
         self._coordinator = coordinator
+        self._durable = durable
         self._recovery_timeout = recovery_timeout
         self._hosts_coordinator = hosts_coordinator
         self._requested = asyncio.Event()
@@ -103,19 +107,30 @@ class Drain:
         """Before a shutdown, hand this peer's slices off, and let its role finish its work.
 
         If this peer still holds a last replica of a run, stop the run and wait for the driver to
-        save it.
+        save it. Of a durable table, take a last checkpoint.
         """
+        if self._durable is not None:
+            self._durable.begin_shutdown()
         await self._hand_off_slices()
+        await self.save_tables()
         cluster_map = self._view.map
         unreplicated = {chain.owner for chain in cluster_map.chains if self._is_last_replica(chain)}
         for kind, name in sorted(unreplicated):
-            if kind == "table" and cluster_map.run_of(name) is None:
+            if kind == "table" and not (
+                cluster_map.run_of(name) or cluster_map.tables[name].storage
+            ):
                 log.warning("table %s will lose this peer's slices: no other replica exists", name)
         if needed := [run for run in cluster_map.runs.values() if self._is_needed(run)]:
             for run in needed:
                 await self._stop(run)
         elif self._role is not None:
             await self._role.leave(self._recovery_timeout)
+
+    async def save_tables(self) -> None:
+        """Checkpoint the durable tables in whose chains this peer is, and no peer stays."""
+        if self._durable is not None:
+            owners = {chain.owner for chain in self._own_chains() if self._is_deserted(chain)}
+            await self._durable.save(name for kind, name in sorted(owners) if kind == "table")
 
     async def _hand_off_slices(self) -> None:
         """Mark this peer as leaving, and wait until other shards have taken over its replicas.
@@ -240,12 +255,16 @@ class Drain:
         return any(map(self._is_last_replica, self._view.map.chains_of_run(run.name)))
 
     def _is_last_replica(self, chain: Chain) -> bool:
-        """Return True if this peer is in the chain and no other member can take over.
+        """Return True if this peer is in the chain and no other member can take over."""
+        return any(peer.id == self._me for peer in chain.members) and self._is_deserted(chain)
 
-        Without the coordinator there is no failover, so every replica counts as the last.
+    def _is_deserted(self, chain: Chain) -> bool:
+        """Return True if no member of the chain but this peer stays in the cluster.
+
+        Without the coordinator there is no failover, so none counts as staying.
         """
         connected = self._coordinator.state == "connected"
         registered = self._coordinator.members.current.values() if connected else ()
         staying = {peer.id for peer in registered if not peer.leaving}
         members = {peer.id for peer in chain.members}
-        return self._me in members and members.isdisjoint(staying - {self._me})
+        return members.isdisjoint(staying - {self._me})

@@ -10,7 +10,7 @@ from paramserver.base.timing import PROBE_TIMEOUT
 from paramserver.config.address import join_address
 from paramserver.coordination.coordinator import MemberInfo
 from paramserver.coordination.members import Members
-from paramserver.errors import NodeExists, NotReady, RequestFailed
+from paramserver.errors import ConfigurationError, NodeExists, NotReady, RequestFailed
 from paramserver.transport.pool import ConnectionPool
 
 log = logging.getLogger(__name__)
@@ -68,7 +68,14 @@ async def register(info: MemberInfo, members: Members) -> None:
 
     Raises:
         NotReady: Another member has the same name.
+        ConfigurationError: This shard has a storage and another has none, or the other way around.
     """
+    for other in await members.read() if "shard" in info.roles else ():
+        if "shard" in other.roles and other.name != info.name and other.storage != info.storage:
+            raise ConfigurationError(
+                f"cluster.storage is set on {info.name if info.storage else other.name}, but not on "
+                f"{other.name if info.storage else info.name}: set it on all shards or on none"
+            )
     try:
         await members.register(info)
     except NodeExists as error:

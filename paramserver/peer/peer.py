@@ -33,6 +33,8 @@ from paramserver.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.coordination.store.embedded import EmbeddedStore
 from paramserver.coordination.store.interface import CoordinationStore
 from paramserver.coordination.store.service import StoreService
+from paramserver.durability.restorer import Restorer
+from paramserver.durability.service import DurableTables
 from paramserver.errors import NotReady
 from paramserver.peer.drain import Drain
 from paramserver.peer.joining import WILDCARDS, announced_address, register, verify_membership
@@ -124,12 +126,15 @@ class Peer:
         self.pool = ConnectionPool(self._network)
         self._probe_pool = ConnectionPool(self._network)  # probes bypass all other traffic
         self.blob_pool = ConnectionPool(self._network)  # no other traffic queues behind blobs
-        self.requests = RequestRouter(me, self.roles, self.view, self.pool, timeout=timeout)
+        self.requests = RequestRouter(
+            me, self.roles, self.view, self.pool, timeout=timeout, has_storage=storage is not None
+        )
         self.store = SliceStore()
         monitor = LinkMonitor(clock)
         self._applier: Applier | None = None
         self._shard: Shard | None = None
         self._replicator: Replicator | None = None
+        self._durable: DurableTables | None = None
         if shard:
             if open_optimizer_device is None:
                 raise ValueError("shard=True requires open_optimizer_device")
@@ -149,6 +154,18 @@ class Peer:
                 clock=clock,
             )
             self.requests.add(self._replicator.handlers)
+            if storage is not None:
+                self._durable = DurableTables(
+                    me,
+                    storage,
+                    self.store,
+                    self._applier,
+                    self.pool,
+                    self.view,
+                    self._leader_address,
+                    config.cluster,
+                )
+                self.requests.add(self._durable.handlers)
             self.requests.add(BlobRelay(self.view, wait=LONG_POLL_FRACTION * timeout).handlers)
         self.runs = SchedulerHost(
             me,
@@ -213,6 +230,11 @@ class Peer:
         """Prepare for a graceful shutdown; see `Drain`."""
         assert self._drain is not None
         await self._drain.run()
+
+    async def save_tables(self) -> None:
+        """Take the last checkpoint of each durable table that would not survive this peer's exit."""
+        assert self._drain is not None
+        await self._drain.save_tables()
 
     async def _prepare(self, stack: contextlib.AsyncExitStack) -> None:
         """Open the device, listen, then join, so that the peer can serve as soon as it is visible."""
@@ -286,6 +308,7 @@ class Peer:
         coordinator = self.coordinator
         stored = StoredMap(coordinator.records, self.view)
         leader: Leader | None = None
+        restorer: Restorer | None = None
         tasks = [
             group.create_task(coordinator.run(candidate=self._candidate)),
             group.create_task(self._follow_map(stored, group)),
@@ -313,12 +336,14 @@ class Peer:
             )
             coordinator.changes.subscribe(leader.wake)
             tasks.append(group.create_task(leader.run()))
+            restorer = Restorer(leader, coordinator, self.pool, self.view, self.config.cluster)
+            tasks.append(group.create_task(restorer.run()))
             if self._hosts_coordinator:
                 tasks.append(group.create_task(leader.recover_map()))
             detector.changes.subscribe(leader.wake)
             coordinator.changes.subscribe(detector.wake)
             tasks.append(group.create_task(detector.run()))
-        self.requests.attach(coordinator, leader)
+        self.requests.attach(coordinator, leader, restorer)
         self._drain = Drain(
             self.me,
             self._role,
@@ -328,6 +353,7 @@ class Peer:
             coordinator,
             recovery_timeout=self.config.cluster.recovery_timeout,
             hosts_coordinator=self._hosts_coordinator,
+            durable=self._durable,
         )
         self.requests.add(self._drain.handlers)
         tasks.append(group.create_task(self._drain.serve()))
@@ -335,6 +361,8 @@ class Peer:
             tasks.append(group.create_task(self._applier.run()))
         if self._replicator is not None:
             tasks.append(group.create_task(self._replicator.run()))
+        if self._durable is not None:
+            tasks.append(group.create_task(self._durable.run()))
         if self._role is not None:
             tasks.append(group.create_task(self._role.run(self)))
         return tasks
@@ -355,6 +383,7 @@ class Peer:
             task=scope.task,
             run=scope.run,
             memory=memory if self._shard is not None else None,
+            storage=self._durable is not None,
         )
         await register(info, members)
 

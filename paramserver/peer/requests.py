@@ -6,9 +6,11 @@ from collections.abc import Mapping, Sequence
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION
+from paramserver.cluster.durable import RESTORE_PENDING
 from paramserver.cluster.leader import Leader
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator
+from paramserver.durability.restorer import Restorer
 from paramserver.errors import NotReady, Unsupported
 from paramserver.spec.table import parse_table_spec
 from paramserver.transport.pool import ConnectionPool
@@ -29,6 +31,7 @@ from paramserver.wire.messages.cluster import (
     ProbeReply,
     TablesChanged,
 )
+from paramserver.wire.messages.durability import AwaitRestore
 from paramserver.wire.messages.replication import (
     ReportCaughtUp,
     ReportCaughtUpReply,
@@ -52,7 +55,10 @@ class RequestRouter:
         pool: ConnectionPool,
         *,
         timeout: float,
+        has_storage: bool = False,
     ) -> None:
+        self._has_storage = has_storage
+        self._restorer: Restorer | None = None
         self._me = me
         self._roles = roles
         self._view = view
@@ -66,9 +72,12 @@ class RequestRouter:
         """Register another component's handlers."""
         self.handlers.update(handlers)
 
-    def attach(self, coordinator: Coordinator, leader: Leader | None) -> None:
-        """Enable the handlers that need the coordinator; ``leader`` is None on non-candidates."""
-        self._coordinator, self._leader = coordinator, leader
+    def attach(
+        self, coordinator: Coordinator, leader: Leader | None, restorer: Restorer | None
+    ) -> None:
+        """Enable the handlers that need the coordinator; only candidates have the other two."""
+        self._coordinator, self._leader, self._restorer = coordinator, leader, restorer
+        self.add(restorer.handlers if restorer is not None else {})
 
     def dispatch(self, request: Request[object]) -> HandlerResult:
         """Call the handler for a request.
@@ -96,6 +105,13 @@ class RequestRouter:
             min(message.wait, LONG_POLL_FRACTION * self._timeout),
         )
         return Response(GetMapReply(document=self._view.map.dump() if newer else None))
+
+    @handles(AwaitRestore)
+    def _await_restore(self, request: Request[AwaitRestore]) -> Response:
+        members = self._coordinator.members.current.values() if self._coordinator else ()
+        if not self._view.map.restored and (self._has_storage or any(m.storage for m in members)):
+            raise NotReady(RESTORE_PENDING)
+        return Response(TablesChanged(self._view.map.revision))
 
     @handles(CreateTable)
     async def _create_table(self, request: Request[CreateTable]) -> Response:
@@ -139,6 +155,8 @@ class RequestRouter:
         spec = parse_table_spec(name, message.spec) if isinstance(message, CreateTable) else None
         if self._leader is not None and self._leader.leads:
             if isinstance(message, DropTable):
+                assert self._restorer is not None
+                await self._restorer.drop_checkpoints(name, message.attempt)
                 revision = await self._leader.drop_table(name, message.attempt)
             else:
                 assert spec is not None

@@ -65,6 +65,7 @@ async def watch_coordinator(peer: Peer) -> None:
             was_finished = finished
             finished = all(state is None or state["phase"] == "finished" for state in states)
             if finished and (was_finished or not peer.view.map.runs):
+                await peer.save_tables()
                 raise TryAgain(
                     f"the coordinator at {peer.join} was unreachable for {timeout:g} s and no run "
                     "is active: restart the peer that hosts it, then this peer"

@@ -99,6 +99,19 @@ class ReplicatedTable:
         targets = [(slice_, self._primary(slice_).replica.last_index) for slice_ in slices]
         return lambda: all(self._primary(s).replica.commit_index >= index for s, index in targets)
 
+    def confirm_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
+        """Return a predicate that is True once all backups have acknowledged a batch sent from now.
+
+        Unlike a read lease, this proves that no other primary has committed anything before.
+        """
+        targets = []
+        for slice_ in slices:
+            local = self._primary(slice_)
+            targets.append((slice_, local.replica.request_ack()))
+            self._notify(local)
+        committed = self.commit_condition(slices)
+        return lambda: committed() and all(self._primary(s).replica.is_acked(n) for s, n in targets)
+
     def has_read_lease(self, slices: Sequence[Slice]) -> bool:
         """Return True if all slices hold a read lease, and start renewing leases that expire soon."""
         now, valid = self._clock(), True

@@ -113,6 +113,7 @@ class Shard:
             if refs:
                 table = self._store.assign(name, entry.spec, entry.attempt, refs)
                 table.in_transition = any(c.in_transition for c in cluster_map.chains_of(name))
+                table.restoring = entry.storage is not None and entry.storage.restoring is not None
             else:
                 self._store.drop(name)
         self._applier.published.notify()
@@ -251,6 +252,8 @@ class Shard:
         table = self._table(request, message.table)
         slices = self._store.find(table, message.slices)
         gradient = self._body(request, slices)
+        if table.update_limit is not None:
+            table.raise_if_paused(min(slice_.n for slice_ in slices))
         runner = self._applier.inline_runner(table, gradient.size) if len(slices) == 1 else None
         staleness = apply_directly(table, message, slices[0], gradient, runner) if runner else None
         if staleness is not None:
@@ -325,6 +328,8 @@ class Shard:
         """Accept partial sums, and reply once their step has closed."""
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
+        if table.update_limit is not None and any(s.step <= message.step for s in slices):
+            table.raise_if_paused(message.step)
         if math.isnan(norm):
             table.rejected += 1
             first, last = message.subtrees[0].start, message.subtrees[-1].stop - 1
@@ -394,6 +399,7 @@ class Shard:
     def _initialize(self, request: Request[Initialize]) -> HandlerResult:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
+        table.raise_if_restoring(slices)
         count = snapshots.initialize(table, slices, self._body(request, slices))
         self._applier.published.notify()
         return self._after_commit(request, table, slices, lambda: Response(InitializeReply(count)))
@@ -405,6 +411,7 @@ class Shard:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         body = self._body(request, slices if message.put is not None else ())
+        table.raise_if_paused(max(slice_.n for slice_ in slices))
         work = ComputeWork(table, slices, message, body)
         await self._applier.submit(work, request.keep().release)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from paramserver.base.arrays import Floats
@@ -85,6 +85,7 @@ class Slice:
         vectors: The solver vectors.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
+        on_publish: Called after each update, while a checkpoint chooses its version.
     """
 
     def __init__(
@@ -114,6 +115,7 @@ class Slice:
         self.squares: tuple[float, ...] = ()
         self.vectors = Vectors()
         self.bounded = False
+        self.on_publish: Callable[[Slice], None] | None = None
         self._state_pins = 0
         self._previous: list[Weights] = []  # of the previous BSP steps, newest first
         self._snapshot_request: SliceSnapshot | None = None
@@ -194,6 +196,8 @@ class Slice:
             self._retire(old)
         if not self.replicated:
             self.commit(self.current)
+        if self.on_publish is not None:
+            self.on_publish(self)
 
     def commit(self, version: Weights) -> None:
         """Make ``version`` the weights that readers see."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
 
 from paramserver.base.histogram import Histogram
-from paramserver.errors import Moved, ParamserverError, Quarantined, Rejected
+from paramserver.errors import Moved, NotReady, ParamserverError, Quarantined, Rejected
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import BufferPool
@@ -40,6 +40,9 @@ class TableReplication(Protocol):
 
         The predicate raises `Moved` if this peer is no longer a slice's primary.
         """
+
+    def confirm_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
+        """Like `commit_condition`, but also prove that this peer is still the slices' primary."""
 
     def has_read_lease(self, slices: Sequence[Slice]) -> bool:
         """Return True if all slices hold a read lease, so this primary may serve pulls."""
@@ -85,6 +88,12 @@ class ShardTable:
         self.rejected = 0
         self.stopped: Rejected | None = None
         """The error that made the table read-only, if any."""
+        self.restoring = False
+        """True if slices without weights get them from the storage, not from a client."""
+        self.restore_error: ParamserverError | None = None
+        """Why the last attempt to read slices from the storage failed."""
+        self.update_limit: int | None = None
+        """During a shutdown, the number of updates after which a slice accepts no more pushes."""
 
     def __repr__(self) -> str:
         return f"<ShardTable {self.name}: {len(self.slices)} of {len(self.bounds) - 1} slices>"
@@ -179,6 +188,16 @@ class ShardTable:
         if self.stopped is not None:
             raise self.stopped.copy()
 
+    def raise_if_paused(self, updates: int) -> None:
+        """Raise `NotReady` if a push that follows this many updates would miss the last checkpoint."""
+        if self.update_limit is not None and updates >= self.update_limit:
+            raise NotReady(f"table {self.name!r} accepts no pushes: its shards are shutting down")
+
+    def raise_if_restoring(self, slices: Iterable[Slice]) -> None:
+        """Raise `NotReady` if one of the slices is still to be read from the storage."""
+        if self.restoring and any(slice_.current is None for slice_ in slices):
+            raise NotReady(f"table {self.name!r} is being restored from its checkpoint: retry")
+
     def require_steps(self) -> None:
         """Raise `Rejected` unless this is a BSP table."""
         if not self.has_steps:
@@ -190,6 +209,7 @@ def require_writable(table: ShardTable, slices: Iterable[Slice]) -> None:
     table.raise_if_stopped()
     for slice_ in slices:
         if slice_.current is None:
+            table.raise_if_restoring([slice_])
             raise Rejected(f"slice {slice_.name} is not initialized yet")
 
 

@@ -36,6 +36,8 @@ MAX_PHASES = 100
 MAX_TABLE_MICROBATCHES = 65536
 RUN_TABLE_SUFFIX = "/model"
 """Appended to a run's name to form the name of its table."""
+FOLDER_PATTERN = r"^[A-Za-z0-9_-]{1,200}$"
+"""The names of a durable table's folders in ``cluster.storage``."""
 MOMENTUM_OPTIMIZERS: tuple[OptimizerName, ...] = ("momentum", "nesterov")
 """The optimizers that use ``momentum``; the others ignore it."""
 _NAME = re.compile(r"[A-Za-z0-9._:/-]{1,200}")

@@ -33,6 +33,8 @@ any other key being missing or null.
   ``slices``, ``replicas`` (the minimum over slices), ``target_replicas``, and ``local_slices``,
   the number for which this peer is the primary. If it has any, also ``step applied duplicate
   rejected staleness``, and ``stopped``: why the table accepts no more updates, or null.
+  ``checkpoint_age`` is null unless the table is durable: the seconds since the storage was last
+  known to have all acknowledged pushes, or since the table's creation.
 - ``run``: null without a run. On the scheduler's peer and on the driver it is a
   `paramserver.wire.messages.run_document.RunDocument`; other peers have only ``run`` (the name)
   and ``at`` (the scheduler's peer). The driver adds ``output``, the run directory, and has only

@@ -50,6 +50,11 @@ TABLES = (
         "paramserver_table_target_replicas", "target_replicas", "Configured replicas per slice."
     ),
     MetricSpec("paramserver_table_local_slices", "local_slices", "Slices served by this peer."),
+    MetricSpec(
+        "paramserver_checkpoint_age_seconds",
+        "checkpoint_age",
+        "Seconds of pushes that the table would lose with all replicas of a slice.",
+    ),
     MetricSpec("paramserver_table_step", "step", "BSP step of this peer's slices."),
     MetricSpec(
         "paramserver_table_updates_applied", "applied", "Updates applied on this peer.", True

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from paramserver.base.files import open_file
 from paramserver.config.sections import ClusterConfig, expand_path
-from paramserver.errors import ConfigurationError, NotReady, ParamserverError
+from paramserver.errors import ConfigurationError, ParamserverError, StorageFailed
 from paramserver.storage.bucket import Bucket
 from paramserver.storage.urls import ObjectUrl, parse_location
 
@@ -22,7 +22,7 @@ class Directory(ABC):
     """Files that several machines share. A key is a relative path with ``/`` as the separator.
 
     A write is atomic, and durable once it returns. All methods block, and are thread-safe. They raise
-    `NotReady` if the storage is full or unreachable, and `UserError` if an object store denies access.
+    `StorageFailed` if the storage is full or unreachable, or denies access.
 
     Attributes:
         location: The path or URL, for messages.
@@ -56,8 +56,8 @@ class Directory(ABC):
         try:
             self.create(key, b"")
             self.delete([key])
-        except ParamserverError as error:
-            raise type(error)(f"cluster.storage: {error}") from None
+        except StorageFailed as error:
+            raise StorageFailed(f"cluster.storage: {error}") from None
 
 
 def open_storage(cluster: ClusterConfig) -> Directory | None:
@@ -154,7 +154,9 @@ class LocalDirectory(Directory):
         try:
             yield
         except OSError as error:
-            raise NotReady(f"cannot {verb} {self._root / key}: {error.strerror or error}") from None
+            raise StorageFailed(
+                f"cannot {verb} {self._root / key}: {error.strerror or error}"
+            ) from None
 
 
 def _write_synced(path: Path, parts: Sequence[Content]) -> None:
@@ -175,6 +177,14 @@ def _sync_folder(path: Path) -> None:
         os.close(descriptor)
 
 
+@contextlib.contextmanager
+def _bucket_errors() -> Iterator[None]:
+    try:
+        yield
+    except ParamserverError as error:
+        raise StorageFailed(str(error)) from None
+
+
 class BucketDirectory(Directory):
     """The objects under a prefix of a bucket, which must support conditional writes."""
 
@@ -183,14 +193,17 @@ class BucketDirectory(Directory):
         self._prefix = f"{url.key}/"
         self.location = str(url)
 
+    @_bucket_errors()
     def write(self, key: str, *parts: Content) -> None:
         """See `Directory.write`."""
         self._bucket.write(self._prefix + key, b"".join(parts))
 
+    @_bucket_errors()
     def create(self, key: str, content: bytes) -> bool:
         """See `Directory.create`. After a lost reply it may return False although it wrote."""
         return self._bucket.write_if(self._prefix + key, content, None)
 
+    @_bucket_errors()
     def read(self, key: str, limit: int) -> bytes | None:
         """See `Directory.read`."""
         pieces, size = [], 0
@@ -203,11 +216,13 @@ class BucketDirectory(Directory):
             return None
         return b"".join(pieces)
 
+    @_bucket_errors()
     def list(self, prefix: str) -> dict[str, int]:
         """See `Directory.list`."""
         objects = self._bucket.list(self._prefix + prefix)
         return {item.key.removeprefix(self._prefix): item.size for item in objects}
 
+    @_bucket_errors()
     def delete(self, keys: Sequence[str]) -> None:
         """See `Directory.delete`."""
         self._bucket.delete([self._prefix + key for key in keys])

@@ -19,7 +19,7 @@ BENCH = (sys.executable, "-m", "scripts.benchmarks")
 FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"}
 SUITES = (
     "gemm, conv, step, optimizers, wire, tls, latency, scheduler, train, scaling, checkpoint, "
-    "replication, memory, faults, start, tables, data, engines, serving"
+    "durability, replication, memory, faults, start, tables, data, engines, serving"
 )
 
 

@@ -39,6 +39,9 @@ def simulate(
     traffic: Annotated[
         bool, typer.Option("--traffic", help="Compare frames and bytes with the cost model.")
     ] = False,
+    durable: Annotated[
+        bool, typer.Option("--durable", help="Simulate a durable table instead of a run.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -52,7 +55,9 @@ def simulate(
         return
     count = seeds or (1 if seed is not None else DEFAULT_SEEDS)
     completed, failed = 0, 0
-    for result in run_seeds(range(seed or 0, (seed or 0) + count), min(jobs, count)):
+    for result in run_seeds(
+        range(seed or 0, (seed or 0) + count), min(jobs, count), durable=durable
+    ):
         completed += 1
         failed += result.failure is not None
         _print(result, as_json, verbose=count == 1)

@@ -16,6 +16,7 @@ from paramserver.coordination.store.messages import Transact
 from paramserver.coordination.store.tree import Tree
 from paramserver.errors import NoNode, ParamserverError
 from paramserver.peer.peer import Peer
+from paramserver.storage.directory import Directory
 from paramserver.training.worker.role import WorkerRole
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.wire.handshake import Identity
@@ -125,6 +126,7 @@ class Member:
             ),
             clock=loop.time,
             open_page=show,
+            storage=cluster.storage if self.shard else None,
         )
         return self.peer
 
@@ -186,6 +188,10 @@ class Cluster:
         )
         self.config = PeerConfig(cluster=config)
         self.host = Member(self, "host", shard=False, worker=False)
+        self.storage: Directory | None = None
+        """The shards' ``cluster.storage``."""
+        self.host_port = 0
+        """A fixed port lets the host restart at the same address."""
         self.first_map = b""
         """The coordinator's first map."""
         self.members = [
@@ -205,9 +211,9 @@ class Cluster:
 
     def config_of(self, name: str) -> PeerConfig:
         """Return a member's configuration, including its host name."""
-        if name not in self._hosts:
-            return self.config
-        cluster = self.config.cluster.model_copy(update={"host": self._hosts[name]})
+        host = self._hosts.get(name, self.config.cluster.host)
+        port = self.host_port if name == self.host.name else 0
+        cluster = self.config.cluster.model_copy(update={"host": host, "port": port})
         return self.config.model_copy(update={"cluster": cluster})
 
     def record(self, event: str) -> None:

@@ -1,7 +1,8 @@
 """Mutation testing: measure how many seeds the simulator needs to detect each seeded bug.
 
 A mutation is a TOML file in ``tests/mutations``. Its ``bug`` describes the defect, and each of its
-``edits`` replaces the text ``old``, which must occur exactly once in ``file``, with ``new``.
+``edits`` replaces the text ``old``, which must occur exactly once in ``file``, with ``new``. With
+``durable = true``, the seeds simulate a durable table instead of a run.
 """
 
 from __future__ import annotations
@@ -76,9 +77,10 @@ def run_mutations(first_seed: int, seeds: int, jobs: int) -> Iterator[MutationRe
 def _detect(first_seed: int, seeds: int, mutation: Path) -> MutationResult:
     """Run seeds against one mutation until a seed fails."""
     options = f"--seed {first_seed} --seeds {seeds} --jobs 1 --fail-fast --json".split()
+    document = tomllib.loads(mutation.read_text("utf-8"))
+    options += ["--durable"] if document.get("durable") else []
     with TemporaryDirectory(prefix="mutation-") as directory:
         output = run_mutated(mutation, Path(directory), "-m", "tests.harness.simulation", *options)
     results: list[dict[str, Any]] = [*map(json.loads, output.splitlines())]
     failed = next((result for result in results if result.get("failure")), {})
-    bug = tomllib.loads(mutation.read_text("utf-8"))["bug"]
-    return MutationResult(mutation.stem, bug, failed.get("seed"), failed.get("failure"))
+    return MutationResult(mutation.stem, document["bug"], failed.get("seed"), failed.get("failure"))

@@ -20,6 +20,7 @@ from paramserver.base.wording import suppress_echo
 from paramserver.wire.messages.run_document import RunDocument
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
+from tests.harness.simulation.durability import DurableScenario, run_durable_scenario
 from tests.harness.simulation.faults import inject
 from tests.harness.simulation.invariants import InvariantChecker, check_final_state
 from tests.harness.simulation.loop import START_TIME, InvariantViolation, Process, SimulatedLoop
@@ -66,12 +67,13 @@ class SeedResult:
     trace: tuple[str, ...]
 
 
-def simulate(seed: int) -> SeedResult:
-    """Simulate the scenario of a seed and check all invariants."""
+def simulate(seed: int, *, durable: bool = False) -> SeedResult:
+    """Simulate a seed's run, or else its durable table, and check all invariants."""
     if seed % GC_INTERVAL == 0:
         gc.collect()
     started = time.process_time()
-    scenario, loop, trace = generate_scenario(seed), SimulatedLoop(seed), Trace()
+    scenario = DurableScenario.generate(seed) if durable else generate_scenario(seed)
+    loop, trace = SimulatedLoop(seed), Trace()
     loop.set_exception_handler(lambda _, context: loop.violations.append(_describe_error(context)))
     random.seed(seed)  # for the backoff jitter
     failure = None
@@ -81,7 +83,11 @@ def simulate(seed: int) -> SeedResult:
         _capture_logs(loop, trace),
     ):
         try:
-            loop.run_until_complete(_run_scenario(scenario, loop, trace, Path(directory)))
+            loop.run_until_complete(
+                run_durable_scenario(scenario, loop, trace)
+                if isinstance(scenario, DurableScenario)
+                else _run_scenario(scenario, loop, trace, Path(directory))
+            )
             pending = [task for task in asyncio.all_tasks(loop) if not task.done()]
             gc.collect(0)  # reports task exceptions that were never retrieved
             if pending or loop.violations:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
 from tests.harness.simulation.runner import SeedResult, simulate
 
@@ -11,13 +12,14 @@ CHUNK_SIZE = 4
 """Seeds sent to a process at a time."""
 
 
-def run_seeds(seeds: Iterable[int], jobs: int) -> Iterator[SeedResult]:
+def run_seeds(seeds: Iterable[int], jobs: int, *, durable: bool = False) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
+    run = partial(simulate, durable=durable)
     if jobs == 1:
-        yield from map(simulate, seeds)
+        yield from map(run, seeds)
         return
     pool = ProcessPoolExecutor(jobs)
     try:
-        yield from pool.map(simulate, seeds, chunksize=CHUNK_SIZE)
+        yield from pool.map(run, seeds, chunksize=CHUNK_SIZE)
     finally:
         pool.shutdown(cancel_futures=True)

@@ -1,0 +1,119 @@
+"""A client's side of durable tables: it requests checkpoints, and waits for restores."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import LONG_POLL_FRACTION, MAX_RETRY_DELAY, MIN_RETRY_DELAY
+from paramserver.client.retry import Deadline, RetryState, send_to_all
+from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.cluster.map import TableEntry
+from paramserver.errors import (
+    DeadlineExceeded,
+    Moved,
+    NotReady,
+    RequestFailed,
+    StorageFailed,
+    UnknownTable,
+    UserError,
+    WrongAttempt,
+)
+from paramserver.transport.pool import ConnectionPool
+from paramserver.wire.messages.durability import CheckpointTable, CountUnloaded
+
+MAX_TRIES = 3
+"""Tries that a checkpoint gets even if they take longer than the timeout: each may be slow."""
+
+
+async def request_checkpoint(
+    pool: ConnectionPool,
+    router: Router,
+    name: str,
+    *,
+    timeout: float,
+    retry_for: float,
+    leaving: PeerId | None = None,
+    is_done: Callable[[], bool] = lambda: False,
+) -> None:
+    """Wait for a checkpoint that starts after this call, for as long as the shards work on it.
+
+    Args:
+        pool: Connections to the shards.
+        router: Finds the table's primaries.
+        name: The table's name.
+        timeout: Seconds in which a shard must reply.
+        retry_for: Seconds after the first failure in which others are retried.
+        leaving: See `CheckpointTable`.
+        is_done: Returns True if the checkpoint is no longer needed.
+
+    Raises:
+        UserError: The table is not durable.
+        StorageFailed: The storage is full or unreachable.
+        RequestFailed, NotReady: A shard did not respond.
+        UnknownTable: The table was dropped or rolled back.
+    """
+    ticket, retry, failures = None, None, 0
+    router.poller.start(operation := object())
+    try:
+        while not is_done():
+            entry, groups = router.route()
+            if entry.storage is None:
+                raise UserError(
+                    f"cannot checkpoint table {name!r}: only tables that clients create on shards "
+                    "with cluster.storage are durable"
+                )
+            message = CheckpointTable(name, LONG_POLL_FRACTION * timeout, ticket, leaving)
+            try:
+                reply = await pool.request(
+                    groups[0].member.address, message, timeout=timeout, attempt=entry.attempt
+                )
+            except StorageFailed:
+                raise
+            except (RequestFailed, NotReady, Moved, UnknownTable, WrongAttempt) as error:
+                ticket, failures = None, failures + 1
+                retry = retry or RetryState(router.source, Deadline(retry_for))
+                if await retry.backoff() or failures < MAX_TRIES or is_done():
+                    continue
+                kind = NotReady if isinstance(error, NotReady) else DeadlineExceeded
+                raise kind(f"cannot checkpoint table {name!r}: {error}") from None
+            if reply.done:
+                return
+            ticket = reply.ticket
+    finally:
+        router.poller.stop(operation)
+
+
+async def wait_until_loaded(
+    pool: ConnectionPool, router: Router, name: str, timeout: float
+) -> None:
+    """Wait until a durable table's primaries serve it, for as long as they load further slices.
+
+    Raises:
+        BadCheckpoint: A file of the checkpoint is missing or corrupt.
+        RequestFailed, NotReady: A primary did not respond, or loaded nothing, within ``timeout``.
+        UnknownTable: The table was dropped or rolled back.
+    """
+
+    async def count(entry: TableEntry, group: SliceGroup, retry: RetryState) -> int:
+        reply = await pool.request(
+            group.member.address,
+            CountUnloaded(name, slice_refs(entry, group)),
+            timeout=retry.remaining,
+            attempt=entry.attempt,
+        )
+        return reply.slices
+
+    deadline, fewest, delay = Deadline(timeout), None, MIN_RETRY_DELAY
+    while unloaded := sum(await send_to_all(router, count, Deadline(timeout))):
+        if fewest is None or unloaded < fewest:
+            fewest = unloaded
+            deadline.restart()
+        elif deadline.remaining <= 0:
+            raise NotReady(
+                f"table {name!r} is being restored, but none of its remaining {unloaded} slices "
+                f"was read from cluster.storage in {timeout:g} s"
+            )
+        await asyncio.sleep(delay)
+        delay = min(1.2 * delay, MAX_RETRY_DELAY)

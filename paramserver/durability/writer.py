@@ -1,0 +1,282 @@
+"""A primary's part in a checkpoint: it pins its slices, and writes them to the storage."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
+from paramserver.base.waiting import gather_or_cancel
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_view import MapView
+from paramserver.durability.calls import THREADS, StorageCalls
+from paramserver.durability.log import TableLog
+from paramserver.errors import NotReady, ParamserverError, WrongAttempt
+from paramserver.shard.applier import Applier
+from paramserver.shard.images import Cut
+from paramserver.shard.slice import Slice
+from paramserver.shard.store import SliceStore
+from paramserver.shard.table import ShardTable
+from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.wire.messages.durability import (
+    Acknowledged,
+    EndCheckpoint,
+    PinSlices,
+    PinSlicesReply,
+    SliceFile,
+    WriteSlices,
+    WriteSlicesReply,
+)
+
+SESSION_TIMEOUTS = 3
+"""Multiple of ``cluster.timeout`` after which a silent checkpointer's slices are unpinned."""
+
+
+@dataclass(slots=True)
+class _Session:
+    """One checkpoint in progress; ``seen`` is the event loop time of its last request."""
+
+    checkpoint: str
+    cut: Cut
+    log: TableLog
+    seen: float
+    writing: asyncio.Task[list[SliceFile] | ParamserverError] | None = None
+
+
+@dataclass(slots=True)
+class _Pause:
+    """Keeps pushes from a table, so that its last checkpoint has all that were acknowledged.
+
+    Attributes:
+        attempt: The table's attempt.
+        leaving: The replica that is shutting down.
+        limit: See `ShardTable.update_limit`.
+        saved: True once the last checkpoint is durable.
+    """
+
+    attempt: int
+    leaving: PeerId
+    limit: int = 0
+    saved: bool = False
+
+
+class SliceWriter:
+    """Serves the requests of `paramserver.durability.checkpointer`. `run` must be running.
+
+    Args:
+        store: The slices of which this peer is the primary.
+        applier: Orders the pinning of slices with their updates.
+        view: The cluster map.
+        calls: Access to the storage.
+        timeout: ``cluster.timeout`` in seconds.
+
+    Attributes:
+        shutting_down: Set to True to keep paused tables paused, whatever the map says.
+    """
+
+    def __init__(
+        self,
+        store: SliceStore,
+        applier: Applier,
+        view: MapView,
+        calls: StorageCalls,
+        *,
+        timeout: float,
+    ) -> None:
+        self._store = store
+        self._applier = applier
+        self._view = view
+        self._calls = calls
+        self._timeout = timeout
+        self._wait = LONG_POLL_FRACTION * timeout
+        self._sessions: dict[str, _Session] = {}
+        self._tasks: dict[asyncio.Task[list[SliceFile] | ParamserverError], None] = {}
+        self._pauses: dict[str, _Pause] = {}
+        self.shutting_down = False
+        view.changes.subscribe(self._apply_pauses)
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """This service's request handlers by message type."""
+        return collect_handlers(self)
+
+    def is_saved(self, name: str) -> bool:
+        """Return True if a table is paused, and the storage has all its acknowledged pushes."""
+        return name in self._pauses and self._pauses[name].saved
+
+    async def run(self) -> None:
+        """End the checkpoints whose checkpointer is gone, until cancelled."""
+        now = asyncio.get_running_loop().time
+        try:
+            while True:
+                await asyncio.sleep(POLL_INTERVAL)
+                for name, session in [*self._sessions.items()]:
+                    if now() - session.seen > SESSION_TIMEOUTS * self._timeout:
+                        self._end(name)
+        finally:
+            for name in [*self._sessions]:
+                self._end(name)
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    @handles(PinSlices)
+    async def _pin(self, request: Request[PinSlices]) -> Response:
+        message, name = request.message, request.message.table
+        table = self._store.table(name)
+        stored = self._view.map.tables[name].storage
+        if request.attempt != table.attempt or stored is None:
+            raise WrongAttempt(f"table {name!r} has been replaced", attempt=table.attempt)
+        slices = self._store.find(table, message.slices)
+        if any(slice_.current is None for slice_ in slices):
+            raise NotReady(f"table {name!r} has no weights yet")
+        if message.leaving is not None:
+            self._pause(name, table.attempt, message.leaving, message.catch_up)
+            await self._poll(lambda: all(slice_.n >= message.catch_up for slice_ in slices))
+            self._pause(name, table.attempt, message.leaving, 0)
+        self._end(name)
+        cut = Cut(table, slices, self._applier.published.notify)
+        now = asyncio.get_running_loop().time
+        session = _Session(message.checkpoint, cut, self._calls.log(stored.folder), now())
+        self._sessions[name] = session
+        await self._applier.submit(cut)
+        # A deposed primary would lack pushes that its successor has acknowledged.
+        if not await request.wait_until(
+            _confirmation(table, cut), self._applier.published, self._wait, lambda: _sent(table)
+        ):
+            raise _unconfirmed(table)
+        self._session(name, message.checkpoint)
+        return Response(PinSlicesReply(cut.first))
+
+    @handles(WriteSlices)
+    async def _write(self, request: Request[WriteSlices]) -> Response:
+        message = request.message
+        session = self._session(message.table, message.checkpoint)
+        if session.writing is None:
+            session.cut.choose(message.updates)
+            session.writing = asyncio.create_task(self._write_slices(session, exact=message.exact))
+            self._tasks[session.writing] = None
+            session.writing.add_done_callback(self._tasks.pop)
+        await asyncio.wait([session.writing], timeout=self._wait)
+        if self._session(message.table, message.checkpoint) is not session:
+            raise NotReady(f"checkpoint {message.checkpoint} was started again: retry")
+        result = session.writing.result() if session.writing.done() else None
+        if isinstance(result, ParamserverError):
+            raise result.copy()
+        return Response(WriteSlicesReply(result))
+
+    @handles(EndCheckpoint)
+    def _release(self, request: Request[EndCheckpoint]) -> Response:
+        message, name = request.message, request.message.table
+        if name in self._sessions and self._sessions[name].checkpoint == message.checkpoint:
+            self._end(name)
+        if message.saved_for is not None:
+            self._pause(name, request.attempt, message.saved_for, 0, saved=True)
+        return Response(Acknowledged())
+
+    def _session(self, name: str, checkpoint: str) -> _Session:
+        """Return a checkpoint's session, and note that its checkpointer is alive."""
+        session = self._sessions.get(name)
+        if session is None or session.checkpoint != checkpoint:
+            raise NotReady(f"checkpoint {checkpoint} of table {name!r} was canceled: retry")
+        session.seen = asyncio.get_running_loop().time()
+        return session
+
+    def _end(self, name: str) -> None:
+        if (session := self._sessions.pop(name, None)) is not None:
+            session.cut.release()
+            if session.writing is not None:
+                session.writing.cancel()
+
+    async def _write_slices(
+        self, session: _Session, *, exact: bool
+    ) -> list[SliceFile] | ParamserverError:
+        """Write the chosen versions. An error is returned, because nobody may be left to ask."""
+        cut, files = session.cut, {}
+
+        async def write(slices: Iterator[Slice]) -> None:
+            for slice_ in slices:
+                image = cut.take(slice_)
+                try:
+                    files[slice_.index] = await self._calls.run(
+                        session.log.write_slice, session.checkpoint, slice_.index, image
+                    )
+                finally:
+                    image.release()
+
+        try:
+            await self._settle(cut, exact=exact)
+            await gather_or_cancel(map(write, [iter(cut.slices)] * THREADS))
+            return [files[slice_.index] for slice_ in cut.slices]
+        except ParamserverError as error:
+            return error.copy()
+        finally:
+            cut.release()
+
+    async def _settle(self, cut: Cut, *, exact: bool) -> None:
+        """Wait until the slices have reached the chosen version, and that version is committed.
+
+        Without BSP, slices may never catch up: a client that died in a push leaves them behind.
+        """
+        table = cut.table
+        await self._wait_for(lambda: cut.is_settled, lambda: cut.changes)
+        cut.stop()
+        if cut.behind and table.has_steps:
+            raise NotReady(f"a step of table {table.name!r} has reached only some of its slices")
+        if cut.behind and exact and cut.is_settled:
+            raise NotReady(f"table {table.name!r} changed faster than its checkpoint began: retry")
+        if not await self._wait_for(_confirmation(table, cut), lambda: _sent(table)):
+            raise _unconfirmed(table)
+
+    async def _wait_for(self, condition: Callable[[], bool], progress: Callable[[], int]) -> bool:
+        """Wait for ``condition`` for as long as the count ``progress`` grows."""
+        while True:
+            before = progress()
+            if await self._applier.published.until(condition, self._wait):
+                return True
+            if progress() == before:
+                return False
+
+    async def _poll(self, condition: Callable[[], bool], rounds: int = 50) -> None:
+        """Wait briefly for a condition of which small pushes notify nobody."""
+        for _ in range(rounds):
+            if await self._applier.published.until(condition, self._wait / rounds):
+                return
+
+    # Pauses
+
+    def _pause(
+        self, name: str, attempt: int, leaving: PeerId, limit: int, *, saved: bool = False
+    ) -> None:
+        saved = saved or (self.is_saved(name) and self._pauses[name].attempt == attempt)
+        self._pauses[name] = _Pause(attempt, leaving, 0 if saved else limit, saved)
+        self._apply_pauses()
+
+    def _apply_pauses(self) -> None:
+        """Pause the tables, also newly promoted slices, until the leaving replica is replaced."""
+        for name, pause in [*self._pauses.items()]:
+            holds = self._holds(self._view.map, name, pause)
+            if (table := self._store.tables.get(name)) is not None:
+                table.update_limit = pause.limit if holds else None
+            if not holds:
+                del self._pauses[name]
+
+    def _holds(self, cluster_map: ClusterMap, name: str, pause: _Pause) -> bool:
+        entry = cluster_map.tables.get(name)
+        if entry is None or entry.attempt != pause.attempt:
+            return False
+        replicas = (member.id for c in cluster_map.chains_of(name) for member in c.all_members)
+        return self.shutting_down or pause.leaving in replicas
+
+
+def _confirmation(table: ShardTable, cut: Cut) -> Callable[[], bool]:
+    assert table.replication is not None
+    return table.replication.confirm_condition(cut.slices)
+
+
+def _sent(table: ShardTable) -> int:
+    return table.replication.transferred if table.replication is not None else 0
+
+
+def _unconfirmed(table: ShardTable) -> NotReady:
+    return NotReady(f"the backups of table {table.name!r} are not responding: retry")

@@ -1,0 +1,170 @@
+"""Images of slices, and the choice of the versions that form a table's checkpoint. No I/O.
+
+An image is a set of named arrays of any type and size. `pin_image` and `load_image` are all that
+`paramserver.durability` knows about the content of a slice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.errors import BadCheckpoint
+from paramserver.shard import snapshots
+from paramserver.shard.jobs import Job
+from paramserver.shard.slice import Slice
+from paramserver.shard.table import ShardTable, Work
+from paramserver_kernels.optimizer import state_count
+
+MIN_VERSIONS, MAX_VERSIONS, VERSIONS_BYTES = 2, 256, 64 << 20
+"""How many versions of its slices a shard keeps until one is chosen: as many as fit in the bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class SliceImage:
+    """A slice's durable state after ``updates`` updates, at the start of BSP step ``step``.
+
+    ``tensors`` do not change until ``release`` is called.
+    """
+
+    updates: int
+    step: int
+    tensors: Mapping[str, npt.NDArray[Any]]
+    release: Callable[[], None] = lambda: None
+
+
+def pin_image(slice_: Slice) -> SliceImage:
+    """Return a slice's newest state without copying it. No update of the slice may be running."""
+    (weights,), state = slice_.pin_newest(previous=0), slice_.pin_state()
+
+    def release() -> None:
+        slice_.unpin(weights)
+        slice_.unpin_state(state)
+
+    tensors = dict(zip(_tensor_names(len(state)), (weights.array, *state), strict=True))
+    return SliceImage(weights.n, weights.step, tensors, release)
+
+
+def load_image(table: ShardTable, slice_: Slice, image: SliceImage) -> None:
+    """Initialize a slice from an image, and replicate it.
+
+    Raises:
+        BadCheckpoint: The tensors do not match the slice.
+        NonFinite, OutOfMemory, Rejected: See `paramserver.shard.snapshots.restore`.
+    """
+    names = _tensor_names(state_count(table.optimizer.name))
+    found = {name: (array.dtype, array.shape) for name, array in image.tensors.items()}
+    if found != dict.fromkeys(names, (np.dtype(np.float32), (slice_.size,))):
+        raise BadCheckpoint(f"the stored arrays of slice {slice_.name} do not match its table")
+    values = np.stack([image.tensors[name] for name in names])
+    snapshots.restore(table, [slice_], values, [(image.updates, image.step)])
+
+
+def _tensor_names(states: int) -> list[str]:
+    return ["weights", *(f"state.{index}" for index in range(states))]
+
+
+class Cut(Work):
+    """Pins one version of each slice for a checkpoint, while updates go on.
+
+    Shards hear of a checkpoint at different moments, so they do not know yet which update count all
+    of them can provide. Each keeps the current version of its slices and the next few, until
+    `choose` names the count.
+
+    Args:
+        table: The table.
+        slices: Initialized slices of which this shard is the primary.
+        on_change: Called when a later version was pinned.
+
+    Attributes:
+        first: The update count of each slice when the work ran.
+        changes: The number of later versions pinned so far.
+    """
+
+    def __init__(
+        self, table: ShardTable, slices: Sequence[Slice], on_change: Callable[[], None]
+    ) -> None:
+        super().__init__(table, slices)
+        self.slices = slices
+        self.first: list[int] = []
+        self.changes = 0
+        self._on_change = on_change
+        self._kept: dict[int, list[SliceImage]] = {}  # by slice index, oldest first
+        self._max_versions = MIN_VERSIONS
+        self._target: int | None = None
+        self._stopped = False
+
+    def prepare(self) -> Job:
+        """Return an empty job: the work only has to run between two updates."""
+        return Job(())
+
+    def finish(self, job: Job) -> None:
+        """Pin the current versions, and start following the slices."""
+        if self._stopped:
+            return
+        images = [pin_image(slice_) for slice_ in self.slices]
+        self.first = [image.updates for image in images]
+        size = sum(array.nbytes for image in images for array in image.tensors.values())
+        self._max_versions = min(max(VERSIONS_BYTES // max(size, 1), MIN_VERSIONS), MAX_VERSIONS)
+        for slice_, image in zip(self.slices, images, strict=True):
+            self._kept[slice_.index] = [image]
+            slice_.on_publish = self._follow
+
+    def _follow(self, slice_: Slice) -> None:
+        kept = self._kept[slice_.index]
+        if self._target is None and len(kept) < self._max_versions:
+            kept.append(pin_image(slice_))
+        elif self._target is not None and slice_.n <= self._target:
+            kept.pop().release()
+            kept.append(pin_image(slice_))
+        else:
+            return
+        self.changes += 1
+        self._on_change()
+
+    def choose(self, updates: int) -> None:
+        """Keep only each slice's version that is closest to ``updates`` without exceeding it.
+
+        A slice that is behind goes on replacing its version. One that was ahead keeps its first.
+        """
+        self._target = updates
+        for kept in self._kept.values():
+            while len(kept) > 1 and kept[-1].updates > updates:
+                kept.pop().release()
+            while len(kept) > 1:
+                kept.pop(0).release()
+
+    @property
+    def behind(self) -> list[Slice]:
+        """The slices whose kept version is below the chosen count."""
+        assert self._target is not None
+        return [s for s in self.slices if self._kept[s.index][0].updates < self._target]
+
+    @property
+    def is_settled(self) -> bool:
+        """True once every slice has reached the chosen count, or has passed it."""
+        assert self._target is not None
+        return all(slice_.n >= self._target for slice_ in self.behind)
+
+    def stop(self) -> None:
+        """Stop following the slices; the pinned versions stay."""
+        self._stopped = True
+        for slice_ in self.slices:
+            if slice_.on_publish == self._follow:
+                slice_.on_publish = None
+
+    def take(self, slice_: Slice) -> SliceImage:
+        """Hand over a slice's chosen version after `stop`; the caller must release it."""
+        (image,) = self._kept.pop(slice_.index)
+        return image
+
+    def release(self) -> None:
+        """Stop, and unpin all versions that were not taken."""
+        self.stop()
+        while self._kept:
+            for image in self._kept.popitem()[1]:
+                image.release()

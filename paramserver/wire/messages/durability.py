@@ -1,0 +1,185 @@
+"""Messages that checkpoint and restore durable tables. Kinds 224 to 239.
+
+No message has a body: slices travel only between their primary and the storage.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from paramserver.base.identity import PeerId
+from paramserver.spec.table import FOLDER_PATTERN
+from paramserver.wire.messages.cluster import TablesChanged
+from paramserver.wire.messages.shard import Count, Seconds, SliceRef
+from paramserver.wire.registry import RequestMessage, message
+
+Folder = Annotated[str, Field(pattern=FOLDER_PATTERN)]
+"""One component of a path in the storage."""
+
+
+class SliceFile(NamedTuple):
+    """A stored slice: its file's size in bytes and BLAKE3 hash, its update count and BSP step."""
+
+    size: Count
+    hash: str
+    updates: Count
+    step: Count
+
+
+class StoredTable(NamedTuple):
+    """A table that can be restored.
+
+    Attributes:
+        name: The table's name.
+        folder: Its folder in the storage.
+        epoch: The highest epoch that it is known to have had.
+        manifest: The name of its newest manifest.
+        time: When that checkpoint was taken, in Unix seconds.
+        shards: The number of shards that held the table then.
+        spec: A serialized `TableSpec`.
+    """
+
+    name: str
+    folder: Folder
+    epoch: Count
+    manifest: str
+    time: Seconds
+    shards: Count
+    spec: dict[str, object]
+
+
+@message(225)
+class Acknowledged:
+    """The reply to a request that returns nothing."""
+
+
+@message(226)
+class CheckpointStatus:
+    """Reply to `CheckpointTable`: whether the checkpoint is durable, or else how to keep waiting."""
+
+    done: bool
+    ticket: tuple[int, int]
+
+
+@message(224)
+class CheckpointTable(RequestMessage[CheckpointStatus]):
+    """Ask the primary of a table's first slice for a checkpoint that starts after this request.
+
+    Attributes:
+        wait: The longest long poll that the client accepts.
+        ticket: From the previous reply, to keep waiting for the same checkpoint.
+        leaving: A replica that is shutting down, if the checkpoint is the table's last.
+    """
+
+    table: str
+    wait: Seconds
+    ticket: tuple[int, int] | None = None
+    leaving: PeerId | None = None
+
+
+@message(228)
+class PinSlicesReply:
+    """Reply to `PinSlices`: the update count of each slice, all committed."""
+
+    updates: list[Count]
+
+
+@message(227)
+class PinSlices(RequestMessage[PinSlicesReply]):
+    """Make a primary keep its slices' current versions, and the next few, for a checkpoint.
+
+    Attributes:
+        checkpoint: The checkpoint's ID, which is also the folder of its files.
+        leaving: If set, the slices accept no pushes for as long as this peer is a replica.
+        catch_up: With ``leaving``, the update count that slices may still reach first.
+    """
+
+    table: str
+    checkpoint: Folder
+    slices: list[SliceRef]
+    leaving: PeerId | None = None
+    catch_up: Count = 0
+
+
+@message(230)
+class WriteSlicesReply:
+    """Reply to `WriteSlices`: a file per pinned slice, or None if the long poll timed out first."""
+
+    files: list[SliceFile] | None
+
+
+@message(229)
+class WriteSlices(RequestMessage[WriteSlicesReply]):
+    """Make a primary store its pinned slices. Repeat the request to keep waiting.
+
+    Attributes:
+        updates: The update count at which to store them. A slice that was pinned at a higher count
+            is stored at that one.
+        exact: True to fail if a slice has passed ``updates`` without keeping that version.
+    """
+
+    table: str
+    checkpoint: Folder
+    updates: Count
+    exact: bool
+
+
+@message(231)
+class EndCheckpoint(RequestMessage[Acknowledged]):
+    """Release what a shard keeps for a checkpoint.
+
+    ``saved_for`` is the leaving peer, if this was the table's last checkpoint and is durable.
+    """
+
+    table: str
+    checkpoint: Folder
+    saved_for: PeerId | None = None
+
+
+@message(232)
+class ReportCheckpoints(RequestMessage[Acknowledged]):
+    """Tell the leader the (name, attempt, Unix time) of tables' newest checkpoints."""
+
+    tables: list[tuple[str, int, Seconds]]
+
+
+@message(234)
+class ListStoredTablesReply:
+    """Reply to `ListStoredTables`; ``errors`` describes the tables that cannot be read."""
+
+    tables: list[StoredTable]
+    errors: list[str]
+
+
+@message(233)
+class ListStoredTables(RequestMessage[ListStoredTablesReply]):
+    """Ask a shard which tables the storage holds. The leader itself may have no access to it."""
+
+
+@message(235)
+class DropStoredTable(RequestMessage[Acknowledged]):
+    """Ask a shard to delete a table's checkpoints."""
+
+    folder: Folder
+
+
+@message(236)
+class AwaitRestore(RequestMessage[TablesChanged]):
+    """Ask any peer for the revision of a map that lists all stored tables; `NotReady` until then."""
+
+
+@message(238)
+class CountUnloadedReply:
+    """Reply to `CountUnloaded`: the number of slices that are still to be read from the storage."""
+
+    slices: Count
+
+
+@message(237)
+class CountUnloaded(RequestMessage[CountUnloadedReply]):
+    """Ask a primary how far it has restored its slices of a table."""
+
+    table: str
+    slices: list[SliceRef]

@@ -1,0 +1,430 @@
+"""Simulates a durable table: clients push and checkpoint while shards, clusters and disks fail.
+
+Each pusher adds one update to its own elements, so a pull shows how many of its pushes each slice
+has. After a rollback, that must be at least the number at the last acknowledged checkpoint.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from random import Random
+from unittest import mock
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.base.identity import PeerId
+from paramserver.client.connect import Client
+from paramserver.client.table import TableClient
+from paramserver.cluster.map_view import RemoteMap
+from paramserver.durability.checkpointer import KEPT_CHECKPOINTS
+from paramserver.errors import NotReady, ParamserverError, RequestFailed, RolledBack, StorageFailed
+from paramserver.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
+from paramserver.spec.table import Optimizer
+from paramserver.storage.directory import Content, Directory
+from paramserver.transport.pool import ConnectionPool
+from paramserver.transport.tcp.liveness import idle_timeout_for
+from paramserver.wire.handshake import Identity
+from tests.harness.simulation.cluster import FIRST_INCARNATION, Cluster, Member
+from tests.harness.simulation.loop import InvariantViolation, Process, SimulatedLoop
+from tests.harness.simulation.network import Fabric, SimulatedNetwork
+from tests.harness.simulation.trace import Trace
+
+TABLE = "durable"
+MACHINES, HOST_PORT = 5, 4000
+TIMEOUT, RECOVERY_TIMEOUT, CLIENT_TIMEOUT = 4.0, 6.0, 30.0
+SETTLE_TIMEOUT = 90.0
+"""Virtual seconds after the last fault within which the table must work again."""
+MAX_PUSHES = 20_000
+FAULTS = ("kill_all", "restart", "shutdown", "kill_some", "freeze", "replace", "full_disk", "join")
+CLEAN_FAULTS = {"kill_all", "restart", "shutdown", "full_disk"}
+"""The faults that never delay a push to only some slices."""
+
+Counts = npt.NDArray[np.int64]
+
+
+class MemoryDirectory(Directory):
+    """A storage in memory. While ``full``, it accepts only empty files."""
+
+    location = "memory"
+
+    def __init__(self) -> None:
+        self.files: dict[str, bytes] = {}
+        self.full = False
+
+    def write(self, key: str, *parts: Content) -> None:
+        """See `Directory.write`."""
+        if self.full and any(parts):
+            raise StorageFailed(f"cannot write {key}: No space left on device")
+        self.files[key] = b"".join(parts)
+
+    def create(self, key: str, content: bytes) -> bool:
+        """See `Directory.create`."""
+        if key in self.files:
+            return False
+        self.write(key, content)
+        return True
+
+    def read(self, key: str, limit: int) -> bytes | None:
+        """See `Directory.read`."""
+        return self.files[key][:limit] if key in self.files else None
+
+    def list(self, prefix: str) -> dict[str, int]:
+        """See `Directory.list`."""
+        return {k: len(v) for k, v in self.files.items() if k.startswith(f"{prefix}/")}
+
+    def delete(self, keys: Sequence[str]) -> None:
+        """See `Directory.delete`."""
+        for key in keys:
+            self.files.pop(key, None)
+
+
+@dataclass(frozen=True, slots=True)
+class DurableScenario:
+    """A cluster, a table and a series of faults.
+
+    Attributes:
+        mode: "bsp", "asp" with one pusher, or "shared": ASP with two.
+        shards: The number of shards at the start.
+        replicas: Replicas per slice.
+        slices: Slices of the table.
+        interval: ``cluster.checkpoint_interval``.
+        disk: Maximum seconds per call to the storage.
+        faults: Names from `FAULTS`, in order.
+    """
+
+    mode: str
+    shards: int
+    replicas: int
+    slices: int
+    interval: float
+    disk: float
+    faults: tuple[str, ...]
+
+    @classmethod
+    def generate(cls, seed: int) -> DurableScenario:
+        """Return the scenario of a seed."""
+        random = Random(seed)
+        return cls(
+            random.choice(("bsp", "asp", "shared")),
+            random.randint(1, 3),
+            random.randint(1, 2),
+            random.choice((1, 3, 4)),
+            random.choice((0.3, 2.0, 600.0)),
+            random.choice((0.002, 0.02, 0.1)),
+            tuple(random.choices(FAULTS, k=random.randint(1, 3))),
+        )
+
+
+class DurableCluster:
+    """Shards with a storage, a coordinator that is no shard, and a client on its own machine."""
+
+    def __init__(self, loop: SimulatedLoop, trace: Trace, scenario: DurableScenario) -> None:
+        self.loop, self.scenario = loop, scenario
+        self.storage = MemoryDirectory()
+        self.cluster = cluster = Cluster(
+            Fabric(loop, trace),
+            [(True, False)] * MACHINES,
+            timeout=TIMEOUT,
+            recovery_timeout=RECOVERY_TIMEOUT,
+            work=scenario.disk,
+            replicas=scenario.replicas,
+        )
+        settings = {"checkpoint_interval": scenario.interval, "restore_delay": 1.0}
+        config = cluster.config.cluster.model_copy(update=settings)
+        cluster.config = cluster.config.model_copy(update={"cluster": config})
+        cluster.storage, cluster.host_port = self.storage, HOST_PORT
+        self.up: list[Member] = []
+        me = PeerId("client", FIRST_INCARNATION)
+        identity = Identity(config.name, *me, "client")
+        self.process = Process("client")
+        self._pool = ConnectionPool(
+            SimulatedNetwork(cluster.fabric, self.process, identity, idle_timeout_for(TIMEOUT))
+        )
+        self._maps = RemoteMap(self._pool, [f"{config.host}:{HOST_PORT}"])
+        self.client = Client(config.name, self._pool, self._maps, me, CLIENT_TIMEOUT)
+
+    async def start(self) -> None:
+        """Start the coordinator and the first shards, and wait for them."""
+        self.cluster.host.start()
+        await self.cluster.host.running()
+        for member in self.start_shards(self.scenario.shards):
+            await member.running()
+
+    def start_shards(self, count: int) -> list[Member]:
+        """Start up to ``count`` of the machines that are down."""
+        down = [member for member in self.cluster.members if member not in self.up]
+        started = self.loop.random.sample(down, min(count, len(down)))
+        for member in started:
+            member.start()
+        self.up += started
+        return started
+
+    def kill(self, members: Sequence[Member], *, silently: bool = False) -> None:
+        """Crash shards."""
+        for member in [*members]:
+            member.crash(silently=silently)
+            self.up.remove(member)
+
+    async def terminate(self, members: Sequence[Member]) -> None:
+        """Shut shards down as SIGTERM does, each within a few milliseconds."""
+
+        async def run(member: Member) -> None:
+            await asyncio.sleep(self.loop.random.uniform(0, 0.05))
+            await (await member.running()).drain()
+            await member.leave()
+            self.up.remove(member)
+
+        contexts = [(member, member.process.context.copy()) for member in members]
+        await asyncio.gather(*(self.loop.create_task(run(m), context=c) for m, c in contexts))
+
+    async def close(self) -> None:
+        """Stop everything."""
+        await self._maps.close()
+        await self._pool.close()
+        for member in (*self.cluster.members, self.cluster.host):
+            if member.starts:
+                await member.leave()
+
+
+class _Clients:
+    """Pushes, checkpoints, and checks each rollback.
+
+    The counts are per element: ``floor`` is durable, ``acked`` acknowledged, and ``sent`` attempted.
+    """
+
+    def __init__(self, world: DurableCluster) -> None:
+        self._world, self._random = world, world.loop.random
+        self._mode = world.scenario.mode
+        self._size = world.scenario.slices * MIN_SLICE_BYTES // ITEMSIZE
+        self._pushers = 2 if self._mode == "shared" else 1
+        self.floor, self.acked, self.sent = (np.zeros(self._size, np.int64) for _ in range(3))
+        self.may_roll_back = False
+        self.finishing = False
+        self.healthy = asyncio.Event()
+        """Set by each acknowledged push."""
+        # With momentum, the weights would be off if a restore lost the optimizer state.
+        self._optimizer = Optimizer(name="momentum", learning_rate=1.0, momentum=0.5)
+        self._weights = np.cumsum([0, *(2 - 0.5 ** np.arange(MAX_PUSHES))])
+        if self._mode == "shared":
+            self._optimizer, self._weights = Optimizer(learning_rate=1.0), np.arange(MAX_PUSHES)
+
+    async def create(self) -> None:
+        table = await self._open()
+        await table.checkpoint()
+
+    async def _open(self) -> TableClient:
+        """Open the table as a script that starts over would, with initial weights at hand."""
+        return await self._world.client.create_table(
+            TABLE,
+            np.zeros(self._size, np.float32),
+            optimizer=self._optimizer,
+            microbatches=1 if self._mode == "bsp" else None,
+            min_slice_bytes=MIN_SLICE_BYTES,
+            exist_ok=True,
+        )
+
+    async def run(self) -> None:
+        """Use the table until ``finishing``; then check it, and drop it."""
+        attempt = self._attempt()
+        while True:
+            try:
+                table = await self._open()
+                opened = self._attempt()
+                counts = await self._pull(table)
+                self._check(counts, rolled_back=opened != attempt)
+                if opened != attempt:
+                    self.floor, self.acked, self.sent = counts.copy(), counts.copy(), counts.copy()
+                attempt = opened
+                await self._use(table)
+                self._check(await self._pull(table), rolled_back=False)
+                await self._finish(table)
+                return
+            except (RolledBack, RequestFailed, NotReady) as error:
+                self._world.cluster.record(f"the client starts over: {type(error).__name__}")
+
+    def _attempt(self) -> int:
+        return self._world.client._maps.view.map.tables[TABLE].attempt
+
+    async def _pull(self, table: TableClient) -> Counts:
+        weights = await table.pull()
+        counts: Counts = np.searchsorted(self._weights, weights - 0.01)
+        if not np.allclose(self._weights[counts], weights, rtol=0, atol=0.01):
+            raise InvariantViolation(f"no number of pushes gives {np.unique(weights)}")
+        return counts
+
+    def _check(self, counts: Counts, *, rolled_back: bool) -> None:
+        least = self.floor if rolled_back else self.acked
+        if (counts < least).any() or (counts > self.sent).any():
+            raise InvariantViolation(
+                f"{'after' if rolled_back else 'without'} a rollback, the table has "
+                f"{np.unique(counts)} pushes, not {np.unique(least)} to {np.unique(self.sent)}"
+            )
+        if rolled_back and not self.may_roll_back:
+            raise InvariantViolation("the table was rolled back, although a replica survived")
+        is_clean = self._mode == "asp" and CLEAN_FAULTS.issuperset(self._world.scenario.faults)
+        if rolled_back and (self._mode == "bsp" or is_clean) and len(np.unique(counts)) > 1:
+            raise InvariantViolation(f"the checkpoint mixes {np.unique(counts)} pushes")
+
+    async def _use(self, table: TableClient) -> None:
+        checkpoints = asyncio.create_task(self._checkpoint(table))
+        tasks = [asyncio.create_task(self._push(table, lane)) for lane in range(self._pushers)]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in (*tasks, checkpoints):
+                task.cancel()
+            await asyncio.gather(*tasks, checkpoints, return_exceptions=True)
+
+    async def _push(self, table: TableClient, lane: int) -> None:
+        ones = (np.arange(self._size) % self._pushers == lane).astype(np.int64)
+        while not self.finishing:
+            if self._mode == "bsp":
+                self.sent = self.acked + ones
+                await table.push_microbatch(-ones, step=int(self.acked[0]), microbatch=0)
+            else:
+                self.sent += ones
+                await table.push(-ones)
+            self.acked += ones
+            self.healthy.set()
+            await asyncio.sleep(self._random.choice((0.0, 0.0, 0.05, 0.3)))
+
+    async def _checkpoint(self, table: TableClient) -> None:
+        while True:
+            await asyncio.sleep(self._random.uniform(0, 1.5))
+            before = self.acked.copy()
+            with contextlib.suppress(ParamserverError):
+                await table.checkpoint()
+                self.floor = np.maximum(self.floor, before)
+
+    async def _finish(self, table: TableClient) -> None:
+        await table.checkpoint()
+        files = self._world.storage.files
+        manifests = [key for key, content in files.items() if key.endswith(".json") and content]
+        if len(manifests) > KEPT_CHECKPOINTS:
+            raise InvariantViolation(f"old checkpoints were not deleted: {manifests}")
+        await self._world.client.drop_table(TABLE)
+
+
+class _Faults:
+    """The faults of `FAULTS`, as methods."""
+
+    def __init__(self, world: DurableCluster, clients: _Clients) -> None:
+        self._world, self._clients, self._random = world, clients, world.loop.random
+
+    async def _pause(self, most: float) -> None:
+        await asyncio.sleep(self._random.uniform(0, most))
+
+    async def _start_some(self) -> None:
+        for _ in range(self._random.randint(1, 3)):
+            await self._pause(0.7)
+            self._world.start_shards(1)
+
+    async def kill_all(self) -> None:
+        self._clients.may_roll_back = True
+        self._world.kill(self._world.up, silently=self._random.random() < 0.2)
+        await self._start_some()
+
+    async def restart(self) -> None:
+        """Kill the shards and the coordinator, which loses the cluster map."""
+        self._clients.may_roll_back = True
+        self._world.kill(self._world.up)
+        self._world.cluster.host.crash(silently=False)
+        await asyncio.sleep(0.5)
+        self._world.cluster.host.start()
+        await asyncio.sleep(0.1)
+        await self._start_some()
+
+    async def shutdown(self) -> None:
+        """Shut a working cluster down, which must lose no acknowledged push."""
+        self._world.storage.full = False
+        await asyncio.sleep(TIMEOUT)
+        self._clients.healthy.clear()
+        await asyncio.wait_for(self._clients.healthy.wait(), SETTLE_TIMEOUT)
+        await self._pause(0.05)
+        self._clients.may_roll_back = True
+        await self._world.terminate(self._world.up)
+        await asyncio.sleep(0.1)
+        self._clients.floor = self._clients.acked.copy()
+        await self._start_some()
+
+    async def kill_some(self) -> None:
+        self._clients.may_roll_back = True
+        up = self._world.up
+        self._world.kill(self._random.sample(up, min(self._random.randint(1, 2), len(up))))
+        await self._start_some()
+
+    async def freeze(self) -> None:
+        """Freeze a shard for less than the recovery timeout, which must cause no rollback."""
+        process = self._random.choice(self._world.up).process
+        self._world.loop.freeze(process)
+        await self._pause(RECOVERY_TIMEOUT - 2)
+        self._world.loop.thaw(process)
+        await asyncio.sleep(2)
+
+    async def replace(self) -> None:
+        """Freeze all shards until others have restored the table; then let them go on writing."""
+        self._clients.may_roll_back = True
+        frozen = [member.process for member in self._world.up]
+        for process in frozen:
+            self._world.loop.freeze(process)
+        self._world.start_shards(2)
+        await asyncio.sleep(RECOVERY_TIMEOUT + self._random.uniform(2, 7))
+        for process in frozen:
+            self._world.loop.thaw(process)
+
+    async def full_disk(self) -> None:
+        self._world.storage.full = True
+
+    async def join(self) -> None:
+        self._world.start_shards(1)
+
+
+@contextlib.contextmanager
+def virtual_wall_clock(loop: SimulatedLoop) -> Iterator[None]:
+    """Make `time.time` follow the loop, since a restarted cluster's first map revision is the time."""
+
+    def now() -> float:
+        return 1.8e9 + loop.time()
+
+    with mock.patch.object(time, "time", now):
+        yield
+
+
+async def run_durable_scenario(
+    scenario: DurableScenario, loop: SimulatedLoop, trace: Trace
+) -> None:
+    """Use a durable table through the scenario's faults, and shut down."""
+    with virtual_wall_clock(loop):
+        world = DurableCluster(loop, trace, scenario)
+        clients = _Clients(world)
+        faults = _Faults(world, clients)
+        await world.start()
+        await loop.create_task(clients.create(), context=world.process.context.copy())
+
+        async def inject() -> None:
+            for name in scenario.faults:
+                await asyncio.sleep(loop.random.uniform(0, 3))
+                world.cluster.record(f"fault: {name}")
+                fault: Callable[[], Awaitable[None]] = getattr(faults, name)
+                await fault()
+            await asyncio.sleep(loop.random.uniform(1, 3))
+            clients.healthy.clear()
+            await asyncio.wait_for(clients.healthy.wait(), SETTLE_TIMEOUT)
+            world.storage.full, clients.finishing = False, True
+
+        using = loop.create_task(clients.run(), context=world.process.context.copy())
+        async with asyncio.timeout(SETTLE_TIMEOUT * (len(scenario.faults) + 2)):
+            await asyncio.gather(using, inject())
+        world.kill(world.up)
+        await faults.restart()
+        await asyncio.sleep(1)
+        if tables := await world.client.tables():
+            raise InvariantViolation(f"a dropped table came back: {tables}")
+        if world.storage.files:
+            raise InvariantViolation(f"a dropped table left files: {[*world.storage.files]}")
+        await world.close()

@@ -1,0 +1,190 @@
+"""Durable tables in simulated clusters: random faults, and the cases that they rarely hit."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable
+
+import numpy as np
+import pytest
+
+from paramserver.client.table import TableClient
+from paramserver.errors import BadCheckpoint, NotReady, RolledBack, StorageFailed, UserError
+from paramserver.spec.slicing import MIN_SLICE_BYTES
+from tests.harness.simulation.durability import (
+    RECOVERY_TIMEOUT,
+    DurableCluster,
+    DurableScenario,
+    MemoryDirectory,
+    virtual_wall_clock,
+)
+from tests.harness.simulation.loop import SimulatedLoop
+from tests.harness.simulation.runner import simulate, unwind
+from tests.harness.simulation.trace import Trace
+
+DEFAULT_SEEDS = 8
+SIZE = 4096
+ONES = np.ones(SIZE, np.float32)
+
+
+def failures_of(seeds: range) -> str:
+    results = (simulate(seed, durable=True) for seed in seeds)
+    return "\n".join(
+        f"scripts/simulate --durable --seed {result.seed}: {result.failure}"
+        for result in results
+        if result.failure is not None
+    )
+
+
+def test_acknowledged_checkpoints_survive_random_faults() -> None:
+    assert failures_of(range(DEFAULT_SEEDS)) == ""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(DEFAULT_SEEDS, 500, 50))
+def test_acknowledged_checkpoints_survive_many_more_seeds(first: int) -> None:
+    assert failures_of(range(first, first + 50)) == ""
+
+
+def play(
+    script: Callable[[DurableCluster], Awaitable[None]],
+    *,
+    replicas: int = 1,
+    interval: float = 600.0,
+) -> None:
+    """Run a script on a cluster of two shards."""
+    loop = SimulatedLoop(1)
+    random.seed(1)
+    world = DurableCluster(
+        loop, Trace(), DurableScenario("asp", 2, replicas, 4, interval, 0.01, ())
+    )
+
+    async def run() -> None:
+        await world.start()
+        await script(world)
+
+    try:
+        with virtual_wall_clock(loop):
+            loop.run_until_complete(asyncio.wait_for(run(), 600))
+    finally:
+        unwind(loop)
+        loop.close()
+
+
+async def create(world: DurableCluster, *, exist_ok: bool = False) -> TableClient:
+    await asyncio.sleep(1)  # for the leader to see both shards
+    initial = np.zeros(SIZE, np.float32)
+    return await world.client.create_table(
+        "t", initial, min_slice_bytes=MIN_SLICE_BYTES, exist_ok=exist_ok
+    )
+
+
+async def save_pushes(table: TableClient, count: int) -> None:
+    for _ in range(count):
+        await table.push(ONES, scale=-10)
+        await table.checkpoint()
+
+
+async def restart(world: DurableCluster) -> None:
+    world.kill(world.up)
+    world.cluster.host.crash(silently=False)
+    await asyncio.sleep(0.5)
+    world.cluster.host.start()
+    await asyncio.sleep(0.1)
+    world.start_shards(1)
+    await asyncio.sleep(1)
+
+
+def age(world: DurableCluster) -> float:
+    assert world.cluster.host.document is not None
+    return float(world.cluster.host.document.status()["map"]["tables"]["t"]["checkpoint_age"])
+
+
+def test_age_follows_periodic_checkpoints_and_grows_while_the_disk_is_full(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def script(world: DurableCluster) -> None:
+        table = await create(world)
+        await table.push(ONES, scale=-10)
+        await asyncio.sleep(10)
+        files = dict(world.storage.files)
+        await asyncio.sleep(20)
+        assert world.storage.files == files, "an unchanged table is not written again"
+        assert age(world) < 8
+        world.storage.full = True
+        await table.push(ONES, scale=-10)
+        await asyncio.sleep(20)
+        assert age(world) > 20
+        assert "cannot checkpoint table t: cannot write" in caplog.text
+        await restart(world)
+        with pytest.raises(RolledBack):
+            await table.pull()
+        assert set(await (await world.client.open_table("t")).pull()) == {1.0}
+
+    caplog.set_level(logging.WARNING)
+    play(script, interval=5.0)
+
+
+@pytest.mark.parametrize("suffix", ["0002.safetensors", ".json"])
+def test_damaged_checkpoint_is_named_and_never_replaced_by_initial_weights(
+    suffix: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def script(world: DurableCluster) -> None:
+        await save_pushes(await create(world), 3)
+        files = world.storage.files
+        assert len(files) == 2 * (4 + 1), "two checkpoints are kept"
+        damaged = max(key for key in files if key.endswith(suffix))
+        manifest = max(key for key in files if key.endswith(".json"))
+        files[damaged] = files[damaged][:-9] + b"01234567" + files[damaged][-1:]
+        await restart(world)
+        with pytest.raises(NotReady if damaged == manifest else BadCheckpoint):
+            await create(world, exist_ok=True)
+        assert f"{damaged} is damaged" in caplog.text
+        assert f"deleting memory/{manifest}" in caplog.text
+        world.kill(world.up)
+        del files[manifest]
+        await restart(world)
+        assert set(await (await world.client.open_table("t")).pull()) == {2.0}
+
+    play(script)
+
+
+def test_frozen_last_replica_is_awaited_before_a_rollback() -> None:
+    async def script(world: DurableCluster) -> None:
+        table = await create(world)
+        await save_pushes(table, 1)
+        await table.push(ONES, scale=-10)
+        for pause, expected in ((RECOVERY_TIMEOUT, 2.0), (4 * RECOVERY_TIMEOUT, 1.0)):
+            world.loop.freeze(world.up[1].process)
+            await asyncio.sleep(pause)
+            world.loop.thaw(world.up[1].process)
+            await asyncio.sleep(3)
+            assert set(await (await world.client.open_table("t")).pull()) == {expected}
+
+    play(script)
+
+
+def test_shards_with_different_folders_commit_nothing() -> None:
+    async def script(world: DurableCluster) -> None:
+        world.cluster.storage = MemoryDirectory()
+        world.start_shards(1)
+        with pytest.raises(StorageFailed, match="must be the same folder or bucket"):
+            await (await create(world)).checkpoint()
+
+    play(script)
+
+
+def test_shard_without_storage_is_refused() -> None:
+    async def script(world: DurableCluster) -> None:
+        world.cluster.storage = None
+        (member,) = world.start_shards(1)
+        await asyncio.sleep(1)
+        events = "\n".join(world.cluster.fabric.trace.last)
+        assert f"{member.name} ended: ConfigurationError" in events
+        await restart(world)
+        with pytest.raises(UserError, match=r"on shards with cluster\.storage are durable"):
+            await (await create(world)).checkpoint()
+
+    play(script)
