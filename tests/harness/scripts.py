@@ -69,7 +69,7 @@ def train_with_faults(directory: Path, script: Path, *arguments: str) -> dict[st
         advance(18)
         # The others stay blocked, so the joiner must take over their microbatches.
         own = Gate(directory / "joiner", 24)
-        (join,) = set(re.findall(r"paramserver worker (--join \S+)", running.stderr))
+        (join,) = set(re.findall(r"paramserver worker (--run \S+)", running.stderr))
         env = {**own.env, "OMP_NUM_THREADS": "1"}
         with Running(
             "paramserver", "worker", *join.split(), *command, cwd=directory, **env
