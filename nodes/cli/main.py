@@ -106,7 +106,7 @@ COMMANDS = {
         ),
         "status": LazyCommand(
             "nodes.cli.status:status",
-            "Show the cluster's peers, runs and queue.",
+            "Show the cluster's health, peers and runs.",
             "{0} status --join 127.0.0.1:7000",
         ),
         "tables": LazyCommand(
@@ -131,7 +131,7 @@ COMMANDS = {
     "Diagnostics": {
         "config": LazyCommand("nodes.cli.config:app", "Validate or print a configuration."),
         "doctor": LazyCommand(
-            "paramserver.cli.doctor:doctor", "Check this machine's devices and network."
+            "paramserver.cli.doctor:doctor", "Check this machine, or its links to a cluster."
         ),
     },
 }

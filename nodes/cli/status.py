@@ -16,6 +16,7 @@ from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, Zo
 from paramserver.cli.tables import TableDocument, describe
 from paramserver.config.secrets import read_status_token
 from paramserver.errors import RequestFailed, UserError
+from paramserver.status.summary import describe_checkpoint
 from paramserver.training.events.progress import (
     format_activity,
     format_epoch,
@@ -24,7 +25,7 @@ from paramserver.training.events.progress import (
     is_training,
 )
 from paramserver.transport.tcp.sockets import is_local
-from paramserver.wire.messages.run_document import RunDocument
+from paramserver.wire.messages.run_document import RunDocument, checkpoint_age
 
 if TYPE_CHECKING:
     from paramserver.client.operator import Operator
@@ -44,7 +45,7 @@ def status(
     config: ConfigFile = None,
     set_: Sets = None,
 ) -> None:
-    """Show a cluster's peers, active runs and queue. Default: the run on this machine."""
+    """Show a cluster's health, peers, active runs and queue. Default: the run on this machine."""
     from paramserver.client.operator import list_members
     from paramserver.cluster.listing import list_active, list_queued
     from paramserver.status.document import encode_json
@@ -62,7 +63,7 @@ def status(
     async def fetch() -> dict[str, Any]:
         members = await list_members(target.cluster, target.join, target.secret)
         async with connect_operator(target, [member.address for member in members]) as client:
-            cluster_map = await client.cluster_map()
+            cluster_map, problems = await client.cluster_map(), await client.problems()
             tables = describe(cluster_map)
             listed, queue = list_active(cluster_map, members), list_queued(cluster_map)
             if target.run is not None and cluster_map.queued(target.run) is None:
@@ -70,6 +71,7 @@ def status(
             runs = await asyncio.gather(*(_with_state(client, run) for run in listed))
         return {
             "cluster": target.cluster.name,
+            "problems": problems,
             "peers": [_peer(member, tables, target.join) for member in members],
             "tables": tables,
             "run": runs[0]["state"]
@@ -112,8 +114,11 @@ def _lines(document: dict[str, Any]) -> list[str]:
         (f"  {peer['name']}", peer["address"], _duties(peer), _page(peer, multi_host))
         for peer in sorted(peers, key=lambda peer: str(peer["name"]))
     ]
+    problems = [f"  problem: {problem['message']}" for problem in document["problems"]]
+    health = "degraded" if problems else "healthy"
     lines = [
-        f"cluster {document['cluster']}: {pluralize(len(peers), 'peer')}",
+        f"cluster {document['cluster']}: {pluralize(len(peers), 'peer')}, {health}",
+        *problems,
         *format_columns(rows),
     ]
     runs = [line for run in document["runs"] for line in _run_lines(run)]
@@ -139,6 +144,7 @@ def _run_lines(run: dict[str, Any]) -> list[str]:
         *_worker_problems(state),
         *(f"  disabled {name}" for name in state["disabled"]),
         *([f"  waiting for {state['waits_for']}"] if state["waits_for"] else []),
+        *([f"  {_checkpoint(state)}"] if is_training(state) else []),
     ]
 
 
@@ -173,6 +179,11 @@ def _progress(state: RunDocument) -> str:
     parts = [format_epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
     speed = f"{state['samples_per_second']:,.0f} examples/s on average"
     return ", ".join([*parts, speed, format_workers(state)])
+
+
+def _checkpoint(state: RunDocument) -> str:
+    saved = state["checkpoint"]["directory"] is not None
+    return describe_checkpoint(checkpoint_age(state), saved=saved)
 
 
 def _worker_times(state: RunDocument) -> list[str]:

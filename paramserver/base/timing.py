@@ -120,6 +120,19 @@ REREGISTER_TIMEOUT = 0.25
 PROBE_TIMEOUT = 2.0
 """Timeout in seconds of quick checks: whether a run has ended, or a peer accepts a joining one."""
 
+# Health
+
+PROBLEM_GRACE = 3.0
+"""Seconds that a problem must last to be reported, so that a routine failover reports none."""
+FORGET_FAILED_DIAL_AFTER = 2.5
+"""Seconds without another attempt after which a failure to connect no longer counts. Longer than
+any retry delay, and shorter than `PROBLEM_GRACE`.
+"""
+NEW_LEADER_HEALTH_DELAY = 8.0
+"""Seconds that a new leader needs to rediscover a problem, and so keeps its predecessor's."""
+DIAL_BACK_TIMEOUT = 3.0
+"""Seconds for each connection that ``paramserver doctor --join`` tests."""
+
 # Graceful shutdown
 
 LEAVE_TIMEOUT = 3.0

@@ -22,6 +22,14 @@ def pluralize(number: int, noun: str, plural: str | None = None) -> str:
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
+def format_age(seconds: float) -> str:
+    """Return a duration in its largest units, such as "40 s", "12 min" or "3 h 5 min"."""
+    minutes = int(seconds // 60)
+    if minutes < 2:
+        return f"{int(seconds)} s"
+    return f"{minutes} min" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
+
+
 def escape_controls(text: str) -> str:
     r"""Escape control characters (as \\x1b) so that untrusted text cannot drive a terminal.
 

@@ -19,6 +19,7 @@ from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.cluster import DrainPeer, DrainStatus
+from paramserver.wire.messages.health import GetProblems, Problem
 from paramserver.wire.messages.replication import CountSlices
 from paramserver.wire.messages.run_document import RunDocument
 from paramserver.wire.messages.scheduler import (
@@ -75,6 +76,10 @@ class Operator(Client):
         except NotReady:  # the run has just ended
             return None
         return status.state
+
+    async def problems(self) -> list[Problem]:
+        """Return the cluster's problems, the most serious first; none if it is healthy."""
+        return (await self._maps.request(GetProblems(), self._timeout)).problems
 
     async def checkpoint(self, report: Callable[[str], None] = lambda _: None) -> str:
         """Ask the run's driver to write a checkpoint, and wait for it.

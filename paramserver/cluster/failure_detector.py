@@ -128,6 +128,12 @@ class FailureDetector:
         return frozenset(peer for peer in others if self._missed.get(peer) != 0)
 
     @property
+    def unresponsive(self) -> frozenset[PeerId]:
+        """The peers that fail probes, even if they are a majority, or whose address leads elsewhere."""
+        strangers = {p for p, reply in self.replies.items() if (reply.name, reply.incarnation) != p}
+        return frozenset(self._peers_that_missed(MAX_MISSED_PROBES) | strangers)
+
+    @property
     def has_probed_all(self) -> bool:
         """True once every other member has responded to a probe of this leader, or missed one."""
         return self._members().keys() - {self._me} <= self._missed.keys()

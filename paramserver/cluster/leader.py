@@ -74,6 +74,10 @@ class Leader:
         recovery_timeout: Seconds to wait for a driver to resubmit a run that the coordinator lost.
         rejoin_grace: Seconds from now in which peers that know an earlier map may still rejoin.
         clock: Returns monotonic seconds.
+
+    Attributes:
+        last_view: The view on which the latest decision was based; None unless this peer leads.
+        snapshot_rejects: The (peer, owner) pairs to which a snapshot could not be sent.
     """
 
     def __init__(
@@ -90,8 +94,9 @@ class Leader:
         rejoin_grace: float = 0.0,
         clock: Clock = time.monotonic,
     ) -> None:
+        self.last_view: LeaderView | None = None
         self._queried: set[PeerId] = set()
-        self._snapshot_rejects: set[tuple[PeerId, ChainOwner]] = set()
+        self.snapshot_rejects: set[tuple[PeerId, ChainOwner]] = set()
         self._broken_links = BrokenLinks()
         self._view = view
         self._adopt = adopt
@@ -132,6 +137,7 @@ class Leader:
             await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
             self._dirty = False
             if not self.leads:
+                self.last_view = None
                 self._coordinator.records.report("the leader", {})
                 continue
             try:
@@ -152,6 +158,7 @@ class Leader:
             if members.own_info is None or members.own_info.name not in members.current:
                 return  # the member list is not loaded yet
             view, version = await self._read_view()
+            self.last_view = view
             if await self._step_down_if_partitioned(view):
                 return
             await self._withdraw_orphaned_runs(view)
@@ -272,8 +279,8 @@ class Leader:
         """
         if snapshots:
             current = self._members_by_id()
-            self._snapshot_rejects = {e for e in self._snapshot_rejects if e[0] in current}
-            self._snapshot_rejects |= {(successor, owner) for owner in owners}
+            self.snapshot_rejects = {e for e in self.snapshot_rejects if e[0] in current}
+            self.snapshot_rejects |= {(successor, owner) for owner in owners}
         else:
             self._broken_links.record(sender, successor, self._clock())
         await self.update_map(
@@ -283,7 +290,7 @@ class Leader:
                 successor,
                 revision,
                 owners,
-                rejected=self._snapshot_rejects if snapshots else None,
+                rejected=self.snapshot_rejects if snapshots else None,
             )
         )
 

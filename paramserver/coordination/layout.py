@@ -27,6 +27,7 @@ class Layout:
         self.outcomes = f"{self.base}/outcomes"
         self.checkpoints = f"{self.base}/checkpoints"
         self.map = f"{self.base}/map"
+        self.health = f"{self.base}/health"
 
     def member(self, name: str) -> str:
         """Return the path of a member."""

@@ -1,4 +1,4 @@
-"""A cluster's persistent records: run configurations, run outcomes and the cluster map."""
+"""A cluster's persistent records: run configurations, run outcomes, the cluster map and its health."""
 
 from __future__ import annotations
 
@@ -143,6 +143,21 @@ class Records:
     def watch_map(self) -> AsyncIterator[Document | None]:
         """Iterate over the current cluster map (None if absent) and its later changes."""
         return self._documents.watch(self._layout.map)
+
+    # The health report
+
+    async def put_health(self, report: dict[str, object]) -> None:
+        """Write the cluster's health report as the leader.
+
+        Raises:
+            Fenced: This peer is not the leader.
+            StoreError: See `Documents.put`.
+        """
+        await self._documents.put(self._layout.health, report, commit=self._election.fenced)
+
+    def watch_health(self) -> AsyncIterator[Document | None]:
+        """Iterate over the current health report (None if absent) and its later changes."""
+        return self._documents.watch(self._layout.health)
 
     async def _delete(self, path: str, as_leader: bool) -> None:
         await self._documents.delete(path, commit=self._election.fenced if as_leader else None)

@@ -36,7 +36,9 @@ from paramserver.coordination.store.service import StoreService
 from paramserver.durability.restorer import Restorer
 from paramserver.durability.service import DurableTables
 from paramserver.errors import NotReady
+from paramserver.peer.dial_back import DialBackService
 from paramserver.peer.drain import Drain
+from paramserver.peer.health import HealthMonitor
 from paramserver.peer.joining import WILDCARDS, announced_address, register, verify_membership
 from paramserver.peer.memory_limit import default_shard_memory
 from paramserver.peer.open_files import raise_open_file_limit
@@ -51,6 +53,7 @@ from paramserver.shard.store import SliceStore
 from paramserver.spec.run import WorkerScope
 from paramserver.status.server import StatusServer, StatusServerFactory
 from paramserver.storage.directory import Directory
+from paramserver.transport.dial_monitor import DialMonitor
 from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.network import Listener, Network
 from paramserver.transport.pool import ConnectionPool
@@ -123,12 +126,20 @@ class Peer:
         self._network = network or TcpNetwork(
             self._identity, secret, config.cluster.tls, idle_timeout=idle_timeout_for(timeout)
         )
-        self.pool = ConnectionPool(self._network)
-        self._probe_pool = ConnectionPool(self._network)  # probes bypass all other traffic
-        self.blob_pool = ConnectionPool(self._network)  # no other traffic queues behind blobs
+        dials = DialMonitor(self._network, clock)
+        self.pool = ConnectionPool(dials)
+        self._probe_pool = ConnectionPool(dials)  # probes bypass all other traffic
+        self.blob_pool = ConnectionPool(dials)  # no other traffic queues behind blobs
         self.requests = RequestRouter(
-            me, self.roles, self.view, self.pool, timeout=timeout, has_storage=storage is not None
+            me,
+            self.roles,
+            self.view,
+            self.pool,
+            lambda: self.health.own,
+            timeout=timeout,
+            has_storage=storage is not None,
         )
+        self.requests.add(DialBackService(self._network).handlers)
         self.store = SliceStore()
         monitor = LinkMonitor(clock)
         self._applier: Applier | None = None
@@ -177,6 +188,16 @@ class Peer:
             timeout=timeout,
             clock=clock,
         )
+        self.health: HealthMonitor = HealthMonitor(
+            me,
+            self.view,
+            self.store,
+            self.runs,
+            dials.unreachable,
+            clock,
+            owns_cluster=self._hosts_coordinator and not candidate,
+        )
+        self.requests.add(self.health.handlers)
         self._status = PeerStatus(
             config.cluster.name,
             me,
@@ -186,6 +207,7 @@ class Peer:
             self.view,
             self.store,
             self.runs,
+            self.health,
             self._network.traffic,
         )
         self.address = ""
@@ -312,6 +334,7 @@ class Peer:
         tasks = [
             group.create_task(coordinator.run(candidate=self._candidate)),
             group.create_task(self._follow_map(stored, group)),
+            group.create_task(self.health.run(coordinator)),
         ]
         if self._candidate:
             detector = FailureDetector(
@@ -343,6 +366,8 @@ class Peer:
             detector.changes.subscribe(leader.wake)
             coordinator.changes.subscribe(detector.wake)
             tasks.append(group.create_task(detector.run()))
+            tasks.append(group.create_task(self.health.publish(coordinator, leader, detector)))
+            tasks.append(group.create_task(self._status.log_summaries()))
         self.requests.attach(coordinator, leader, restorer)
         self._drain = Drain(
             self.me,

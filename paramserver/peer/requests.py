@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION
@@ -32,6 +32,7 @@ from paramserver.wire.messages.cluster import (
     TablesChanged,
 )
 from paramserver.wire.messages.durability import AwaitRestore
+from paramserver.wire.messages.health import PeerHealth
 from paramserver.wire.messages.replication import (
     ReportCaughtUp,
     ReportCaughtUpReply,
@@ -53,6 +54,7 @@ class RequestRouter:
         roles: Sequence[str],
         view: MapView,
         pool: ConnectionPool,
+        health: Callable[[], PeerHealth],
         *,
         timeout: float,
         has_storage: bool = False,
@@ -63,6 +65,7 @@ class RequestRouter:
         self._roles = roles
         self._view = view
         self._pool = pool
+        self._health = health
         self._timeout = timeout
         self._coordinator: Coordinator | None = None
         self._leader: Leader | None = None
@@ -95,7 +98,8 @@ class RequestRouter:
 
     @handles(Probe)
     def _probe(self, request: Request[Probe]) -> Response:
-        return Response(ProbeReply(*self._me, self._view.map.revision, self._view.conflict))
+        view = self._view
+        return Response(ProbeReply(*self._me, view.map.revision, view.conflict, self._health()))
 
     @handles(GetMap)
     async def _get_map(self, request: Request[GetMap]) -> Response:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -11,12 +13,18 @@ from paramserver.cluster.listing import list_active, list_queued
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator
+from paramserver.peer.health import HealthMonitor
 from paramserver.peer.role import Role
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.store import SliceStore
+from paramserver.status.summary import summarize
 from paramserver.transport.network import Traffic
 
+log = logging.getLogger(__name__)
+
 VERSION = 2
+SUMMARY_INTERVAL = 60.0
+"""Seconds between two lines in the log about the cluster's health, runs and checkpoints."""
 
 
 class PeerStatus:
@@ -31,6 +39,7 @@ class PeerStatus:
         view: This peer's view of the cluster map.
         store: This peer's slices.
         runs: The host of the scheduler.
+        health: Knows the cluster's problems.
         traffic: What this peer has sent to others.
 
     Attributes:
@@ -49,6 +58,7 @@ class PeerStatus:
         view: MapView,
         store: SliceStore,
         runs: SchedulerHost,
+        health: HealthMonitor,
         traffic: Traffic,
     ) -> None:
         self._traffic = traffic
@@ -60,6 +70,7 @@ class PeerStatus:
         self._view = view
         self._store = store
         self._runs = runs
+        self._health = health
         self._started = time.monotonic()
         self.address = ""
         self.coordinator: Coordinator | None = None
@@ -69,18 +80,21 @@ class PeerStatus:
         """Return "ok", "degraded" or "not ready", and the reason."""
         if self.coordinator is None:
             return "not ready", "starting"
-        state = self.coordinator.state
-        if state != "connected":
-            return "degraded", f"the coordinator is {state}: using the last known cluster map"
-        faults = self.coordinator.faults
-        if faults:
-            first = min(faults, key=lambda path: not path.endswith("/map"))
-            others = f" (and {len(faults) - 1} more: see /status)" if len(faults) > 1 else ""
-            return "degraded", f"{first}: {faults[first]}{others}"
-        for table in self._store.tables.values():
-            if table.stopped is not None:
-                return "degraded", str(table.stopped)
-        return "ok", "ok"
+        problems = self._health.problems()
+        if not problems:
+            return "ok", "ok"
+        others = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
+        return "degraded", problems[0]["message"] + others
+
+    async def log_summaries(self) -> None:
+        """Log the health, runs and checkpoints periodically, unless there is nothing to say."""
+        while True:
+            await asyncio.sleep(SUMMARY_INTERVAL)
+            (state, reason), lines = self.ready(), summarize(self.document())
+            if state != "ok":
+                log.warning("%s", "; ".join([f"{state}: {reason}", *lines]))
+            elif lines:
+                log.info("%s", "; ".join(["healthy", *lines]))
 
     def document(self) -> dict[str, object]:
         """Return the status document."""
@@ -102,6 +116,7 @@ class PeerStatus:
                 "pid": os.getpid(),
                 "sent": {"frames": self._traffic.frames, "bytes": self._traffic.bytes},
             },
+            "health": self._health_document(),
             "coordinator": self._coordinator_document(),
             "members": self.coordinator.members_document() if self.coordinator is not None else {},
             "map": {"revision": cluster_map.revision, "tables": self._tables(cluster_map)},
@@ -109,6 +124,17 @@ class PeerStatus:
             "last_run": self._runs.last_document() if between_runs else None,
             "runs": list_active(cluster_map, members.values()),
             "queue": list_queued(cluster_map),
+        }
+
+    def _health_document(self) -> dict[str, object]:
+        now = time.time()
+        return {
+            "state": self.ready()[0],
+            "problems": self._health.problems(),
+            "checkpoints": {
+                run: {"age": max(now - checkpoint["time"], 0.0), "saved": checkpoint["saved"]}
+                for run, checkpoint in self._health.checkpoints().items()
+            },
         }
 
     def _coordinator_document(self) -> dict[str, object] | None:

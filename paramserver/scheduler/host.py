@@ -27,6 +27,7 @@ from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.spec.run import RunSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler, HandlerResult, Request
+from paramserver.wire.messages.run_document import RunDocument
 from paramserver.wire.messages.scheduler import WatchRun
 
 log = logging.getLogger(__name__)
@@ -197,6 +198,11 @@ class SchedulerHost:
         if run in self._view.map.runs:
             raise Unsupported(f"peer {self._me.name} does not serve run {run!r}")
         raise UnknownTable(f"run {run!r:.100} not found on peer {self._me.name}")
+
+    def served_documents(self) -> list[RunDocument]:
+        """Return the status of each run whose scheduler this peer serves."""
+        services = (hosted.service for hosted in self._hosted.values())
+        return [service.describe() for service in services if service is not None]
 
     def catch_up_statuses(self) -> list[CatchUpStatus]:
         """Return the status of each joining scheduler replica that this peer is catching up."""

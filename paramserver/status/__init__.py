@@ -7,10 +7,10 @@
 | ``/events`` | the status document as server-sent events: every second, and at shutdown |
 | ``/metrics`` | Prometheus text, or OpenMetrics if the client asks for it |
 | ``/livez`` | 200 while the event loop runs |
-| ``/readyz`` | 200 ``ok`` or ``degraded: …``, 503 ``not ready: …`` |
+| ``/readyz`` | 200 ``ok`` or ``degraded: …``, 503 ``not ready: …``; then problems, runs, checkpoints |
 
 Beyond loopback, all paths but the two probes require a token: as ``Authorization: Bearer TOKEN``,
-or as ``?token=TOKEN``.
+or as ``?token=TOKEN``. Without it, ``/readyz`` returns only its first line.
 
 At most 128 connections are open at once (or an eighth of the file descriptor limit, if that is
 less), and at most half of them stream events. A new connection is always accepted: the server
@@ -24,6 +24,9 @@ any other key being missing or null.
 - ``cluster``: the cluster's name.
 - ``peer``: ``name incarnation roles address device pid``, ``uptime`` in seconds, and ``sent``: the
   ``frames`` and ``bytes`` that it has sent to other processes.
+- ``health``: ``state`` as at ``/readyz``; ``problems``, the most serious first, each a
+  `paramserver.wire.messages.health.Problem`; and ``checkpoints`` by active run: the ``age`` in seconds
+  of its last one or, unless one was ``saved``, of its attempt.
 - ``coordinator``: ``kind state leader`` (a peer's name) ``term is_leader``, and ``faults``, the
   errors of invalid documents in the coordinator, by path.
 - ``members``: by name, ``incarnation roles address device driver``; ``status``, the host:port

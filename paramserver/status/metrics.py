@@ -18,6 +18,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from paramserver.spec.run import Phase
+from paramserver.wire.messages.health import PROBLEM_KINDS
 
 STALENESS_BOUNDS = (0, 1, 2, 4, 8, 16, 32, 63, 127)
 """Histogram buckets. The document rounds values of 64 and more down to powers of two, so the
@@ -41,6 +42,13 @@ PEER = (
     MetricSpec("paramserver_map_revision", "map.revision", "Version of this peer's cluster map."),
     MetricSpec("paramserver_sent_frames", "peer.sent.frames", "Frames sent to other peers.", True),
     MetricSpec("paramserver_sent_bytes", "peer.sent.bytes", "Bytes of the frames sent.", True),
+)
+CHECKPOINTS = (
+    MetricSpec(
+        "paramserver_run_checkpoint_age_seconds",
+        "age",
+        "Seconds since the run's last checkpoint, or since its attempt started if it has none.",
+    ),
 )
 TABLES = (
     MetricSpec("paramserver_table_values", "size", "Float32 values in the whole table."),
@@ -152,7 +160,7 @@ class StatusCollector(Collector):
     """A Prometheus collector that reads a peer's status document at each scrape.
 
     Metrics without a value in the document are omitted, so only the scheduler's peer and the driver
-    export ``paramserver_run_*``.
+    export a run's progress.
     """
 
     def __init__(
@@ -165,6 +173,8 @@ class StatusCollector(Collector):
         """Yield every metric family that has a sample."""
         document = self._status()
         yield from self._peer(document)
+        if health := _as_dict(document.get("health")):
+            yield from _health(health, document)
         tables = _as_dict(_lookup(document, "map.tables"))
         yield from _families(TABLES, ["table"], [([name], table) for name, table in tables.items()])
         run = _as_dict(document.get("run"))
@@ -214,6 +224,27 @@ class StatusCollector(Collector):
         for role in ("shard", "worker"):
             by_role.add_metric([role], float(roles[role]))
         yield by_role
+
+
+def _health(health: dict[str, object], document: dict[str, object]) -> Iterator[Metric]:
+    counts = Counter({(str(kind), ""): 0 for kind in PROBLEM_KINDS})
+    for problem in map(_as_dict, _as_list(health.get("problems"))):
+        kind = _as_label(problem.get("kind"))
+        counts.update((kind, _as_label(peer)) for peer in _as_list(problem.get("peers")) or [""])
+    problems = GaugeMetricFamily(
+        "paramserver_health_problems",
+        "Problems of the cluster, by kind and by the peer that is the cause, if any.",
+        labels=["kind", "peer"],
+    )
+    for labels, count in counts.items():
+        problems.add_metric(labels, count)
+    yield problems
+    runs = GaugeMetricFamily("paramserver_runs", "Runs of the cluster.", labels=["state"])
+    for state, key in (("active", "runs"), ("queued", "queue")):
+        runs.add_metric([state], len(_as_list(document.get(key))))
+    yield runs
+    checkpoints = _as_dict(health.get("checkpoints")).items()
+    yield from _families(CHECKPOINTS, ["run"], [([run], one) for run, one in checkpoints])
 
 
 def _run(run: dict[str, object]) -> Iterator[Metric]:

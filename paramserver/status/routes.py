@@ -6,6 +6,7 @@ import hmac
 from collections.abc import Callable, Collection
 from functools import cache
 from importlib import resources
+from typing import Any
 
 from aiohttp import web
 
@@ -13,6 +14,7 @@ from paramserver.status.document import encode_json
 from paramserver.status.host_check import is_allowed_host
 from paramserver.status.metrics import scrape
 from paramserver.status.sse import StatusBroadcaster
+from paramserver.status.summary import summarize
 
 METHODS = ("GET", "HEAD")
 PROBES = ("/livez", "/readyz")
@@ -34,7 +36,7 @@ STATIC_FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
     **{
         f"/static/{name}.js": (f"{name}.js", "text/javascript; charset=utf-8")
-        for name in ("page", "run", "cluster", "curves", "time", "dom", "text")
+        for name in ("page", "run", "health", "cluster", "curves", "time", "dom", "text")
     },
     "/static/page.css": ("page.css", "text/css; charset=utf-8"),
     "/static/icon.svg": ("icon.svg", "image/svg+xml; charset=utf-8"),
@@ -76,7 +78,8 @@ class StatusRoutes:
         if request.method not in methods:
             text = f"method not allowed: use {' or '.join(methods)}"
             return error_response(405, text, Allow=",".join(methods))
-        if not self._is_authorized(request):
+        authorized = self._is_authorized(request)
+        if not authorized and request.path not in PROBES:
             text = (
                 "a token is required: add ?token=TOKEN to the URL, or send the header "
                 "`Authorization: Bearer TOKEN`; `paramserver status --token` prints it"
@@ -94,7 +97,7 @@ class StatusRoutes:
             case "/livez":
                 return _response(b"ok\n")
             case "/readyz":
-                return self._readiness()
+                return self._readiness(details=authorized)
             case path if path in STATIC_FILES:
                 name, content_type = STATIC_FILES[path]
                 return _response(_static_file(name), content_type)
@@ -102,7 +105,7 @@ class StatusRoutes:
 
     def _is_authorized(self, request: web.BaseRequest) -> bool:
         """Check the bearer token (RFC 6750). A browser's EventSource can send it only in the URL."""
-        if self._token is None or request.path in PROBES or request.path.startswith("/static/"):
+        if self._token is None or request.path.startswith("/static/"):
             return True
         scheme, _, given = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "bearer":
@@ -113,10 +116,20 @@ class StatusRoutes:
         """Return the current status document as JSON."""
         return encode_json(self._status())
 
-    def _readiness(self) -> web.Response:
+    def _readiness(self, *, details: bool) -> web.Response:
+        """Return the state and, as ``details``, the other problems, the runs and the checkpoints.
+
+        A degraded peer is ready. Problems concern the whole cluster, so failing the probe would make
+        every pod unready at once, and halt the rollout that may be the remedy.
+        """
         state, reason = self._ready()
-        text = state if state == "ok" else f"{state}: {' '.join(reason.split())}"
-        return _response(f"{text}\n".encode(), status=503 if state == "not ready" else 200)
+        lines = [state if state == "ok" else f"{state}: {reason}"]
+        document: dict[str, Any] = self._status() if details else {}
+        problems = (document.get("health") or {}).get("problems") or []
+        lines += [f"also: {problem['message']}" for problem in problems[1:]]
+        lines += summarize(document)
+        text = "".join(f"{' '.join(line.split())}\n" for line in lines)
+        return _response(text.encode(errors="replace"), status=503 if state == "not ready" else 200)
 
 
 def error_response(status: int, text: str, **extra_headers: str) -> web.Response:

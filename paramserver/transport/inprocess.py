@@ -154,6 +154,11 @@ class LoopbackChannel:
             if response.on_sent is not None:
                 response.on_sent()
 
+    @property
+    def address(self) -> str:
+        """Empty, because there is no socket."""
+        return ""
+
     def send_progress(self, progress: Progress, number: int) -> None:
         """Report progress to request ``number``."""
         pending = self._pending.get(number)

@@ -32,6 +32,10 @@ class Requester(Protocol):
     def remote(self) -> Identity:
         """The identity of the process that sent the request."""
 
+    @property
+    def address(self) -> str:
+        """Where the connection comes from: ``ip:port``, ``unix:…``, or empty without a socket."""
+
     def send_progress(self, progress: Progress, number: int) -> None:
         """Report progress to request ``number``."""
 

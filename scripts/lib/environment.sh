@@ -207,6 +207,14 @@ ensure_minio() {
     conda_install MinIO "$venv/minio" minio-server
 }
 
+# Make promtool available, or fail. Installing Debian's package would start a Prometheus server, so
+# it is only unpacked into .venv, where tests/integration/test_alerts.py finds it.
+ensure_promtool() {
+  [[ ! -x $venv/prometheus/usr/bin/promtool ]] && ! command -v promtool >/dev/null || return 0
+  apt_unpack "$venv/prometheus" prometheus ||
+    { apt-get -qq update >/dev/null 2>&1 && apt_unpack "$venv/prometheus" prometheus; }
+}
+
 # Install Slurm and MUNGE, or fail. The tests start their own daemons, so the services of the packages
 # that this installs are stopped and disabled.
 ensure_slurm() {

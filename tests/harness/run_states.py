@@ -30,6 +30,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "events": [{"seq": seq, "elapsed": 0.0, **event} for seq, event in enumerate(events, 1)],
         "workers": {"worker-0": {}, "worker-1": {}},
         "time_breakdown": {"total": {"compute": 0, "network": 0, "waiting": 0}, "workers": {}},
+        "checkpoint": {"requested": 0, "number": 0, "directory": None, "error": None},
         "stragglers": {},
         "evicted": {},
         "left": [],

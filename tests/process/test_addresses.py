@@ -44,5 +44,5 @@ def test_ipv6_address_is_printed_in_brackets(tmp_path: Path) -> None:
         assert address.startswith("[::1]:")
         asked = run("paramserver", "status", "--join", address, cwd=tmp_path)
         first, line, last = asked.stdout.splitlines()
-        assert (first, last) == ("cluster local: 1 peer", "no run in progress")
+        assert (first, last) == ("cluster local: 1 peer, healthy", "no run in progress")
         assert f"{address}  shard (no slices), coordinator" in line

@@ -30,6 +30,12 @@ def train_single_process(epochs: int) -> bytes:
     return train_reference(recipe, 2).tobytes()
 
 
+def only_lacks_a_second_shard(peer: Running) -> bool:
+    """Return True if a peer of a cluster with one shard reports no other problem."""
+    problems = status(peer, "/status")[1]["health"]["problems"]
+    return all("the cluster has 1 shard" in problem["message"] for problem in problems)
+
+
 def is_fully_replicated(peer: Running) -> bool:
     """Return True if the peer is serving and reports two replicas of each slice."""
     if "listening on" not in peer.stderr:
@@ -63,7 +69,7 @@ def test_training_continues_during_a_zookeeper_outage(
             server.kill()
         else:
             server.freeze()  # long enough for all sessions to expire when it resumes
-        shard.wait_until(lambda: "degraded" in str(status(shard, "/readyz")))
+        shard.wait_until(lambda: "degraded: the coordinator" in status(shard, "/readyz")[1])
         assert status(shard, "/readyz")[0] == 200
         seen = status(shard, "/status")[1]
         assert (seen["coordinator"]["kind"], seen["coordinator"]["state"]) == (
@@ -77,7 +83,7 @@ def test_training_continues_during_a_zookeeper_outage(
         server.start()
         server.wait()
         names = ["shard", "worker-1", "worker-2"]
-        shard.wait_until(lambda: status(shard, "/readyz")[1] == "ok\n")
+        shard.wait_until(lambda: only_lacks_a_second_shard(shard))
         shard.wait_until(
             lambda: names == [one for one in status(shard, "/status")[1]["members"] if one in names]
         )
@@ -292,7 +298,7 @@ def test_peers_survive_deletion_of_the_cluster_znodes(tmp_path: Path, zookeeper:
             client.close()
         shard.wait_until(lambda: "was it wiped?" in shard.stderr)
         shard.wait_until(lambda: {"shard", "worker-1", "worker-2"} <= set(members(shard)))
-        shard.wait_until(lambda: status(shard, "/readyz")[1] == "ok\n")  # the znodes were recreated
+        shard.wait_until(lambda: only_lacks_a_second_shard(shard))  # the znodes were recreated
         steps = steps_of(training)
         training.wait_until(lambda: steps_of(training) > steps + 100)
         training.signal(signal.SIGTERM)

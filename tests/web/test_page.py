@@ -444,3 +444,36 @@ async def test_layout_fits_the_viewport(tab: Tab, width: int, scheme: Any) -> No
     background = await tab.page.evaluate("getComputedStyle(document.body).backgroundColor")
     levels = [int(level) for level in re.findall(r"\d+", background)]
     assert (sum(levels) / 3 > 127) == (scheme == "light")
+
+
+async def test_health_is_at_the_top(tab: Tab) -> None:
+    problem = {"kind": "under_replicated", "message": XSS_PAYLOAD, "peers": ["peer-1"]}
+    checkpoints = {"a": {"age": 75.0, "saved": True}, "b": {"age": 12.0, "saved": False}}
+    tab.document["health"] = {
+        "state": "degraded",
+        "problems": [problem],
+        "checkpoints": checkpoints,
+    }
+    tab.document["runs"] = [
+        {"name": "a", "scheduler": "peer-1", "workers": ["peer-0", "peer-1"], "waits_for": None},
+        {"name": "b", "scheduler": "peer-0", "workers": [], "waits_for": "a worker"},
+    ]
+    tab.document["queue"] = [{"name": "c", "waits_for": "memory"}]
+    tab.document["map"]["tables"]["other"]["checkpoint_age"] = 30.0
+    await tab.open()
+    await tab.expect_text("main > :first-child #health-state", "degraded")
+    await tab.expect_text("#problems li", f"Under-replicated{XSS_PAYLOAD}")
+    await tab.expect_text(
+        "#health-note", "2 shards · 3 workers · 2 tables · oldest table checkpoint 30 s ago (other)"
+    )
+    await expect(tab.page).to_have_title("degraded · 60 % mnist-mlp")
+    assert await tab.rows("runs") == [
+        ["a", "active", "2", "1 min 15 s ago"],
+        ["b", "waiting for a worker", "0", "none for 12 s"],
+        ["c", "queued (1 of 1), waiting for memory", "–", "–"],
+    ]
+    tab.document.update(health={"state": "ok", "problems": []}, runs=[], queue=[])
+    await tab.expect_text("#health-state", "healthy")
+    await expect(tab.page.locator("#problems")).to_be_hidden()
+    await expect(tab.page.locator("#runs")).to_be_hidden()
+    assert not tab.errors

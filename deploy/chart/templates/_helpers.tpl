@@ -159,6 +159,7 @@ containers:
       periodSeconds: 2
       timeoutSeconds: 5
       failureThreshold: 300
+    # A degraded cluster's peers stay ready: otherwise one missing replica would halt every rollout.
     readinessProbe:
       httpGet: { path: /readyz, port: status }
       periodSeconds: 5

@@ -2,6 +2,7 @@
 
 import { renderCluster } from "/static/cluster.js";
 import { byId, show, write } from "/static/dom.js";
+import { renderHealth } from "/static/health.js";
 import { renderRun, selectRun, progressOf } from "/static/run.js";
 import { list, map, text, withToken } from "/static/text.js";
 
@@ -19,7 +20,7 @@ function renderHeader(status) {
   write(byId("name"), name);
   write(byId("subtitle"), run.run === undefined ? via.slice(2) : `${active ? "Run" : "Last run"} on ${cluster}${via}`);
   const progress = run.phase === undefined ? "" : run.phase === "finished" ? `${text(run.status)} · ` : `${Math.floor(100 * progressOf(run))} % `;
-  document.title = `${progress}${name}`;
+  document.title = `${map(status.health).state === "degraded" ? "degraded · " : ""}${progress}${name}`;
 }
 
 // Connection handling
@@ -47,6 +48,7 @@ function render(status, state, message) {
   }
   phase = map(status.run).phase ?? null;
   renderHeader(status);
+  renderHealth(status);
   renderRun(status);
   const cluster = byId("cluster");
   const known = status.members !== undefined;

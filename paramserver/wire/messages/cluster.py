@@ -6,6 +6,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from paramserver.wire.messages.health import PeerHealth
 from paramserver.wire.registry import RequestMessage, message
 
 
@@ -50,19 +51,21 @@ class CreateTable(RequestMessage[TablesChanged]):
 
 @message(133)
 class ProbeReply:
-    """Reply to `Probe`: the responding peer's identity, and the cluster map that it follows.
+    """Reply to `Probe`: the responding peer's identity, cluster map and health.
 
     Attributes:
         name: The peer's name.
         incarnation: The peer's incarnation.
         map_revision: The revision of its cached map.
         map_conflict: True if the coordinator has a different map with the same revision.
+        health: What it knows about the cluster's health.
     """
 
     name: str
     incarnation: int
     map_revision: int
     map_conflict: bool
+    health: PeerHealth
 
 
 @message(132)

@@ -273,6 +273,12 @@ class RunDocument(TypedDict):
     disabled: list[str]
 
 
+def checkpoint_age(run: RunDocument) -> float:
+    """Return the seconds since a run's last checkpoint, or else since its attempt started."""
+    saved = [e["elapsed"] for e in run["events"] if e["kind"] == "checkpoint" and not e["error"]]
+    return run["elapsed"] - max(saved, default=0.0)
+
+
 def epoch_ends(run: RunDocument) -> list[EpochEnd]:
     """Return the most recent epochs of a run's current attempt, oldest first."""
     return [event for event in run["events"] if event["kind"] == "epoch"]

@@ -414,6 +414,11 @@ class ServerEnd(End):
         assert isinstance(self.other, ClientEnd)
         return self.other
 
+    @property
+    def address(self) -> str:
+        """Empty, because there is no socket."""
+        return ""
+
     def send_progress(self, progress: Progress, number: int) -> None:
         """Report progress to request ``number``."""
         if not self.closed:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.cli.status import _lines
-from tests.harness.run_states import state
+from tests.harness.run_states import notice, state
+
+LAB: dict[str, Any] = {"cluster": "lab", "problems": []}
 
 
 def peer(name: str, *roles: str, **more: Any) -> dict[str, Any]:
@@ -37,8 +39,8 @@ def test_peers_and_progress_are_formatted() -> None:
     run = state(
         run="digits-1", total_epochs=3, stragglers={"w": "its device hangs"}, consistency="bsp"
     )
-    assert _lines({"cluster": "lab", "peers": peers, **only(run)}) == [
-        "cluster lab: 6 peers",
+    assert _lines({**LAB, "peers": peers, **only(run)}) == [
+        "cluster lab: 6 peers, healthy",
         "  both      a:1       shard (3 primary slices), worker (unknown device)  http://a:2/",
         "  idle      a:1       no role                                            http://a:2/",
         "  launcher  a:1       coordinator                                        http://a:2/",
@@ -48,6 +50,7 @@ def test_peers_and_progress_are_formatted() -> None:
         "run digits-1: epoch 3/3, step 1,234, loss 0.1234, accuracy 0.9721, "
         "9,872 examples/s on average, 2 workers",
         "  straggler w: its device hangs",
+        "  no checkpoint for 5 s",
     ]
 
 
@@ -58,15 +61,16 @@ def test_time_of_each_active_worker_is_shown() -> None:
         "gone": {"compute": 1.0, "network": 0.0, "waiting": 0.0},
     }
     run = state(run="r", time_breakdown={"workers": times})
-    assert _lines({"cluster": "lab", "peers": [peer("a")], **only(run)})[3:] == [
+    assert _lines({**LAB, "peers": [peer("a")], **only(run)})[3:] == [
         "  worker-0  70 % compute  25 % network   5 % waiting",
         "  worker-1   5 % compute   5 % network  90 % waiting",
+        "  no checkpoint for 5 s",
     ]
 
 
 def test_loopback_status_page_is_marked_as_local() -> None:
     driver = peer("a-driver", driver=True, address="127.0.0.1:7002", status="127.0.0.1:41000")
-    found = {"cluster": "lab", "peers": [driver, peer("b", address="b:7001")], **only(None)}
+    found = {**LAB, "peers": [driver, peer("b", address="b:7001")], **only(None)}
     _, first, second, last = _lines(found)
     assert first.endswith("  http://127.0.0.1:41000/ (on that host only)")
     assert second.endswith("  http://a:2/")
@@ -82,14 +86,20 @@ def test_non_training_phases_are_shown() -> None:
         ("finished", "saving the model"),
     ]:
         run = state(run="r", phase=phase)
-        assert (
-            _lines({"cluster": "lab", "peers": [peer("a")], **only(run)})[-1]
-            == f"run r: {activity}"
-        )
+        assert _lines({**LAB, "peers": [peer("a")], **only(run)})[-1] == f"run r: {activity}"
+
+
+def test_problems_come_first_and_a_failed_checkpoint_does_not_count() -> None:
+    saved = notice("checkpoint", "saved", error=None, elapsed=100.0)
+    failed = notice("checkpoint", "failed", error="the disk is full", elapsed=700.0)
+    run = state(saved, failed, run="r", elapsed=760.0, checkpoint={"directory": "d"})
+    lines = _lines({**LAB, "problems": [{"message": "m"}], "peers": [peer("a")], **only(run)})
+    assert lines[:2] == ["cluster lab: 1 peer, degraded", "  problem: m"]
+    assert lines[-1] == "  last checkpoint 11 min ago"
 
 
 def test_pending_run_is_shown() -> None:
-    found = {"cluster": "lab", "peers": [peer("a"), peer("host-driver", driver=True)], **only(None)}
+    found = {**LAB, "peers": [peer("a"), peer("host-driver", driver=True)], **only(None)}
     assert _lines(found)[-1] == "a run is waiting to start: see http://a:2/"
     found["peers"] = [peer("a")]
     assert _lines(found)[-1] == "no run in progress"
@@ -97,7 +107,7 @@ def test_pending_run_is_shown() -> None:
 
 def test_driver_and_drained_peers_are_marked() -> None:
     peers = [peer("d", driver=True), peer("s", "shard", leaving=True)]
-    assert _lines({"cluster": "lab", "peers": peers, **only(None)})[1:3] == [
+    assert _lines({**LAB, "peers": peers, **only(None)})[1:3] == [
         "  d  a:1  driver                       http://a:2/",
         "  s  a:1  shard (no slices), draining  http://a:2/",
     ]
@@ -106,10 +116,11 @@ def test_driver_and_drained_peers_are_marked() -> None:
 def test_run_without_workers_says_where_they_went_and_that_it_waits() -> None:
     evicted = {"a": "graceful shutdown", "b": "no heartbeat"}
     run = state(run="r", workers={}, evicted=evicted, left=["a"], waits_for="a worker")
-    assert _lines({"cluster": "lab", "peers": [peer("a")], **only(run)})[3:] == [
+    assert _lines({**LAB, "peers": [peer("a")], **only(run)})[3:] == [
         "  a left",
         "  evicted b: no heartbeat",
         "  waiting for a worker",
+        "  no checkpoint for 5 s",
     ]
 
 
@@ -120,7 +131,7 @@ def test_each_active_and_queued_run_is_shown() -> None:
         {"name": "ended", "state": None, "error": None},
     ]
     queue = [{"name": "t", "waits_for": "2 workers, has 1"}, {"name": "u", "waits_for": "memory"}]
-    assert _lines({"cluster": "lab", "peers": [peer("a")], "runs": runs, "queue": queue})[2:] == [
+    assert _lines({**LAB, "peers": [peer("a")], "runs": runs, "queue": queue})[2:] == [
         "run r: initializing the weights",
         "run s: unreachable: b:1 timed out",
         "run t: queued (1 of 2), waiting for 2 workers, has 1",

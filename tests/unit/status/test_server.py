@@ -159,6 +159,36 @@ async def test_readyz(
         assert (response.status, await response.text()) == (status, text)
 
 
+async def test_readyz_lists_problems_runs_and_checkpoints_only_with_the_token() -> None:
+    tables = {f"t{age}": {"checkpoint_age": 200.0 * age} for age in range(30)}
+    document: dict[str, object] = {
+        "health": {
+            "problems": [{"message": "first"}, {"message": "second"}],
+            "checkpoints": {"a": {"age": 130.0, "saved": True}},
+        },
+        "runs": [{"name": "a", "waits_for": None}, {"name": "b", "waits_for": "a worker"}],
+        "queue": [{"name": "c", "waits_for": "memory"}],
+        "map": {"tables": {**tables, "volatile": {"checkpoint_age": None}}},
+    }
+    server = StatusServer(lambda: document, lambda: ("degraded", "first"))
+    address = await server.start("127.0.0.1", 0, token="right")
+    try:
+        async with ClientSession(f"http://{address}", raise_for_status=True) as session:
+            assert await (await session.get("/readyz?token=wrong")).text() == "degraded: first\n"
+            lines = (await (await session.get("/readyz?token=right")).text()).splitlines()
+    finally:
+        await server.close()
+    assert lines[:6] == [
+        "degraded: first",
+        "also: second",
+        "run a: active, last checkpoint 2 min ago",
+        "run b: waiting for a worker",
+        "run c: queued, waiting for memory",
+        "table t29: last checkpoint 1 h 36 min ago",
+    ]
+    assert lines[20:] == ["15 more tables"]
+
+
 async def test_head_is_allowed_except_on_events(client: ClientSession) -> None:
     for path in PATHS:
         async with client.head(path) as response:

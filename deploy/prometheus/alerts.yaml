@@ -1,0 +1,94 @@
+# Prometheus alerting rules. Scrape /metrics of every peer, with one job per cluster.
+# All peers report the same problems, so the rules aggregate over instances to alert once.
+groups:
+  - name: paramserver
+    rules:
+      - alert: ParamserverTableUnavailable
+        expr: max by (job, peer) (paramserver_health_problems{kind="unavailable"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Slices have no live replica, because {{ $labels.peer }} is gone or unreachable.
+          description: Requests for them fail. `paramserver status` names the tables.
+
+      - alert: ParamserverTableStopped
+        expr: max by (job) (paramserver_health_problems{kind="table_stopped"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: A table accepts no more updates.
+          description: "`paramserver status` names the table and the reason."
+
+      - alert: ParamserverNoLeader
+        expr: max by (job) (paramserver_health_problems{kind="no_leader"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The cluster has no leader.
+          description: Failures are not repaired, and no run can start.
+
+      - alert: ParamserverCoordinatorDisconnected
+        expr: paramserver_coordinator_connected == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is disconnected from the coordinator."
+          description: It uses the last known cluster map. Check ZooKeeper, or the peer that hosts the coordinator.
+
+      - alert: ParamserverUnderReplicated
+        expr: max by (job, peer) (paramserver_health_problems{kind="under_replicated"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Slices have too few replicas{{ with $labels.peer }}, because of {{ . }}{{ end }}.
+          description: Another failure may lose updates. `paramserver status` names the tables and the cause.
+
+      - alert: ParamserverPeerUnreachable
+        expr: max by (job, peer) (paramserver_health_problems{kind="peer_unreachable"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Other peers cannot reach {{ $labels.peer }}.
+          description: Run `paramserver doctor --join` on its machine.
+
+      - alert: ParamserverPeerDown
+        # The second operand selects the targets that are peers, whatever the job is called.
+        expr: up == 0 and on (job, instance) max_over_time(paramserver_uptime_seconds[1d])
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped."
+          description: The peer is down, or Prometheus has the wrong token.
+
+      - alert: ParamserverInvalidDocument
+        expr: max by (job) (paramserver_health_problems{kind="invalid_document"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The coordinator holds an invalid or outdated document.
+          description: The status page names it. No run can start if it is the cluster map.
+
+      - alert: ParamserverCheckpointFailed
+        expr: max by (job) (paramserver_health_problems{kind="checkpoint_failed"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Checkpoints are failing.
+          description: "`paramserver status` shows the error."
+
+      - alert: ParamserverRunCheckpointOld
+        expr: max by (job, run) (paramserver_run_checkpoint_age_seconds) > 3600
+        labels: { severity: warning }
+        annotations:
+          summary: Run {{ $labels.run }} has written no checkpoint for {{ $value | humanizeDuration }}.
+          description: That much training is lost if all replicas of a slice fail.
+
+      - alert: ParamserverRunStalled
+        expr: |
+          max by (job, run) (paramserver_run_phase{paramserver_run_phase="train"}) == 1
+          and max by (job, run) (changes(paramserver_run_steps_total[10m])) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Run {{ $labels.run }} makes no progress.
+          description: "`paramserver status` shows what it waits for."

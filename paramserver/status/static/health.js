@@ -1,0 +1,79 @@
+// Renders the top of the page: the cluster's problems, its runs, and the age of its checkpoints.
+
+import { byId, child, show, table, trim, write } from "/static/dom.js";
+import { DASH, count, duration, entries, isNumber, list, map, statusUrl, text } from "/static/text.js";
+
+const KIND_LABELS = {
+  coordinator_disconnected: "No coordinator",
+  invalid_document: "Invalid document",
+  no_leader: "No leader",
+  unavailable: "Unavailable",
+  table_stopped: "Table stopped",
+  under_replicated: "Under-replicated",
+  peer_unreachable: "Unreachable",
+  checkpoint_failed: "Checkpoint failed",
+};
+
+export function renderHealth(status) {
+  const health = map(status.health);
+  show(byId("health"), health.state !== undefined);
+  if (health.state === undefined) return;
+  const problems = list(health.problems).map(map);
+  const healthy = health.state === "ok";
+  byId("health").dataset.kind = byId("health-state").dataset.kind = healthy ? "good" : "bad";
+  write(byId("health-state"), healthy ? "healthy" : text(health.state));
+  write(byId("health-note"), note(status));
+  renderProblems(problems);
+  renderRuns(status, map(health.checkpoints));
+}
+
+const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+
+function note(status) {
+  const members = entries(status.members);
+  const withRole = (role) => counted(members.filter(([, member]) => list(member.roles).includes(role)).length, role);
+  const tables = entries(map(status.map).tables);
+  const parts = [withRole("shard"), withRole("worker"), counted(tables.length, "table")];
+  const durable = tables.filter(([, entry]) => isNumber(entry.checkpoint_age));
+  if (durable.length > 0) {
+    const [name, oldest] = durable.reduce((a, b) => (b[1].checkpoint_age > a[1].checkpoint_age ? b : a));
+    parts.push(`oldest table checkpoint ${duration(oldest.checkpoint_age)} ago (${name})`);
+  }
+  return parts.join(" · ");
+}
+
+function renderProblems(problems) {
+  const element = byId("problems");
+  show(element, problems.length > 0);
+  problems.forEach((problem, index) => {
+    const item = child(element, index, "li");
+    write(child(item, 0, "b"), Object.hasOwn(KIND_LABELS, problem.kind) ? KIND_LABELS[problem.kind] : text(problem.kind));
+    write(child(item, 1, "span"), text(problem.message));
+  });
+  trim(element, problems.length);
+}
+
+function renderRuns(status, checkpoints) {
+  const active = list(status.runs).map(map);
+  const queue = list(status.queue).map((run, index) => ({ ...map(run), place: index + 1 }));
+  const state = (run) => {
+    const waiting = run.waits_for ? `waiting for ${run.waits_for}` : "active";
+    return run.place === undefined ? waiting : `queued (${run.place} of ${queue.length}), ${waiting}`;
+  };
+  const checkpoint = (run) => {
+    const { age, saved } = map(checkpoints[run.name]);
+    return isNumber(age) ? (saved ? `${duration(age)} ago` : `none for ${duration(age)}`) : DASH;
+  };
+  show(byId("runs-section"), active.length + queue.length > 0);
+  table(
+    "runs",
+    [
+      ["Run", (run) => ({ text: text(run.name), href: run.scheduler ? statusUrl(status, run.scheduler) : null })],
+      ["State", state],
+      ["Workers", (run) => (run.place === undefined ? count(list(run.workers).length) : DASH), true],
+      ["Last checkpoint", checkpoint, true],
+    ],
+    [...active, ...queue],
+    "",
+  );
+}

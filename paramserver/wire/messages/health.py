@@ -1,0 +1,105 @@
+"""Messages about a cluster's health and its peers' reachability. Kinds 150 to 153."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, NamedTuple, get_args
+
+from pydantic import Field
+from typing_extensions import TypedDict
+
+from paramserver.wire.registry import RequestMessage, message
+
+ProblemKind = Literal[
+    "coordinator_disconnected",
+    "invalid_document",
+    "no_leader",
+    "unavailable",
+    "table_stopped",
+    "under_replicated",
+    "peer_unreachable",
+    "checkpoint_failed",
+]
+PROBLEM_KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
+"""In the order in which problems are listed. The first three make the others less reliable."""
+
+
+class Problem(TypedDict):
+    """Something that an operator should look at.
+
+    Attributes:
+        kind: The category, for alerts.
+        message: One line that says what is affected, and why.
+        peers: The names of the peers that are the cause, if any.
+    """
+
+    kind: ProblemKind
+    message: str
+    peers: list[str]
+
+
+class RunCheckpoint(TypedDict):
+    """What a run would fall back to if it lost all replicas.
+
+    Attributes:
+        time: When its last checkpoint was written, or else when its attempt started, in Unix seconds
+            on the scheduler's clock.
+        saved: False if this attempt has not written a checkpoint yet.
+    """
+
+    time: float
+    saved: bool
+
+
+class PeerHealth(NamedTuple):
+    """What only one peer knows about the cluster's health; it tells the leader when it is probed.
+
+    Attributes:
+        unreachable: The addresses that it keeps failing to connect to.
+        problems: The problems of the slices and schedulers that it serves.
+        checkpoints: The checkpoint of each run whose scheduler it serves.
+        owns_cluster: True for a driver that started the cluster for its own run.
+    """
+
+    unreachable: list[str]
+    problems: list[Problem]
+    checkpoints: dict[str, RunCheckpoint]
+    owns_cluster: bool = False
+
+
+@message(151)
+class GetProblemsReply:
+    """Reply to `GetProblems`: the most serious first; none if the cluster is healthy."""
+
+    problems: list[Problem]
+
+
+@message(150)
+class GetProblems(RequestMessage[GetProblemsReply]):
+    """Ask any peer for the cluster's problems."""
+
+
+@message(153)
+class DialBackReply:
+    """Reply to `DialBack`.
+
+    Attributes:
+        address: The address that the peer dialed.
+        connected: True if the requester itself accepted the connection.
+        resolves: What the request's ``host`` resolves to on the peer: the "same" IP address as in
+            ``address``, only "other" ones, or "nothing".
+    """
+
+    address: str
+    connected: bool
+    resolves: Literal["same", "other", "nothing"]
+
+
+@message(152)
+class DialBack(RequestMessage[DialBackReply]):
+    """Ask a peer to connect to ``port`` at the IP address that this request comes from.
+
+    ``host`` is the name that the requester would advertise. It is looked up, but never dialed.
+    """
+
+    port: Annotated[int, Field(gt=0, lt=1 << 16)]
+    host: Annotated[str, Field(max_length=255)]

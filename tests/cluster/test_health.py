@@ -1,0 +1,70 @@
+"""A real cluster shows its runs and checkpoints, and exports every series that the alerts use."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import aiohttp
+from prometheus_client.parser import text_string_to_metric_families
+
+from paramserver.peer.peer import Peer
+from paramserver.wire.messages.health import PROBLEM_KINDS
+from tests.cluster.test_corrupt_metadata import Training
+from tests.harness.cluster import cluster, until
+
+DEPLOY = Path(__file__).resolve().parents[2] / "deploy" / "prometheus"
+RULES = (DEPLOY / "alerts.yaml").read_text()
+SELECTOR = re.compile(r"\b(paramserver_\w+)(?:\{([^}]*)\})?")
+
+
+async def get(peer: Peer, path: str) -> str:
+    async with (
+        aiohttp.ClientSession(raise_for_status=True) as session,
+        session.get(f"http://{peer.status_address}{path}") as response,
+    ):
+        return await response.text()
+
+
+async def test_probes_list_the_run_and_alerts_select_exported_series(tmp_path: Path) -> None:
+    async with cluster(both=2) as running:
+        training = Training(running, tmp_path)
+        peers = (running.host, *running.peers)
+        await until(lambda: all(training.name in peer.health.checkpoints() for peer in peers))
+        probes = [await get(peer, "/readyz") for peer in peers]
+        scrapes = [await get(peer, "/metrics") for peer in peers]
+        await training.stop()
+    for probe in probes:
+        assert re.search(rf"\nrun {training.name}: active, no checkpoint for \d+ s\n", probe)
+    samples = [
+        sample
+        for scrape in scrapes
+        for family in text_string_to_metric_families(scrape)
+        for sample in family.samples
+    ]
+    expressions = re.findall(r"^ {8}expr: (.*(?:\n {10}.*)*)", RULES, re.MULTILINE)
+    assert len(expressions) == RULES.count("- alert:")
+    for expression in expressions:
+        grouped = set(re.findall(r"\w+", " ".join(re.findall(r"by \((.*?)\)", expression))))
+        selectors = SELECTOR.findall(expression)
+        assert selectors
+        for name, matchers in selectors:
+            labels = dict(re.findall(r'(\w+)="([^"]*)"', matchers))
+            assert any(
+                sample.name == name
+                and labels.items() <= sample.labels.items()
+                and grouped - {"job"} <= sample.labels.keys()
+                for sample in samples
+            ), expression
+
+
+def test_every_problem_has_an_alert_and_every_alert_is_seen_firing() -> None:
+    covered = {
+        *re.findall(r'kind="(\w+)"', RULES),
+        "coordinator_disconnected",
+    }  # has its own metric
+    assert covered == set(PROBLEM_KINDS)
+    firing = re.findall(
+        r"alertname: (\w+)\n +exp_alerts:", (DEPLOY / "alerts_test.yaml").read_text()
+    )
+    assert set(firing) == set(re.findall(r"- alert: (\w+)", RULES))

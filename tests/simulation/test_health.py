@@ -1,0 +1,243 @@
+"""Health reports in virtual time: every peer names the cause of a problem, soon, and no longer."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.coordination.store.interface import ANY, Delete, Set
+from paramserver.errors import NotReady
+from paramserver.spec.run import RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
+from paramserver.spec.table import TableSpec
+from paramserver.training.driver.saver import RunSaver
+from paramserver.wire.messages.cluster import CreateTable
+from tests.harness.simulation.cluster import Cluster, Member
+from tests.harness.simulation.loop import SimulatedLoop
+from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.runner import unwind
+from tests.harness.simulation.trace import Trace
+from tests.harness.simulation.training import SimulatedRun
+
+BOTH, SHARD, WORKER = (True, True), (True, False), (False, True)
+REPORTED_WITHIN = 15.0
+TABLE = TableSpec(size=64 * 128, min_slice_bytes=MIN_SLICE_BYTES)
+
+
+class Lab:
+    """A cluster with two replicas per slice, one peer per host, and the leader "peer-0"."""
+
+    def __init__(self, roles: Sequence[tuple[bool, bool]]) -> None:
+        self.loop = SimulatedLoop(1)
+        self.fabric = Fabric(self.loop, Trace())
+        self.cluster = Cluster(
+            self.fabric,
+            roles,
+            timeout=10.0,
+            recovery_timeout=60.0,
+            work=1.0,
+            replicas=2,
+            hosts=[f"host-{index}" for index in range(len(roles))],
+        )
+        self.report = f"{self.cluster.base}/health"
+
+    async def start(self) -> None:
+        for member in (self.cluster.host, *self.cluster.members):
+            member.start()
+            await member.running()
+        await asyncio.sleep(1.0)
+
+    async def create_table(self) -> None:
+        leader = await self.cluster.member("peer-0").running()
+        request = CreateTable("t", TABLE.model_dump(mode="json"))
+        await leader.pool.request(leader.address, request, timeout=10.0)
+
+    async def train(self, directory: Path) -> asyncio.Task[Any]:
+        """Start an endless run "r" that writes a checkpoint every 20 s."""
+        spec = RunSpec(name="r", table=TABLE, examples=64, epochs=100_000, batch_size=8)
+        driver = SimulatedRun(await self.cluster.host.running(), spec, directory, 20.0)
+        return self.loop.create_task(driver.run(), context=self.cluster.host.process.context.copy())
+
+    async def firewall(self, name: str, *, drop: bool = True) -> Callable[[], None]:
+        """Drop or refuse the connections to a peer, but not from it; return the way to undo that."""
+        address = (await self.cluster.member(name).running()).address
+        listener = self.fabric.listeners[address]
+        listener.dead = drop
+        if not drop:
+            del self.fabric.listeners[address]
+        for link in list(self.fabric.links):
+            if link.server.process.name == name:
+                link.sever()
+
+        def undo() -> None:
+            listener.dead, self.fabric.listeners[address] = False, listener
+
+        return undo
+
+    @property
+    def health(self) -> list[dict[str, Any]]:
+        """The health section of each live peer's status document."""
+        members: list[Member] = [self.cluster.host, *self.cluster.members]
+        return [one.document.status()["health"] for one in members if one.document and not one.down]
+
+    async def all_report(self, *expected: tuple[str, list[str]]) -> list[str]:
+        """Wait until each peer reports exactly these (kind, peers); return the messages."""
+
+        def agree() -> bool:
+            found = ([(p["kind"], p["peers"]) for p in one["problems"]] for one in self.health)
+            return all(one == [*expected] for one in found)
+
+        deadline = self.loop.time() + REPORTED_WITHIN
+        while not agree():
+            assert self.loop.time() < deadline, self.health
+            await asyncio.sleep(0.25)
+        assert {one["state"] for one in self.health} == {"degraded" if expected else "ok"}
+        return [problem["message"] for problem in self.health[0]["problems"]]
+
+    async def stays(self, state: str, seconds: int = 20) -> None:
+        for _ in range(2 * seconds):
+            await asyncio.sleep(0.5)
+            assert {one["state"] for one in self.health} == {state}, self.health
+
+
+def simulate(
+    roles: Sequence[tuple[bool, bool]], scenario: Callable[[Lab], Awaitable[None]]
+) -> None:
+    random.seed(1)
+    lab = Lab(roles)
+    try:
+        lab.loop.run_until_complete(lab.start())
+        lab.loop.run_until_complete(scenario(lab))
+    finally:
+        unwind(lab.loop)
+        lab.loop.close()
+
+
+@pytest.mark.parametrize("drop", [True, False])
+def test_firewalled_shard_is_named_until_it_is_reachable(
+    drop: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "paramserver.peer")
+
+    async def scenario(lab: Lab) -> None:
+        await lab.create_table()
+        undo = await lab.firewall("peer-1", drop=drop)
+        blamed = ["peer-1"]
+        cause, _ = await lab.all_report(("under_replicated", blamed), ("peer_unreachable", blamed))
+        assert cause.startswith("table t: only 1 of 2 replicas, because peer-0 cannot reach peer-1")
+        await lab.stays("degraded", 5)
+        written = lab.cluster.tree.get(lab.report)[1].version
+        await lab.stays("degraded", 60)
+        assert lab.cluster.tree.get(lab.report)[1].version == written
+        assert caplog.messages.count(cause) == 3, "once in each peer's log"
+        assert caplog.messages.count(f"degraded: {cause} (and 1 more)") == 2
+        undo()
+        await lab.all_report()
+        await asyncio.sleep(2.0)
+        assert caplog.messages.count("resolved: table t: only 1 of 2 replicas") == 3
+
+    simulate([SHARD, SHARD], scenario)
+
+
+def test_firewalled_leader_is_named_although_it_reaches_everybody() -> None:
+    async def scenario(lab: Lab) -> None:
+        await lab.firewall("peer-0")
+        (message,) = await lab.all_report(("peer_unreachable", ["peer-0"]))
+        assert " from peer-1;" in message
+
+    simulate([SHARD, SHARD], scenario)
+
+
+def test_link_that_only_two_shards_use_is_named(tmp_path: Path) -> None:
+    async def scenario(lab: Lab) -> None:
+        lab.fabric.silent |= {("peer-1", "peer-2"), ("peer-2", "peer-1")}
+        training = await lab.train(tmp_path)
+        (message,) = await lab.all_report(("peer_unreachable", ["peer-2"]))
+        assert " from peer-1;" in message
+        assert not training.done()
+
+    simulate([WORKER, SHARD, SHARD], scenario)
+
+
+def test_routine_failover_and_unreachable_worker_are_no_problem() -> None:
+    async def scenario(lab: Lab) -> None:
+        await lab.create_table()
+        await lab.firewall("peer-3")
+        await lab.stays("ok", 10)
+        lab.cluster.member("peer-2").crash(silently=False)
+        await lab.stays("ok", 10)
+        assert "health" not in lab.cluster.tree.children(lab.cluster.base)
+
+    simulate([SHARD, SHARD, SHARD, WORKER], scenario)
+
+
+def test_lost_shards_are_named_across_leaders_and_damage_to_the_report() -> None:
+    async def scenario(lab: Lab) -> None:
+        await lab.create_table()
+        await asyncio.sleep(3.0)
+        lab.cluster.member("peer-2").crash(silently=True)
+        await asyncio.sleep(REPORTED_WITHIN)
+        expected = ("under_replicated", ["peer-2"])
+        assert await lab.all_report(expected) == [
+            "table t: only 1 of 2 replicas, because peer-2 left and the cluster has 1 shard: "
+            "start another"
+        ]
+        for damage in (
+            Set(lab.report, b'{"request": "", "value": 1}', ANY),
+            Delete(lab.report, ANY),
+        ):
+            lab.cluster.write(damage)
+            await asyncio.sleep(0.1)
+            await lab.all_report(expected)
+        lab.cluster.member("peer-0").crash(silently=False)
+        await lab.stays("degraded")
+        await lab.all_report(expected)
+        lab.cluster.member("peer-3").crash(silently=False)
+        assert await lab.all_report(("unavailable", ["peer-3"])) == [
+            "table t: no live replica, because peer-3 has left the cluster"
+        ]
+
+    simulate([WORKER, WORKER, SHARD, SHARD], scenario)
+
+
+def test_missing_leader_is_reported() -> None:
+    async def scenario(lab: Lab) -> None:
+        for member in (lab.cluster.host, *lab.cluster.members):
+            (await member.running()).coordinator.leader = lambda: None
+        await lab.all_report(("no_leader", []))
+
+    simulate([SHARD], scenario)
+
+
+def test_every_peer_knows_the_age_and_the_failure_of_checkpoints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(saver: RunSaver) -> None:
+        raise NotReady("the disk is full")
+
+    def ages(lab: Lab) -> set[tuple[int, bool]]:
+        checkpoints = (one["checkpoints"]["r"] for one in lab.health)
+        return {(int(one["age"] // 5) * 5, one["saved"]) for one in checkpoints}
+
+    async def scenario(lab: Lab) -> None:
+        monkeypatch.setattr("time.time", lab.loop.time)
+        training = await lab.train(tmp_path)
+        await asyncio.sleep(12.5)
+        assert ages(lab) == {(10, False)}
+        await asyncio.sleep(20.0)
+        assert ages(lab) == {(10, True)}
+        monkeypatch.setattr(RunSaver, "_snapshot", fail)
+        await asyncio.sleep(10.0)
+        assert await lab.all_report(("checkpoint_failed", [])) == [
+            "run r: its last checkpoint failed: the disk is full"
+        ]
+        assert min(ages(lab)) >= (20, True)
+        assert not training.done()
+
+    simulate([BOTH, SHARD, WORKER], scenario)
