@@ -52,14 +52,30 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 
 
 async def measure(
-    settings: Settings, reporter: Reporter, suite: str, transfers: list[Case], secret: str = ""
+    settings: Settings,
+    reporter: Reporter,
+    suite: str,
+    transfers: list[Case],
+    secret: str = "",
+    *,
+    roles: str = "wire",
 ) -> None:
-    """Measure ``transfers``; with a secret, both we and the baseline use TLS."""
+    """Measure ``transfers``; with a secret, both we and the baseline use TLS.
+
+    ``roles`` names the suite whose roles "shard" and "ours" are our two processes.
+    """
     async with AsyncExitStack() as stack:
 
         async def launch(name: str, address: str = "", *, ours: bool) -> BenchProcess:
             return await stack.enter_async_context(
-                spawn("wire", name, settings, ours=ours, address=address, secret=secret)
+                spawn(
+                    roles if ours else "wire",
+                    name,
+                    settings,
+                    ours=ours,
+                    address=address,
+                    secret=secret,
+                )
             )
 
         shard = await launch("shard", ours=True)
@@ -146,7 +162,7 @@ class RawSocket:
 
     async def prepare(self, kind: str, size: int) -> Prepared:
         """Allocate the buffer, and run one round to fault in its memory."""
-        self._is_pull = kind == "pull"
+        self._is_pull = kind in ("pull", "download")
         self._buffer = bytearray(size)
         await self.measure()
         return Prepared()
