@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -16,6 +17,7 @@ from paramserver.base.wording import echo, escape_controls
 from paramserver.cli.options import (
     Insecure,
     Join,
+    Lifeline,
     Secret,
     Sets,
     ZooKeeper,
@@ -25,6 +27,7 @@ from paramserver.cli.options import (
 from paramserver.cli.signals import interruptible
 from paramserver.config.address import check_join
 from paramserver.errors import UserError
+from paramserver.launch.lifeline import die_with_parent
 from paramserver.training.events.progress_lines import ProgressMode
 from paramserver.training.result import Result
 
@@ -77,6 +80,7 @@ def run(
     insecure: Insecure = None,
     progress: options.ShowProgress = ProgressMode.AUTO,
     set_: Sets = None,
+    parent: Lifeline = None,
 ) -> None:
     """Train with copies of a PyTorch or JAX script as the workers. Options go before the script."""
     from nodes.driver.peers import count_flags
@@ -85,6 +89,8 @@ def run(
     from nodes.driver.scripts.session import ScriptSession
     from paramserver.training.driver.plan import new_run_name
 
+    if parent is not None:
+        die_with_parent(signal.SIGTERM)
     name = sanitize_name(Path(script[0]).stem)
     result = Result(run=new_run_name(name), recipe=name)
     with foreground(result, json_=json_, progress=progress) as command:
@@ -140,6 +146,8 @@ def run(
         with name_listen_in_errors(listen):
             command.run(
                 session,
-                lambda: session.prepare(config, script, words, show),
+                lambda: session.prepare(
+                    config, script, words if parent is None else (), show, parent
+                ),
                 linger=config.status.linger,
             )

@@ -19,10 +19,11 @@ from nodes.recipe.loading import AUTH_FILE, RECIPE_FILE
 from nodes.search.journal import JOURNAL_FILE
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, format_columns, pluralize
-from paramserver.checkpoint.files import CHECKPOINTS_DIR
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES
 from paramserver.config.documents import MAX_DOCUMENT_BYTES, Key, leaves, read_document
 from paramserver.config.launch import EngineName
 from paramserver.errors import ConfigurationError, UserError
+from paramserver.spec.run import SCRIPT_TASK
 from paramserver.training.driver.directory import LOCK_FILE, RUNS, is_locked
 from paramserver.training.events.event_log import EVENTS_FILE
 from paramserver.training.result import RESULT_FILE
@@ -125,9 +126,20 @@ def _row(path: Path) -> Row:
         command += f" --set {AUTH_FILE}=FILE"
     if command is not None and (engine := recipe.get(("launch", "on"))) in REMOTE_ENGINES:
         command += f" --on {engine}  # and your options for {engine}"
+    if resumes and not recipe and _is_script_run(path):
+        command = f"paramserver run --resume {shlex.quote(str(path))} SCRIPT ARGS"
     if not running and outcome.status != "done" and _mtime(path / JOURNAL_FILE):
         command = f"paramserver search --resume {shlex.quote(str(path))}"
     return Row(when, cells, command)
+
+
+def _is_script_run(path: Path) -> bool:
+    """Return True if a run's checkpoints say that ``paramserver run`` wrote them."""
+    for manifest in path.glob(f"{CHECKPOINTS_DIR}/*/{MANIFEST}"):
+        corrupt = ValueError, RecursionError, LookupError, TypeError
+        with contextlib.suppress(OSError, *corrupt), open_file(manifest) as file:
+            return bool(json.loads(file.read(MAX_MANIFEST_BYTES))["spec"]["task"] == SCRIPT_TASK)
+    return False
 
 
 def _recipe(path: Path) -> dict[Key, object]:

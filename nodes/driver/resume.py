@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -221,6 +222,16 @@ def _changes(stored: Mapping[str, object], recipe: Recipe) -> list[tuple[str, An
 
 def _recipe(checkpoint: Checkpoint) -> dict[str, Any]:
     """Return a checkpoint's validated recipe, with all defaults filled in."""
+    if checkpoint.spec.runs_script:
+        command = [
+            "paramserver",
+            "run",
+            "--resume",
+            str(owning_directory(checkpoint) or checkpoint.directory),
+        ]
+        raise BadCheckpoint(
+            f"checkpoint {checkpoint.directory} is a script's: use `{shlex.join(command)} SCRIPT ARGS`"
+        )
     if "model" not in checkpoint.spec.recipe:
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory} has no recipe: if a custom Task wrote it, "

@@ -101,6 +101,8 @@ class ScriptBackend:
 
     def close(self) -> None:
         """Record that the loop has ended, and fail the open call and all later ones."""
+        if self.state != "training":
+            return
         self.on_close()
         with self._lock:
             self.state = "left" if self.final_weights is None else "completed"

@@ -20,9 +20,9 @@ from nodes.frameworks.link import DriverLink
 from nodes.frameworks.membership import Membership
 from nodes.frameworks.output import Output
 from paramserver.base.loop import run_loop
-from paramserver.base.timing import LEAVE_TIMEOUT, POLL_INTERVAL
+from paramserver.base.timing import POLL_INTERVAL
 from paramserver.base.waiting import cancel_and_wait, root_cause
-from paramserver.errors import ParamserverError, TryAgain
+from paramserver.errors import ParamserverError, TryAgain, error_class
 from paramserver.launch.lifeline import watch_lifeline
 from paramserver.peer.peer import Peer
 from paramserver.peer.role import RoleHost
@@ -109,7 +109,7 @@ class Copy:
 
     Args:
         membership: How to join.
-        exit_process: Whether the script may be ended by force when it is outside its loop.
+        owned: Whether the process exists for this run only, so that it must exit with the run.
 
     Attributes:
         output: The script's lines for the driver.
@@ -117,8 +117,8 @@ class Copy:
         dismissal: How the script must end, if the driver, a signal or a failure has decided that.
     """
 
-    def __init__(self, membership: Membership, *, exit_process: bool = True) -> None:
-        self._membership, self._exit_process = membership, exit_process
+    def __init__(self, membership: Membership, *, owned: bool = True) -> None:
+        self._membership, self._owned = membership, owned
         self.output = Output()
         self.backend: ScriptBackend | None = None
         self.dismissal: ScriptEnd | None = None
@@ -149,7 +149,7 @@ class Copy:
         backend.on_close = self._on_loop_end
         self.backend, self._description = backend, description
         if self.dismissal is not None:
-            backend.abort(SystemExit(self.dismissal.exit_code))
+            self._abort(self.dismissal)
         self._call(self._wake.set)
 
     def leave(self, exit_code: int) -> None:
@@ -161,8 +161,6 @@ class Copy:
         """Report how the script has ended, unless ``end`` is None, and leave the cluster."""
         if self._ended:
             return
-        if self.backend is not None and self.backend.state == "training":
-            self.backend.close()  # the script still refers to its iterator
         self.output.pause()
         self._end, self._ended = end, True
         self._call(self._wake.set)
@@ -290,10 +288,14 @@ class Copy:
         self.dismissal = end
         self._wake.set()
         in_loop = self.backend is not None and not self._finishing
+        self._abort(end)
+        if self._owned:
+            exit_within(EXIT_TIMEOUT if in_loop else REPORT_INTERVAL, end)
+
+    def _abort(self, end: ScriptEnd) -> None:
         if self.backend is not None:
-            self.backend.abort(SystemExit(end.exit_code))
-        if self._exit_process:
-            exit_within(EXIT_TIMEOUT if in_loop else LEAVE_TIMEOUT / 10, end)
+            error = error_class(end.exit_code)(end.error)
+            self.backend.abort(SystemExit(end.exit_code) if self._owned else error)
 
 
 def exit_within(seconds: float, end: ScriptEnd) -> None:

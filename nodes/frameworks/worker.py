@@ -20,6 +20,7 @@ from nodes.frameworks.compute import ScriptBackend
 from nodes.frameworks.copy import EXIT_TIMEOUT, LEFT_LOOP, Copy, exit_within
 from nodes.frameworks.description import Description
 from nodes.frameworks.membership import Membership
+from nodes.frameworks.standalone import train_standalone
 from paramserver.base.loop import TERMINATION_SIGNALS
 from paramserver.base.wording import echo
 from paramserver.cli.signals import SignalDebouncer, exit_by_signal
@@ -40,10 +41,12 @@ def join_run(description: Description, backend: ScriptBackend) -> None:
 
     Raises:
         UserError: The script has already had a loop, or this is one of its child processes.
+        ParamserverError: The script was started by itself, and its own driver did not start.
     """
     if _process is None:
-        raise UserError("start this script with `paramserver run`")
-    _process.enter_loop(description, backend)
+        train_standalone(description, backend)
+    else:
+        _process.enter_loop(description, backend)
 
 
 def run_script(membership: Membership, script: str, arguments: Sequence[str]) -> int:
@@ -141,6 +144,8 @@ class _Process:
         copy = self._copy
         if os.getpid() != self._pid:
             raise error or SystemExit(0)
+        if copy.backend is not None:
+            copy.backend.close()  # the script may still refer to its iterator
         if isinstance(error, KeyboardInterrupt):
             self._signal = self._signal or signal.SIGINT
         if copy.dismissal is None and self._signal is None:

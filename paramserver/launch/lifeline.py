@@ -46,10 +46,10 @@ def read_bootstrap_info(fd: int) -> BootstrapInfo:
     return BootstrapInfo.decode(line, f"on file descriptor {fd}: --lifeline")
 
 
-def die_with_parent() -> None:
-    """Ask Linux to kill this process when the thread that created it exits; elsewhere do nothing."""
+def die_with_parent(number: signal.Signals = signal.SIGKILL) -> None:
+    """Ask Linux to signal this process when the thread that created it exits; elsewhere do nothing."""
     with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(number), 0, 0, 0)
 
 
 def die_with_launcher(fd: int) -> None:

@@ -143,6 +143,10 @@ class Supervisor:
         progressed, self._progressed = self._progressed, False
         return progressed or self.waits_for is not None
 
+    def is_running(self, name: str) -> bool:
+        """Return True if ``name`` is one of the job's peers, and was running at the latest poll."""
+        return name in self._running_since
+
     def poll(self, now: float) -> None:
         """Poll the engine, and restart the peers whose backoff has expired at ``now``. Blocks.
 
@@ -196,7 +200,8 @@ class Supervisor:
             self._running_since.pop(name, None)
             self.gone = {**self.gone, name: error}
             return
-        if not self.run_started and (local or (code and not isinstance(error, TryAgain))):
+        fatal = local or (code and not isinstance(error, TryAgain))
+        if fatal and not self.run_started and verdict is None:
             raise error
         if local and code is not None and (code == 0 or -code in TERMINATION_SIGNALS):
             self._give_up(name, error)

@@ -60,6 +60,7 @@ from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.transport.tcp.network import TcpNetwork
+from paramserver.transport.tcp.sockets import is_local
 from paramserver.wire.handshake import Identity
 from paramserver_kernels.engine.interface import OptimizerBackend
 
@@ -187,6 +188,7 @@ class Peer:
             monitor,
             timeout=timeout,
             clock=clock,
+            address_of=self._address_of,
         )
         self.health: HealthMonitor = HealthMonitor(
             me,
@@ -432,6 +434,13 @@ class Peer:
                 group.create_task(self.pool.drop(member.address))
         self.view.update(cluster_map)
         self.runs.reconcile(cluster_map, group)
+
+    def _address_of(self, name: str) -> str | None:
+        """Return a member's address, unless it may be a loopback address of another machine."""
+        member = self.coordinator.members.current.get(name)
+        if member is None or (is_local(member.address) and not is_local(self.address)):
+            return None
+        return member.address
 
     def _leader_address(self) -> str | None:
         leader = self.coordinator.leader()

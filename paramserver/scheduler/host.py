@@ -69,6 +69,7 @@ class SchedulerHost:
         link_monitor: Notified when the successor in a run's chain is unreachable.
         timeout: Seconds after which a wait rechecks its condition.
         clock: Returns monotonic seconds.
+        address_of: Returns the address at which a worker can be probed, by name, or None.
     """
 
     def __init__(
@@ -82,9 +83,10 @@ class SchedulerHost:
         *,
         timeout: float,
         clock: Clock = time.monotonic,
+        address_of: Callable[[str], str | None] = lambda _: None,
     ) -> None:
         self._me = me
-        self._clock = clock
+        self._clock, self._address_of = clock, address_of
         self._pool = pool
         self._view = view
         self._handlers = handlers
@@ -162,7 +164,13 @@ class SchedulerHost:
 
     async def _serve(self, hosted: _HostedRun, replica: RunReplica, *, failover: bool) -> None:
         """Serve a run as its scheduler until cancelled."""
-        service = SchedulerService(replica.replicated, self._pool, self._view, clock=self._clock)
+        service = SchedulerService(
+            replica.replicated,
+            self._pool,
+            self._view,
+            clock=self._clock,
+            address_of=self._address_of,
+        )
         hosted.service = service
         unsubscribe = replica.changes.subscribe(service.apply_committed)
         log.debug("serving run %s as its scheduler", service.spec.name)

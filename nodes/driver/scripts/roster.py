@@ -200,7 +200,7 @@ class Roster:
         error = kind(f"{name}: {end.error}")
         if not own:
             self._say(f"{name} has left the run: {end.error}")
-        elif self._steps is None or (mistake and copy.accepted_at is not None):
+        elif mistake if copy.accepted_at is not None else self._steps is None:
             copy.final, self.error = True, error
         else:
             if copy.worked and now - (copy.accepted_at or 0.0) >= HEALTHY_AFTER:
@@ -225,11 +225,16 @@ class Roster:
                 copy.worked |= current and run["steps"] > copy.accepted_step
 
     def review(self, name: str) -> Verdict | None:
-        """Judge a launched peer that has exited; None for a shard. Any thread may call it."""
+        """Judge a launched peer that has exited; any thread may call this.
+
+        Returns:
+            None for a shard, and for a copy that did not reach its loop before the run started.
+        """
         copy = self.copies.get(name)
         if self._dismissal is not None or (copy is not None and copy.final):
             return "final"
-        if name not in self._launched:
+        in_loop = copy is not None and copy.accepted_at is not None
+        if name not in self._launched or (self._steps is None and not in_loop):
             return None
         if copy is None:
             return "crashed"

@@ -178,7 +178,7 @@ class CopyService:
         roster.dismiss(ScriptEnd(0))
         assert roster.finisher is not None
         name, deadline = roster.finisher.report.name, self._now() + EXIT_TIMEOUT
-        while name in self._launched - self._supervisor.gone.keys() and self._now() < deadline:
+        while self._supervisor.is_running(name) and self._now() < deadline:
             await self._pause()
 
     async def dismiss(self, end: ScriptEnd) -> None:

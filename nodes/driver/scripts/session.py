@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import logging
 import os
 import shlex
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from nodes.driver.joined import existing_cluster, join_options
@@ -29,9 +30,11 @@ from paramserver.config.address import is_loopback, split_address
 from paramserver.config.sections import TlsConfig
 from paramserver.errors import BadCheckpoint, InvalidDocument, ParamserverError, TryAgain, UserError
 from paramserver.launch.bootstrap import BootstrapInfo
+from paramserver.launch.local_runs import LocalRun
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import SCRIPT_TASK
 from paramserver.training.driver.plan import Plan, Resume
+from paramserver.training.events.event_log import EVENTS_FILE
 from paramserver.training.events.run_page import RunPage
 from paramserver.training.events.stream import EventStream
 from paramserver.wire.messages.run_document import RunDocument, TimeBreakdownDocument
@@ -49,6 +52,7 @@ class ScriptSession(Session[ScriptTask]):
         script: Sequence[str],
         options: Sequence[str],
         show: Callable[[Line], None],
+        parent: int | None = None,
     ) -> None:
         """Check the checkpoint, and connect to the launcher. Blocks.
 
@@ -57,13 +61,17 @@ class ScriptSession(Session[ScriptTask]):
             script: The script's path and arguments.
             options: The options that a resume command must repeat.
             show: Writes one of the script's lines, or a traceback, for the user; may block.
+            parent: If the parent process is the only copy, the pipe on which it awaits the run's
+                address and secret; see `nodes.frameworks.standalone`.
 
         Raises:
             UserError: The script does not exist, or the checkpoint is not that of a script.
             NotReady: The engine is unreachable, or the extra of a tracker is not installed.
         """
         self._config, self._script, self._options, self._show = config, script, options, show
-        if config.launch.on != "kubernetes" and not os.path.isfile(script[0]):  # or in the image
+        self._parent = parent
+        elsewhere = parent is not None or config.launch.on == "kubernetes"  # a notebook, an image
+        if not elsewhere and not os.path.isfile(script[0]):
             raise UserError(f"{script[0]}: no such file: pass the path of a Python script")
         self._saved = self._saved_description()
         self._track(config.tracking, {"script": shlex.join(script), **config.train.model_dump()})
@@ -79,7 +87,13 @@ class ScriptSession(Session[ScriptTask]):
             config = self._config = config.model_copy(update={"cluster": cluster})
         join = None if not self._joined else ["--join", self._join] if self._join else []
         self.result.settings = {"script": list(script), **config.model_dump(mode="json")}
-        self._connect(plan_copies(config, self.result.run, self.directory, script, join))
+        peers = plan_copies(config, self.result.run, self.directory, script, join)
+        if parent is not None:
+            shards = {name: peers.job.commands[name] for name in sorted(peers.shards)}
+            peers = replace(peers, job=replace(peers.job, commands=shards))
+        self._connect(peers)
+        if not (self.directory / EVENTS_FILE).exists():
+            self.track_file(self.directory / EVENTS_FILE)
 
     def _saved_description(self) -> Description | None:
         if (checkpoint := self._checkpoint) is None:
@@ -119,6 +133,10 @@ class ScriptSession(Session[ScriptTask]):
                 config, launch, peer, bootstrap, roster.review, own=not self._joined
             )
             copies = CopyService(roster, result.run, peer, peers.supervisor, launched, self._show)
+            if self._parent is not None:
+                run = LocalRun(result.run, config.cluster.name, peer.address, bootstrap.secret)
+                os.write(self._parent, f"{json.dumps(asdict(run))}\n".encode())
+                os.close(self._parent)
             page.waits_for = lambda: peers.supervisor.waits_for or "the script to reach its loop"
             async with peers.running(result):
                 try:
@@ -130,8 +148,9 @@ class ScriptSession(Session[ScriptTask]):
                         )
                     if result.status == "done":
                         await self._finish(plan.task, copies)
-                except ParamserverError:
-                    self._directory.keep()  # for the logs
+                except ParamserverError as error:
+                    if not isinstance(error, UserError):  # which says it all, without the logs
+                        self._directory.keep()
                     raise
                 finally:
                     over = ScriptEnd(TryAgain.exit_code, f"run {result.run} has stopped")
@@ -178,6 +197,8 @@ class ScriptSession(Session[ScriptTask]):
         if checkpoint is not None:
             done = pluralize(checkpoint.run["steps"], "step")
             echo(f"resuming from {checkpoint.directory}, after {done}")
+        if self._parent is not None:
+            return plan
         when = "" if config.launch.on == "local" else ", once the workers have exited"
         echo(f"what the loop prints is in {self.directory / 'worker-*.log'}{when}")
         echo(f"add a worker {self._invitation(peer)}")
@@ -233,7 +254,8 @@ class ScriptSession(Session[ScriptTask]):
         result, self._driver = self.result, None
 
         def on_chosen(name: str) -> None:
-            echo(f"training is done: {name} runs the rest of {self._script[0]}")
+            if self._parent is None:
+                echo(f"training is done: {name} runs the rest of {self._script[0]}")
             self._progress.show_activity("finishing the script")
 
         try:
@@ -248,6 +270,11 @@ class ScriptSession(Session[ScriptTask]):
             self._task.uncancel()
         result.status = "stopped"
         result.error = result.stopped_because = "stopped before the end of the code after the loop"
+
+    def linger(self, seconds: float) -> None:
+        """Keep serving the status page, unless the script never trained, as with ``--help``."""
+        if self.result.steps:
+            super().linger(seconds)
 
     def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
         return explain_script_speed(time)

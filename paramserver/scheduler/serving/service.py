@@ -19,6 +19,7 @@ from paramserver.base.timing import (
     PROBE_INTERVAL,
 )
 from paramserver.base.waiting import Notifier
+from paramserver.cluster.failure_detector import has_exited
 from paramserver.cluster.map import STARVED, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
@@ -121,6 +122,7 @@ class SchedulerService:
         pool: Connections to shards and workers.
         view: The current cluster map.
         clock: Returns monotonic seconds.
+        address_of: Returns the address at which a worker can be probed, by name, or None.
     """
 
     def __init__(
@@ -130,6 +132,7 @@ class SchedulerService:
         view: MapView,
         *,
         clock: Clock = time.monotonic,
+        address_of: Callable[[str], str | None] = lambda _: None,
     ) -> None:
         self.spec = spec = replicated.spec
         self._replicated = replicated
@@ -143,7 +146,8 @@ class SchedulerService:
         self._status_changes = Notifier()
         self._snapshots = Notifier()
         self._evictions = Evictions(replicated, pool, view, self.handle, self._tick_interval)
-        self._pool = pool
+        self._pool, self._address_of = pool, address_of
+        self._disconnected: asyncio.Queue[PeerId] = asyncio.Queue()
         self._view = view
         self._max_wait = LONG_POLL_FRACTION * spec.timeout
         self._watched: set[tuple[Requester, PeerId]] = set()
@@ -310,11 +314,29 @@ class SchedulerService:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._evictions.run())
+                group.create_task(self._probe_disconnected(group))
                 while True:
                     self.handle(Tick(self._starved))
                     await asyncio.sleep(self._tick_interval)
         finally:
             self._watched.clear()
+
+    async def _probe_disconnected(self, group: asyncio.TaskGroup) -> None:
+        """Evict a disconnected worker without a grace period if its process has exited.
+
+        The leader does that for a worker that is also a shard, by removing it from the chains.
+        """
+
+        async def probe(peer: PeerId, address: str) -> None:
+            if await has_exited(self._pool, peer.name, address):
+                self.handle(Suspected(*peer))
+                self.handle(Tick())
+
+        while True:
+            peer = await self._disconnected.get()
+            working = peer in self.run.workers.active and not self.run.finished
+            if working and (address := self._address_of(peer.name)) is not None:
+                group.create_task(probe(peer, address))
 
     def describe(self) -> RunDocument:
         """Return the run's status document."""
@@ -351,6 +373,7 @@ class SchedulerService:
             if service is not None and watched in service._watched:
                 service._watched.remove(watched)
                 service.handle(Disconnected(*peer))
+                service._disconnected.put_nowait(peer)
 
         connection.add_close_callback(lost)
 

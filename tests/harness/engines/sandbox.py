@@ -83,7 +83,9 @@ class Sandbox:
         return {
             words[words.index("--name") + 1]: process
             for process, words in self.processes().items()
-            if Path(words[0]).name.startswith("python") and {"start", "--name"} <= set(words)
+            if Path(words[0]).name.startswith("python")
+            and "--name" in words
+            and {"start", "--"} & set(words)
         }
 
 

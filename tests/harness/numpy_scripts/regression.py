@@ -35,16 +35,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Fits a line.")
     parser.add_argument("--width", type=int, default=3)
     parser.add_argument("--epochs", type=int, default=EPOCHS)
-    parser.add_argument("--mistake", choices=["break", "twice", "after", "width"])
+    parser.add_argument("--mistake", choices=["break", "log", "after", "width"])
     parser.add_argument("--children", action="store_true", help="like a data loader's workers")
+    parser.add_argument("--spawn", action="store_true")
     options = parser.parse_args()
     print("loading", *sys.argv[1:], "from", Path(sys.path[0]).name)
     hold("start")
     if options.mistake == "width":
         options.width += os.getpid() % 10_000
-    if options.children:
+    if options.spawn:
         with multiprocessing.get_context("spawn").Pool(1) as pool:
             pool.apply(make_data, (1,))
+    if options.children:
         multiprocessing.get_context("fork").Process(
             target=time.sleep, args=(600,), daemon=True
         ).start()
@@ -62,8 +64,8 @@ def main() -> None:
             raise ValueError(f"bad batch in process {os.getpid()}")
         if run.step == 3 and options.mistake == "break":
             break
-        if options.mistake == "twice":
-            run.backward(0.0, weights)
+        if options.mistake == "log":
+            run.log(loss=0.0)
     with Path("passed").open("a") as file:
         print(os.getpid(), file=file)
     hold("finish")

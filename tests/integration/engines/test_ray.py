@@ -27,6 +27,7 @@ from tests.harness.engines.contract import (
 )
 from tests.harness.engines.ray import RayEngine, offline, open_ray, ray_sandbox
 from tests.harness.engines.sandbox import wait_for
+from tests.harness.gate import Gate
 from tests.harness.process import ROOT, Running
 
 pytestmark = [pytest.mark.integration, pytest.mark.engine, pytest.mark.timeout(600)]
@@ -280,3 +281,33 @@ def test_run_beyond_the_limits_of_the_autoscaler_is_refused(tmp_path: Path) -> N
         done = sandbox.run([*TRAIN, "digits", "--peers", "3"], variables, cwd=tmp_path)
         assert done.returncode == 3
         assert re.fullmatch(".* at most 2: .* autoscaler's max_workers .*\n", done.stderr)
+
+
+def test_a_pytorch_script_trains_on_actors_and_survives_a_kill(
+    engine: RayEngine, tmp_path: Path
+) -> None:
+    torch = pytest.importorskip("torch")
+    from tests.integration.frameworks import torch_models as models
+
+    gate = Gate(tmp_path / "gate", 6)
+    script = tmp_path / "train.py"  # the actors inherit neither this directory nor its variables
+    script.write_text(
+        f"import os, runpy, sys\nos.environ.update({gate.env!r})\nsys.path.append({str(ROOT)!r})\n"
+        f"runpy.run_path({models.__file__!r}, run_name='__main__')\nprint('the end')\n"
+    )
+    options = ("--json", *engine.options, "--peers", "2", "--shards", "1", "--output", "out")
+    command = ("paramserver", "run", *options, "train.py", "mlp")
+    with Running(
+        *command, cwd=tmp_path, prefix=engine.sandbox.prefix, **engine.environment
+    ) as running:
+        running.wait_until(lambda: bool(gate.arrived()), START_TIMEOUT)
+        engine.sandbox.peers()["worker-1"].kill()
+        running.wait_until(lambda: "restarting it" in running.stderr, START_TIMEOUT)
+        gate.move(1000)
+        code, result = running.finish(START_TIMEOUT)
+    assert (code, result["steps"], result["examples"]) == (0, 50, 1550), running.stderr
+    assert running.stderr.count("the end\n") == 1
+    reference = models.build(models.MODELS["mlp"])
+    models.train_plain(reference)
+    assert models.largest_difference(torch.load(tmp_path / "final.pt"), reference.model) < 1e-4
+    wait_for(lambda: not engine.leftovers(), engine.leftovers, CLEANUP_TIMEOUT)
