@@ -17,6 +17,7 @@ nav:
       - tutorials/fault-tolerance.md
   - How-to guides:
       - how-to/pytorch.md
+      - how-to/jax.md
       - how-to/recipes.md
       - how-to/data.md
       - how-to/table-files.md

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(300)]
 
 TRAINERS = {
     "torch": "tests.integration.push_torch",
-    "jax": "examples.jax_gradients",
+    "jax": "tests.integration.push_jax",
     "transformers": "tests.integration.train_llama",
 }
 """For each package, a script that pushes `STEPS` gradients to one table and prints its accuracy."""

@@ -35,20 +35,11 @@ def test_custom_solver(tmp_path: Path) -> None:
     assert float(result.stdout.removeprefix("accuracy ")) > 0.85
 
 
-@pytest.mark.parametrize(
-    ("program", "needs"),
-    [
-        ("numpy_gradients", "numpy"),
-        pytest.param("jax_gradients", "jax", marks=pytest.mark.integration),
-    ],
-)
-def test_two_processes_train_one_table(program: str, needs: str, tmp_path: Path) -> None:
-    if importlib.util.find_spec(needs) is None:
-        pytest.skip(f"NO {needs.upper()}: examples/{program}.py was not run")
+def test_two_processes_train_one_table(tmp_path: Path) -> None:
     with shard_thread() as shard:
         processes = [
             subprocess.Popen(
-                [sys.executable, EXAMPLES / f"{program}.py", shard.address],
+                [sys.executable, EXAMPLES / "numpy_gradients.py", shard.address],
                 cwd=tmp_path,
                 env=environment(PYTHONPATH=os.pathsep.join([str(ROOT), *sys.path])),
                 stdout=subprocess.PIPE,

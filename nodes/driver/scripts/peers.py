@@ -22,6 +22,7 @@ from paramserver.launch.children import partition_cores
 from paramserver.launch.launcher import Command, Job
 
 _DRIVER_KEYS = {"peers", "workers", "shards", "port"}
+_THREAD_VARIABLES = ("MKL_NUM_THREADS", "PJRT_NPROC")  # JAX ignores OMP_NUM_THREADS
 
 
 def plan_copies(
@@ -65,7 +66,7 @@ def plan_copies(
     for name, cores, gpu in zip(workers, shares, gpus, strict=True):
         options = ("worker", "--name", name, f"--run={run}", *common, *where, "--", *script)
         threads = config.device.cores or launch.cpus or max(len(cores), 1)
-        variables = environment(threads) | {"MKL_NUM_THREADS": str(threads)}
+        variables = environment(threads) | dict.fromkeys(_THREAD_VARIABLES, str(threads))
         if gpu is not None:
             variables["CUDA_VISIBLE_DEVICES"] = gpu
         pinned = frozenset(cores if threads <= len(cores) else ())

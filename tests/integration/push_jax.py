@@ -1,15 +1,4 @@
-"""Train a handwritten digit classifier with JAX gradients, in any number of processes.
-
-Install JAX (`pip install jax`). Start a shard, then run this script in as many terminals as you like;
-workers can join at any time:
-
-    paramserver serve --embedded --listen 127.0.0.1:7000
-    python examples/jax_gradients.py 127.0.0.1:7000
-
-All workers share one table, which holds the pytree of weights. It persists until you drop it:
-
-    paramserver tables drop digits-jax --join 127.0.0.1:7000
-"""
+"""Trains a digit classifier by pushing JAX pytrees through the client library."""
 
 import sys
 from importlib import resources
@@ -63,4 +52,4 @@ def main(address):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:7000")
+    main(sys.argv[1])
