@@ -213,7 +213,7 @@ class JaxRun(ScriptRun[Any]):
 
     def _read_weights(self, out: Floats) -> None:
         slots = self._description.parameters + self._description.buffers
-        for slot, leaf in zip(slots, self._params.initial + self._state.initial, strict=True):
+        for slot, leaf in zip(slots, self._params.leaves + self._state.leaves, strict=True):
             _view(out, slot)[...] = leaf
 
     def _use_weights(self, weights: Floats) -> None:
@@ -270,8 +270,8 @@ class _Tree:
         self.infos = [
             _describe_leaf(*pair, role) for pair in zip(_paths(tree), leaves, strict=True)
         ]
-        self.initial = self.leaves = [jax.numpy.asarray(leaf) for leaf in leaves]
-        self._shardings = [leaf.sharding if leaf.committed else None for leaf in self.initial]
+        self.leaves = [jax.numpy.asarray(leaf) for leaf in leaves]
+        self._shardings = [leaf.sharding if leaf.committed else None for leaf in self.leaves]
 
     def value(self) -> Any:
         return jax.tree.unflatten(self._structure, self.leaves)
@@ -283,11 +283,12 @@ class _Tree:
         ones. The table will be overwritten, so each leaf gets one copy, which JAX then adopts.
         """
         self.leaves, copies = [], []  # frees the old ones first
-        for slot, like in zip(slots, self.initial, strict=True):
-            copy = aligned(-(-like.nbytes // 4)).view(like.dtype)[: like.size]
+        for slot in slots:
+            dtype, size = jax.numpy.dtype(slot.tensor.dtype), slot.tensor.size
+            copy = aligned(-(-size * dtype.itemsize // 4)).view(dtype)[:size]
             values = table[slot.elements]
             copy[:] = np.rint(values) if slot.tensor.role == "counter" else values
-            copies.append(copy.reshape(like.shape))
+            copies.append(copy.reshape(slot.tensor.shape))
         self.leaves = jax.device_put(copies, self._shardings)
 
     def host_leaves(self, tree: Any, what: str) -> list[Any]:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+import tempfile
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache
-from typing import Any, Generic, TypeVar
+from typing import IO, Any, Generic, TypeVar
 
+import numpy as np
 from pydantic import TypeAdapter, ValidationError
 
 from nodes.frameworks.compute import Request, ScriptBackend
@@ -17,7 +20,7 @@ from nodes.frameworks.sampling import Batch, Sampler
 from nodes.frameworks.step_counts import set_skipped_steps
 from nodes.frameworks.worker import join_run
 from paramserver.base.arrays import Floats, aligned
-from paramserver.errors import UserError
+from paramserver.errors import NotReady, UserError
 from paramserver.spec.run import MAX_EPOCHS, MAX_METRICS, Sums
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver_kernels.engine.magnitude import is_finite
@@ -158,7 +161,9 @@ class ScriptRun(ABC, Generic[T]):
             assert data is not None
             return Sampler(data, seed)
 
+        files = ExitStack()
         try:
+            initial = files.enter_context(_spill(self._initial_weights(description)))
             join_run(description, backend)
             for request in backend.requests():
                 if request.weights is not None:
@@ -169,12 +174,14 @@ class ScriptRun(ABC, Generic[T]):
                 elif request.kind == "evaluate":
                     request.reply.set_result(self._evaluate(sampler(False, request.seed), request))
                 elif request.kind == "initial_weights":
-                    request.reply.set_result(self._initial_weights(description))
+                    initial.seek(0)
+                    request.reply.set_result(np.fromfile(initial, np.float32))
                 else:
                     self._release_buffers()
                     request.reply.set_result(None)
         finally:
             self._examples, weights = 0, backend.final_weights
+            files.close()
             backend.close()
             self._finish(weights)
 
@@ -231,6 +238,26 @@ class ScriptRun(ABC, Generic[T]):
             raise UserError(f"{source} reported {name!r} for some batches only: report it for all")
         # The mean over no tokens is NaN.
         return {name: mean * weight if weight else 0.0 for name, mean in means.items()}
+
+
+def _spill(weights: Floats) -> IO[bytes]:
+    """Move the initial weights to a nameless file, so that they cost no memory.
+
+    Training overwrites the script's own, but a run that loses a slice before its first checkpoint
+    starts from them again.
+    """
+    try:
+        with ExitStack() as stack:
+            file = stack.enter_context(tempfile.TemporaryFile())
+            file.write(weights.data)
+            file.flush()
+            stack.pop_all()
+    except OSError as error:
+        raise NotReady(
+            f"cannot keep the initial weights ({weights.nbytes:,} bytes) in a temporary file: "
+            f"{error.strerror}; set TMPDIR to a directory with more space"
+        ) from None
+    return file
 
 
 def _scalar(name: str, value: Any) -> float:
