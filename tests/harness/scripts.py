@@ -54,7 +54,7 @@ def train_with_faults(directory: Path, script: Path, *arguments: str) -> dict[st
     Returns:
         The result of the resumed run.
     """
-    gate, command = Gate(directory / "gate", 6), (str(script), *arguments)
+    gate, command = Gate(directory / "gate", 4), (str(script), *arguments)
     options = ("--json", *THREADS, "--peers", "3", "--shards", "2", "--output", "disturbed")
     with Running("paramserver", "run", *options, *command, cwd=directory, **gate.env) as running:
 
@@ -62,25 +62,26 @@ def train_with_faults(directory: Path, script: Path, *arguments: str) -> dict[st
             gate.move(step, crawl=crawl)
             running.wait_until(lambda: bool(gate.arrived()), PATIENCE)
 
-        advance(6)
+        advance(4)
         os.kill(gate.arrived()[0], signal.SIGKILL)
-        advance(12)
+        advance(8)
         os.kill(running.children()["shard-0"], signal.SIGKILL)
-        advance(18)
+        advance(12)
         # The others stay blocked, so the joiner must take over their microbatches.
-        own = Gate(directory / "joiner", 24)
+        own = Gate(directory / "joiner", 16)
         (join,) = set(re.findall(r"paramserver worker (--run \S+)", running.stderr))
         env = {**own.env, "OMP_NUM_THREADS": "1"}
         with Running(
             "paramserver", "worker", *join.split(), *command, cwd=directory, **env
         ) as late:
             late.wait_until(lambda: bool(own.arrived()), PATIENCE)
-            own.move(28, crawl=True)
-            advance(28, crawl=True)
+            # A stop waits for the assigned steps, which may be twice as many as those done.
+            own.move(17, crawl=True)
+            advance(17, crawl=True)
             running.signal(signal.SIGINT)
             _, stopped = running.finish(PATIENCE)
     assert stopped["status"] == "stopped", running.stderr
-    assert 24 <= stopped["steps"] < 50
+    assert 16 <= stopped["steps"] < 50
     return train(directory, "--peers", "1", "--resume", "disturbed", *command)
 
 
