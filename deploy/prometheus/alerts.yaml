@@ -19,6 +19,14 @@ groups:
           summary: A table accepts no more updates.
           description: "`paramserver status` names the table and the reason."
 
+      - alert: ParamserverRestoreFailed
+        expr: max by (job) (paramserver_health_problems{kind="restore_failed"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: A table cannot be restored from its checkpoint.
+          description: "`paramserver status` shows the error."
+
       - alert: ParamserverNoLeader
         expr: max by (job) (paramserver_health_problems{kind="no_leader"}) > 0
         for: 1m
@@ -82,6 +90,13 @@ groups:
         annotations:
           summary: Run {{ $labels.run }} has written no checkpoint for {{ $value | humanizeDuration }}.
           description: That much training is lost if all replicas of a slice fail.
+
+      - alert: ParamserverTableCheckpointOld
+        expr: max by (job, table) (paramserver_checkpoint_age_seconds) > 3600
+        labels: { severity: warning }
+        annotations:
+          summary: Table {{ $labels.table }} has had no checkpoint for {{ $value | humanizeDuration }}.
+          description: The pushes since then are lost if all replicas of a slice fail.
 
       - alert: ParamserverRunStalled
         expr: |

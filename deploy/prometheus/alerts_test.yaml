@@ -56,6 +56,8 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="table_stopped", peer=""}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="restore_failed", peer=""}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="no_leader", peer=""}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="invalid_document", peer=""}'
@@ -79,6 +81,14 @@ tests:
             exp_annotations:
               summary: "A table accepts no more updates."
               description: "`paramserver status` names the table and the reason."
+      - { eval_time: 20m, alertname: ParamserverRestoreFailed }
+      - eval_time: 21m
+        alertname: ParamserverRestoreFailed
+        exp_alerts:
+          - exp_labels: { job: lab, severity: critical }
+            exp_annotations:
+              summary: "A table cannot be restored from its checkpoint."
+              description: "`paramserver status` shows the error."
       - { eval_time: 20m, alertname: ParamserverNoLeader }
       - eval_time: 21m
         alertname: ParamserverNoLeader
@@ -149,6 +159,23 @@ tests:
             exp_annotations:
               summary: "Run old has written no checkpoint for 1h 1m 0s."
               description: "That much training is lost if all replicas of a slice fail."
+
+  - name: only the table without checkpoints alerts
+    interval: 1m
+    input_series:
+      - series: 'paramserver_checkpoint_age_seconds{job="lab", instance="a", table="old"}'
+        values: 0+60x70
+      - series: 'paramserver_checkpoint_age_seconds{job="lab", instance="a", table="fresh"}'
+        values: 30x70
+    alert_rule_test:
+      - { eval_time: 60m, alertname: ParamserverTableCheckpointOld }
+      - eval_time: 61m
+        alertname: ParamserverTableCheckpointOld
+        exp_alerts:
+          - exp_labels: { job: lab, table: old, severity: warning }
+            exp_annotations:
+              summary: "Table old has had no checkpoint for 1h 1m 0s."
+              description: "The pushes since then are lost if all replicas of a slice fail."
 
   - name: only the training run without steps is stalled
     interval: 1m

@@ -16,7 +16,7 @@ from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, Zo
 from paramserver.cli.tables import TableDocument, describe
 from paramserver.config.secrets import read_status_token
 from paramserver.errors import RequestFailed, UserError
-from paramserver.status.summary import describe_checkpoint
+from paramserver.status.summary import describe_checkpoint, summarize_tables
 from paramserver.training.events.progress import (
     format_activity,
     format_epoch,
@@ -120,6 +120,7 @@ def _lines(document: dict[str, Any]) -> list[str]:
         f"cluster {document['cluster']}: {pluralize(len(peers), 'peer')}, {health}",
         *problems,
         *format_columns(rows),
+        *summarize_tables(document["tables"]),
     ]
     runs = [line for run in document["runs"] for line in _run_lines(run)]
     runs += [

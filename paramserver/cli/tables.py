@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections import Counter
 from typing import TYPE_CHECKING, Annotated, TypedDict
 
@@ -70,6 +71,7 @@ class TableDocument(TypedDict):
         optimizer: Name of the server-side optimizer.
         slices: Number of slices.
         replicas: Smallest replica count of any slice.
+        checkpoint_age: Seconds since a durable table's last checkpoint, otherwise None.
         peers: The peers that store the slices.
     """
 
@@ -77,6 +79,7 @@ class TableDocument(TypedDict):
     optimizer: str
     slices: int
     replicas: int
+    checkpoint_age: float | None
     peers: list[PeerSlices]
 
 
@@ -95,6 +98,7 @@ def describe(cluster_map: ClusterMap) -> dict[str, TableDocument]:
             "optimizer": entry.spec.optimizer.name,
             "slices": entry.slices,
             "replicas": min(len(chain.members) for chain in cluster_map.chains_of(name)),
+            "checkpoint_age": entry.storage.age(time.time()) if entry.storage else None,
             "peers": [
                 {
                     "name": peer.name,

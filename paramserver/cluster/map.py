@@ -147,6 +147,10 @@ class TableStorage(FrozenModel):
     checkpointed: float
     restoring: str | None = None
 
+    def age(self, now: float) -> float:
+        """Return the seconds from ``checkpointed`` to the Unix time ``now``."""
+        return max(now - self.checkpointed, 0.0)
+
 
 class TableEntry(FrozenModel):
     """A table in the cluster map.

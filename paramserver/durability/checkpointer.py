@@ -37,6 +37,7 @@ from paramserver.wire.messages.durability import (
     SliceFile,
     WriteSlices,
 )
+from paramserver.wire.messages.health import Problem
 from paramserver.wire.messages.shard import SliceRef
 
 log = logging.getLogger(__name__)
@@ -79,6 +80,13 @@ class _Schedule:
     error: ParamserverError | None = None
     failures: int = 0
     abandoned: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_ABANDONED))
+
+    @property
+    def is_failing(self) -> bool:
+        """True if the last checkpoint failed, and no failover or restore explains that."""
+        if isinstance(self.error, StorageFailed):
+            return self.failures > 0
+        return self.failures > QUIET_FAILURES
 
 
 class TableCheckpointer:
@@ -127,6 +135,18 @@ class TableCheckpointer:
     def handlers(self) -> dict[type, Handler]:
         """This service's request handlers by message type."""
         return collect_handlers(self)
+
+    def problems(self) -> list[Problem]:
+        """Return a problem for each table whose checkpoints are failing."""
+        return [
+            Problem(
+                kind="checkpoint_failed",
+                message=f"table {name}: its last checkpoint failed, because {schedule.error}",
+                peers=[],
+            )
+            for name, schedule in self._schedules.items()
+            if schedule.is_failing
+        ]
 
     def _apply_map(self) -> None:
         cluster_map, previous = self._view.map, self._schedules
@@ -197,8 +217,7 @@ class TableCheckpointer:
             schedule.error, schedule.failures = error.copy(), schedule.failures + 1
             delay = POLL_INTERVAL * 2 ** min(schedule.failures - 1, 20)
             schedule.due = now() + min(delay, self._interval)
-            is_loud = schedule.failures > QUIET_FAILURES or isinstance(error, StorageFailed)
-            level = logging.WARNING if is_loud else logging.DEBUG
+            level = logging.WARNING if schedule.is_failing else logging.DEBUG
             log.log(level, "cannot checkpoint table %s: %s", name, error)
         else:
             schedule.succeeded, schedule.failures = schedule.started, 0

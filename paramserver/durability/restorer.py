@@ -38,6 +38,7 @@ from paramserver.wire.messages.durability import (
     ReportCheckpoints,
     StoredTable,
 )
+from paramserver.wire.messages.health import Problem
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +82,10 @@ class Restorer:
         """This service's request handlers by message type."""
         return collect_handlers(self)
 
+    def problems(self) -> list[Problem]:
+        """Return why this leader cannot restore tables, if it cannot."""
+        return [Problem(kind="restore_failed", message=text, peers=[]) for text in self._said]
+
     @handles(ReportCheckpoints)
     async def _record(self, request: Request[ReportCheckpoints]) -> Response:
         await self._leader.update_map(lambda v: with_checkpoints(v.map, request.message.tables))
@@ -119,7 +124,7 @@ class Restorer:
                     self._say([f"cannot restore tables: {error}"])
                 await asyncio.sleep(POLL_INTERVAL if self._view.map.restored else POLL_INTERVAL / 4)
             else:
-                self._absent_since, self._waiting = {}, None
+                self._absent_since, self._waiting, self._said = {}, None, []
                 await self._coordinator.changes.until(
                     lambda: self._leader.leads and bool(self._shards()), POLL_INTERVAL
                 )
@@ -132,7 +137,7 @@ class Restorer:
         before = self._view.map
         lost = await self._lost_tables(before)
         if (before.restored and not lost) or not (shards := self._shards()):
-            self._waiting = None
+            self._waiting, self._said = None, []
             return
         self._turn += 1
         stored = await self._pool.request(

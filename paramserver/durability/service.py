@@ -22,6 +22,7 @@ from paramserver.shard.store import SliceStore
 from paramserver.storage.directory import Directory
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler
+from paramserver.wire.messages.health import Problem
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +55,7 @@ class DurableTables:
         self._me = me
         self._pool = pool
         self._view = view
+        self._store = store
         self._timeout = timeout = config.timeout
         self._calls = calls = StorageCalls(storage, config.recovery_timeout)
         self._writer = SliceWriter(store, applier, view, calls, timeout=timeout)
@@ -73,6 +75,19 @@ class DurableTables:
     def handlers(self) -> dict[type, Handler]:
         """The request handlers by message type."""
         return self._writer.handlers | self._loader.handlers | self._checkpointer.handlers
+
+    def problems(self) -> list[Problem]:
+        """Return the checkpoints and the restores that are failing on this shard."""
+        restores = [
+            Problem(
+                kind="restore_failed",
+                message=f"table {name}: not restored, because {table.restore_error}",
+                peers=[],
+            )
+            for name, table in self._store.tables.items()
+            if table.restore_error is not None
+        ]
+        return [*restores, *self._checkpointer.problems()]
 
     async def run(self) -> None:
         """Serve until cancelled."""

@@ -54,6 +54,7 @@ class HealthMonitor:
         owns_cluster: True for a driver that hosts the coordinator.
 
     Attributes:
+        sources: Each returns the current problems of another of this peer's components.
         own: This peer's report to the leader, refreshed every `POLL_INTERVAL` seconds.
     """
 
@@ -79,6 +80,7 @@ class HealthMonitor:
         self._checkpoints: dict[tuple[str, int, int], RunCheckpoint] = {}
         self._leaderless_since: float | None = None
         self._logged: list[Problem] = []
+        self.sources: list[Callable[[], list[Problem]]] = []
         self.own = PeerHealth([], [], {}, owns_cluster)
 
     @property
@@ -143,6 +145,7 @@ class HealthMonitor:
 
     def _refresh(self, coordinator: Coordinator) -> None:
         problems, previous, self._checkpoints = self._stopped_tables(), self._checkpoints, {}
+        problems += [problem for source in self.sources for problem in source()]
         for run in self._runs.served_documents():
             directory, error = run["checkpoint"]["directory"], run["checkpoint"]["error"]
             # Computed once per checkpoint, so that the report changes only when there is news.

@@ -363,6 +363,7 @@ class Peer:
             tasks.append(group.create_task(leader.run()))
             restorer = Restorer(leader, coordinator, self.pool, self.view, self.config.cluster)
             tasks.append(group.create_task(restorer.run()))
+            self.health.sources.append(restorer.problems)
             if self._hosts_coordinator:
                 tasks.append(group.create_task(leader.recover_map()))
             detector.changes.subscribe(leader.wake)
@@ -390,6 +391,7 @@ class Peer:
             tasks.append(group.create_task(self._replicator.run()))
         if self._durable is not None:
             tasks.append(group.create_task(self._durable.run()))
+            self.health.sources.append(self._durable.problems)
         if self._role is not None:
             tasks.append(group.create_task(self._role.run(self)))
         return tasks

@@ -164,9 +164,7 @@ class PeerStatus:
                 "replicas": min(len(chain.members) for chain in cluster_map.chains_of(name)),
                 "target_replicas": entry.replicas,
                 "local_slices": 0,
-                "checkpoint_age": (
-                    max(time.time() - entry.storage.checkpointed, 0.0) if entry.storage else None
-                ),
+                "checkpoint_age": entry.storage.age(time.time()) if entry.storage else None,
             }
             if local is not None:
                 table |= {

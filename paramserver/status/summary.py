@@ -34,14 +34,15 @@ def summarize(document: Mapping[str, Any]) -> list[str]:
         for run in document.get("queue") or ()
     ]
     tables = (document.get("map") or {}).get("tables") or {}
-    ages = [
-        (t["checkpoint_age"], n) for n, t in tables.items() if t.get("checkpoint_age") is not None
-    ]
-    durable = [
-        f"table {name}: {describe_checkpoint(age, saved=True)}"
-        for age, name in sorted(ages, reverse=True)
-    ]
-    return [*_limit(runs, "runs"), *_limit(durable, "tables")]
+    return [*_limit(runs, "runs"), *summarize_tables(tables)]
+
+
+def summarize_tables(tables: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    """Return a line for each table that has a ``checkpoint_age``, the oldest checkpoint first."""
+    ages = {name: table.get("checkpoint_age") for name, table in tables.items()}
+    durable = sorted(((age, name) for name, age in ages.items() if age is not None), reverse=True)
+    lines = [f"table {name}: {describe_checkpoint(age, saved=True)}" for age, name in durable]
+    return _limit(lines, "tables")
 
 
 def _limit(lines: list[str], plural: str) -> list[str]:

@@ -6,12 +6,16 @@ import re
 from pathlib import Path
 
 import aiohttp
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from paramserver.peer.peer import Peer
+from paramserver.status.metrics import scrape
 from paramserver.wire.messages.health import PROBLEM_KINDS
 from tests.cluster.test_corrupt_metadata import Training
 from tests.harness.cluster import cluster, until
+from tests.harness.simulation.durability import DurableCluster
+from tests.simulation.test_durability import create, play
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy" / "prometheus"
 RULES = (DEPLOY / "alerts.yaml").read_text()
@@ -26,7 +30,24 @@ async def get(peer: Peer, path: str) -> str:
         return await response.text()
 
 
-async def test_probes_list_the_run_and_alerts_select_exported_series(tmp_path: Path) -> None:
+@pytest.fixture
+def durable_metrics() -> str:
+    """The metrics of a shard in a simulated cluster that has a durable table."""
+    found = []
+
+    async def script(world: DurableCluster) -> None:
+        await (await create(world)).checkpoint()
+        server = world.up[0].document
+        assert server is not None
+        found.append(scrape(server.status, server.ready, "")[0].decode())
+
+    play(script)
+    return found[0]
+
+
+async def test_probes_list_the_run_and_alerts_select_exported_series(
+    tmp_path: Path, durable_metrics: str
+) -> None:
     async with cluster(both=2) as running:
         training = Training(running, tmp_path)
         peers = (running.host, *running.peers)
@@ -38,8 +59,8 @@ async def test_probes_list_the_run_and_alerts_select_exported_series(tmp_path: P
         assert re.search(rf"\nrun {training.name}: active, no checkpoint for \d+ s\n", probe)
     samples = [
         sample
-        for scrape in scrapes
-        for family in text_string_to_metric_families(scrape)
+        for text in (*scrapes, durable_metrics)
+        for family in text_string_to_metric_families(text)
         for sample in family.samples
     ]
     expressions = re.findall(r"^ {8}expr: (.*(?:\n {10}.*)*)", RULES, re.MULTILINE)

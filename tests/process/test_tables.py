@@ -47,6 +47,7 @@ async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
             "optimizer": "sgd",
             "slices": 1,
             "replicas": 1,
+            "checkpoint_age": None,
             "peers": [{"name": "shard", "address": address, "slices": 1, "backups": 0}],
         }
         dropped = run("paramserver", "tables", "drop", "line", *join, cwd=tmp_path)

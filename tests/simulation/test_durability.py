@@ -102,6 +102,12 @@ def age(world: DurableCluster) -> float:
     return float(world.cluster.host.document.status()["map"]["tables"]["t"]["checkpoint_age"])
 
 
+def problems(world: DurableCluster) -> dict[str, str]:
+    """Return the problems that the host, which has no storage, reports, by kind."""
+    assert world.cluster.host.peer is not None
+    return {one["kind"]: one["message"] for one in world.cluster.host.peer.health.problems()}
+
+
 def test_age_follows_periodic_checkpoints_and_grows_while_the_disk_is_full(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -113,11 +119,13 @@ def test_age_follows_periodic_checkpoints_and_grows_while_the_disk_is_full(
         await asyncio.sleep(20)
         assert world.storage.files == files, "an unchanged table is not written again"
         assert age(world) < 8
+        assert not problems(world)
         world.storage.full = True
         await table.push(ONES, scale=-10)
         await asyncio.sleep(20)
         assert age(world) > 20
         assert "cannot checkpoint table t: cannot write" in caplog.text
+        assert problems(world)["checkpoint_failed"].endswith("No space left on device")
         await restart(world)
         with pytest.raises(RolledBack):
             await table.pull()
@@ -143,10 +151,14 @@ def test_damaged_checkpoint_is_named_and_never_replaced_by_initial_weights(
             await create(world, exist_ok=True)
         assert f"{damaged} is damaged" in caplog.text
         assert f"deleting memory/{manifest}" in caplog.text
+        await asyncio.sleep(5)
+        assert f"{damaged} is damaged" in problems(world)["restore_failed"]
         world.kill(world.up)
         del files[manifest]
         await restart(world)
         assert set(await (await world.client.open_table("t")).pull()) == {2.0}
+        await asyncio.sleep(5)
+        assert not problems(world)
 
     play(script)
 

@@ -8,6 +8,7 @@ const KIND_LABELS = {
   invalid_document: "Invalid document",
   no_leader: "No leader",
   unavailable: "Unavailable",
+  restore_failed: "Restore failed",
   table_stopped: "Table stopped",
   under_replicated: "Under-replicated",
   peer_unreachable: "Unreachable",

@@ -14,6 +14,7 @@ ProblemKind = Literal[
     "invalid_document",
     "no_leader",
     "unavailable",
+    "restore_failed",
     "table_stopped",
     "under_replicated",
     "peer_unreachable",

@@ -7,7 +7,7 @@ from typing import Any
 from nodes.cli.status import _lines
 from tests.harness.run_states import notice, state
 
-LAB: dict[str, Any] = {"cluster": "lab", "problems": []}
+LAB: dict[str, Any] = {"cluster": "lab", "problems": [], "tables": {}}
 
 
 def peer(name: str, *roles: str, **more: Any) -> dict[str, Any]:
@@ -96,6 +96,12 @@ def test_problems_come_first_and_a_failed_checkpoint_does_not_count() -> None:
     lines = _lines({**LAB, "problems": [{"message": "m"}], "peers": [peer("a")], **only(run)})
     assert lines[:2] == ["cluster lab: 1 peer, degraded", "  problem: m"]
     assert lines[-1] == "  last checkpoint 11 min ago"
+
+
+def test_checkpoint_age_of_each_durable_table_is_shown() -> None:
+    tables = {"kept": {"checkpoint_age": 42.5}, "volatile": {"checkpoint_age": None}}
+    lines = _lines({**LAB, "tables": tables, "peers": [peer("a")], **only(None)})
+    assert lines[2:] == ["table kept: last checkpoint 42 s ago", "no run in progress"]
 
 
 def test_pending_run_is_shown() -> None:

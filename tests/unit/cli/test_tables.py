@@ -12,5 +12,16 @@ def test_shard_that_holds_only_backups_is_listed(capsys: pytest.CaptureFixture[s
         {"name": "a", "address": "a:1", "slices": 1, "backups": 0},
         {"name": "b", "address": "b:1", "slices": 0, "backups": 1},
     ]
-    _print({"t": {"size": 3, "optimizer": "sgd", "slices": 1, "replicas": 2, "peers": peers}})
+    _print(
+        {
+            "t": {
+                "size": 3,
+                "optimizer": "sgd",
+                "slices": 1,
+                "replicas": 2,
+                "checkpoint_age": None,
+                "peers": peers,
+            }
+        }
+    )
     assert capsys.readouterr().out.endswith("2 replicas: 1 at a (a:1); backups: 1 at b\n")
