@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
+import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -15,6 +19,8 @@ T = TypeVar("T")
 
 THREADS = 4
 """The number of slices that a shard reads or writes at a time."""
+NICENESS = 10
+"""Lowers the threads' priority, so that pushes come first while all cores are busy."""
 
 
 class StorageCalls:
@@ -30,7 +36,7 @@ class StorageCalls:
     def __init__(self, storage: Directory, timeout: float) -> None:
         self.storage = storage
         self._timeout = timeout
-        self._threads = ThreadPoolExecutor(THREADS, "storage")
+        self._threads = ThreadPoolExecutor(THREADS, "storage", _lower_priority)
         self._slots = asyncio.Semaphore(THREADS)
 
     def log(self, folder: str) -> TableLog:
@@ -56,3 +62,12 @@ class StorageCalls:
     def close(self) -> None:
         """Let the threads exit once their calls return."""
         self._threads.shutdown(wait=False, cancel_futures=True)
+
+
+def _lower_priority() -> None:
+    if sys.platform == "linux":  # elsewhere, a priority belongs to the whole process
+        thread = threading.get_native_id()
+        with contextlib.suppress(OSError):
+            os.setpriority(
+                os.PRIO_PROCESS, thread, os.getpriority(os.PRIO_PROCESS, thread) + NICENESS
+            )

@@ -34,6 +34,7 @@ from paramserver.wire.messages.durability import (
     EndCheckpoint,
     PinSlices,
     ReportCheckpoints,
+    ReserveBuffers,
     SliceFile,
     WriteSlices,
 )
@@ -51,6 +52,8 @@ MAX_EXACT_FAILURES = 5
 QUIET_FAILURES = 3
 """Failures in a row that are not logged, because failovers and restores cause them."""
 MAX_ABANDONED = 16
+MIN_RESERVED_SIZE = 1 << 22
+"""The number of weights from which page faults would delay a push noticeably."""
 
 
 @dataclass(slots=True)
@@ -283,6 +286,8 @@ class _Checkpoint:
             raise stored.fenced()  # two clusters restored the table at the same moment
         self._id = f"{position}-{writer}"
         try:
+            if self._leaving is None and entry.spec.size >= MIN_RESERVED_SIZE:
+                await gather_or_cancel(map(self._reserve, self._primaries))
             updates = await self._pin(0)
             if self._leaving is not None and len(set(updates)) > 1:
                 updates = await self._pin(max(updates))
@@ -307,6 +312,13 @@ class _Checkpoint:
                 await run(stored.abandon, [*schedule.abandoned])
             raise
         await self._end(self._leaving)
+
+    async def _reserve(self, primary: Member) -> None:
+        """Have a primary reserve its buffers, for as long as it makes progress."""
+        message, left = ReserveBuffers(self._name), self._entry.slices + 1
+        while left:
+            reply = await self._pool.request(primary.address, message, timeout=self._timeout)
+            left = reply.slices if reply.slices < left else 0
 
     async def _pin(self, catch_up: int) -> list[int]:
         """Pin all slices, and return their update counts."""

@@ -22,10 +22,10 @@ from paramserver.transport.requests import Handler, Request, Response, collect_h
 from paramserver.wire.messages.durability import (
     Acknowledged,
     CountUnloaded,
-    CountUnloadedReply,
     DropStoredTable,
     ListStoredTables,
     ListStoredTablesReply,
+    SlicesLeft,
 )
 
 log = logging.getLogger(__name__)
@@ -118,7 +118,7 @@ class SliceLoader:
         unloaded = sum(map(_needs_loading, slices)) if table.restoring else 0
         if unloaded and table.restore_error is not None:
             raise table.restore_error.copy()
-        return Response(CountUnloadedReply(unloaded))
+        return Response(SlicesLeft(unloaded))
 
     @handles(ListStoredTables)
     async def _list(self, request: Request[ListStoredTables]) -> Response:

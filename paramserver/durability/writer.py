@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from weakref import WeakKeyDictionary
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
@@ -16,6 +18,7 @@ from paramserver.durability.log import TableLog
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
 from paramserver.shard.applier import Applier
 from paramserver.shard.images import Cut
+from paramserver.shard.memory import allocate_resident
 from paramserver.shard.slice import Slice
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable
@@ -25,7 +28,9 @@ from paramserver.wire.messages.durability import (
     EndCheckpoint,
     PinSlices,
     PinSlicesReply,
+    ReserveBuffers,
     SliceFile,
+    SlicesLeft,
     WriteSlices,
     WriteSlicesReply,
 )
@@ -93,6 +98,8 @@ class SliceWriter:
         self._wait = LONG_POLL_FRACTION * timeout
         self._sessions: dict[str, _Session] = {}
         self._tasks: dict[asyncio.Task[list[SliceFile] | ParamserverError], None] = {}
+        self._pinned_at: WeakKeyDictionary[ShardTable, int] = WeakKeyDictionary()  # sum of updates
+        self._reserved_at: WeakKeyDictionary[ShardTable, float] = WeakKeyDictionary()
         self._pauses: dict[str, _Pause] = {}
         self.shutting_down = False
         view.changes.subscribe(self._apply_pauses)
@@ -115,10 +122,40 @@ class SliceWriter:
                 for name, session in [*self._sessions.items()]:
                     if now() - session.seen > SESSION_TIMEOUTS * self._timeout:
                         self._end(name)
+                self._free_reserves(now() - SESSION_TIMEOUTS * self._timeout)
         finally:
             for name in [*self._sessions]:
                 self._end(name)
             await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _free_reserves(self, before: float) -> None:
+        """Free the buffers that were reserved before a time, for a checkpoint that never began."""
+        for table, reserved_at in [*self._reserved_at.items()]:
+            if reserved_at < before and table.name not in self._sessions:
+                self._free_reserve(table)
+
+    def _free_reserve(self, table: ShardTable) -> None:
+        table.buffers.reserve.clear()
+        self._reserved_at.pop(table, None)
+
+    @handles(ReserveBuffers)
+    async def _reserve(self, request: Request[ReserveBuffers]) -> Response:
+        """Allocate off the event loop what the first push after the pin would allocate on it."""
+        table, now = self._store.table(request.message.table), asyncio.get_running_loop().time
+        slices, deadline = [*table.slices.values()], now() + self._wait
+        updates = sum(slice_.n for slice_ in slices)
+        if self._pinned_at.get(table, updates) == updates:  # idle, so probably no push will come
+            return Response(SlicesLeft(0))
+        reserve, wanted = table.buffers.reserve, Counter[int]()
+        for done, slice_ in enumerate(slices):
+            wanted[slice_.size] += 1 + len(slice_.state)
+            while len(reserve.get(slice_.size, ())) < wanted[slice_.size]:
+                if now() > deadline:
+                    return Response(SlicesLeft(len(slices) - done))
+                array = await self._calls.run(allocate_resident, slice_.size)
+                reserve.setdefault(slice_.size, []).append(array)
+                self._reserved_at[table] = now()
+        return Response(SlicesLeft(0))
 
     @handles(PinSlices)
     async def _pin(self, request: Request[PinSlices]) -> Response:
@@ -140,6 +177,7 @@ class SliceWriter:
         session = _Session(message.checkpoint, cut, self._calls.log(stored.folder), now())
         self._sessions[name] = session
         await self._applier.submit(cut)
+        self._pinned_at[table] = sum(cut.first)
         # A deposed primary would lack pushes that its successor has acknowledged.
         if not await request.wait_until(
             _confirmation(table, cut), self._applier.published, self._wait, lambda: _sent(table)
@@ -170,6 +208,8 @@ class SliceWriter:
         message, name = request.message, request.message.table
         if name in self._sessions and self._sessions[name].checkpoint == message.checkpoint:
             self._end(name)
+        if name in self._store.tables and name not in self._sessions:
+            self._free_reserve(self._store.tables[name])
         if message.saved_for is not None:
             self._pause(name, request.attempt, message.saved_for, 0, saved=True)
         return Response(Acknowledged())

@@ -33,11 +33,23 @@ def copy_array(values: Floats) -> Floats:
     return copy
 
 
+def allocate_resident(size: int) -> Floats:
+    """Like `allocate`, but take the page faults now. They cost several times as much as a copy."""
+    array = allocate(size)
+    array.fill(0)
+    return array
+
+
 class BufferPool:
-    """A pool of one table's unused slice buffers, keeping up to ``capacity`` of each size."""
+    """A pool of one table's unused slice buffers, keeping up to ``capacity`` of each size.
+
+    Attributes:
+        reserve: Further buffers by size, which replace those that a checkpoint has pinned.
+    """
 
     def __init__(self) -> None:
         self.capacity = 0
+        self.reserve: dict[int, list[Floats]] = {}
         self._free: dict[int, list[Floats]] = {}
 
     def __len__(self) -> int:
@@ -53,7 +65,7 @@ class BufferPool:
         reused: list[Floats] = []
         try:
             for size in sizes:
-                free = self._free.get(size)
+                free = self._free.get(size) or self.reserve.get(size)
                 if free:
                     reused.append(free.pop())
                     arrays.append(reused[-1])
@@ -64,6 +76,14 @@ class BufferPool:
                 self.release(array)
             raise
         return arrays
+
+    def copy(self, values: Floats) -> Floats:
+        """Like `copy_array`, but into a buffer from the reserve if there is one."""
+        if not (reserved := self.reserve.get(values.size)):
+            return copy_array(values)
+        copy = reserved.pop()
+        copy[:] = values
+        return copy
 
     def release(self, array: Floats) -> None:
         """Return an array that is no longer read to the pool."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from paramserver.base.arrays import Floats
 from paramserver.shard.jobs import Copy
-from paramserver.shard.memory import BufferPool, copy_array
+from paramserver.shard.memory import BufferPool
 from paramserver.shard.sums import StepSums
 from paramserver.shard.vectors import Vectors
 
@@ -261,7 +261,7 @@ class Slice:
             OutOfMemory: The copy could not be allocated.
         """
         if self._state_pins:
-            self.state, self._state_pins = tuple(map(copy_array, self.state)), 0
+            self.state, self._state_pins = tuple(map(self._buffers.copy, self.state)), 0
         return self.state
 
     def _retire(self, version: Weights) -> None:

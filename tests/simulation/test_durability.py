@@ -13,6 +13,8 @@ import pytest
 from paramserver.client.table import TableClient
 from paramserver.errors import BadCheckpoint, NotReady, RolledBack, StorageFailed, UserError
 from paramserver.spec.slicing import MIN_SLICE_BYTES
+from paramserver.spec.table import Optimizer
+from paramserver.wire.messages.durability import WriteSlices
 from tests.harness.simulation.durability import (
     RECOVERY_TIMEOUT,
     DurableCluster,
@@ -199,4 +201,32 @@ def test_shard_without_storage_is_refused() -> None:
         with pytest.raises(UserError, match=r"on shards with cluster\.storage are durable"):
             await (await create(world)).checkpoint()
 
+    play(script)
+
+
+def test_push_during_a_checkpoint_uses_reserved_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(world: DurableCluster) -> None:
+        await asyncio.sleep(1)
+        table = await world.client.create_table(
+            "t", ONES, optimizer=Optimizer(name="adam"), min_slice_bytes=MIN_SLICE_BYTES
+        )
+        await save_pushes(table, 1)
+        await table.push(ONES)
+        pools = [member.peer.store.tables["t"].buffers for member in world.up if member.peer]
+        writing = asyncio.Event()
+        world.cluster.fabric.request_hooks.append(
+            lambda message: writing.set() if isinstance(message, WriteSlices) else None
+        )
+        for member in world.up:
+            member.process.work = member.process.min_work = 0.2
+        saving = asyncio.create_task(table.checkpoint())
+        await writing.wait()
+        with monkeypatch.context() as patch:
+            patch.delattr("paramserver.shard.memory.aligned")
+            await table.push(ONES)
+        assert not saving.done()
+        await saving
+        assert [pool.reserve for pool in pools] == [{}, {}]
+
+    monkeypatch.setattr("paramserver.durability.checkpointer.MIN_RESERVED_SIZE", 0)
     play(script)

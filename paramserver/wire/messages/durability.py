@@ -79,6 +79,23 @@ class CheckpointTable(RequestMessage[CheckpointStatus]):
     leaving: PeerId | None = None
 
 
+@message(238)
+class SlicesLeft:
+    """Reply to `ReserveBuffers` and `CountUnloaded`: the number of slices that are not done yet."""
+
+    slices: Count
+
+
+@message(239)
+class ReserveBuffers(RequestMessage[SlicesLeft]):
+    """Make a primary prepare the memory that updates will need while its slices are pinned.
+
+    Repeat the request until no slices are left.
+    """
+
+    table: str
+
+
 @message(228)
 class PinSlicesReply:
     """Reply to `PinSlices`: the update count of each slice, all committed."""
@@ -170,15 +187,8 @@ class AwaitRestore(RequestMessage[TablesChanged]):
     """Ask any peer for the revision of a map that lists all stored tables; `NotReady` until then."""
 
 
-@message(238)
-class CountUnloadedReply:
-    """Reply to `CountUnloaded`: the number of slices that are still to be read from the storage."""
-
-    slices: Count
-
-
 @message(237)
-class CountUnloaded(RequestMessage[CountUnloadedReply]):
+class CountUnloaded(RequestMessage[SlicesLeft]):
     """Ask a primary how far it has restored its slices of a table."""
 
     table: str
