@@ -21,6 +21,7 @@ from paramserver.checkpoint.files import list_checkpoints
 from paramserver.checkpoint.remote.index import RunIndex
 from tests.harness.faults.proxy import Proxy
 from tests.harness.minio import BUCKET, Minio
+from tests.harness.numpy_scripts import regression
 from tests.harness.process import THROTTLED_ENV, Running, environment, wait_for_exit
 
 pytestmark = pytest.mark.timeout(600)
@@ -199,3 +200,18 @@ def test_run_on_in_memory_data_is_usable_elsewhere(
     np.save("x.npy", x)
     predicted = command(tmp_path / "third", "predict", url, str(tmp_path / "x.npy"))
     assert len(predicted.stdout.splitlines()) == 1 + len(x)
+
+
+def test_a_scripts_run_is_uploaded_tracked_and_resumed(minio: Minio, tmp_path: Path) -> None:
+    pytest.importorskip("tensorboard")
+    url, env = f"s3://{BUCKET}/script", {**minio.environment, "PARAMSERVER_DEVICE__SELECT": "numpy"}
+    options = ("run", "--json", "--peers", "1", "--shards", "1", "--set", "tracking.tensorboard=tb")
+    for location, epochs in (("--output", 2), ("--resume", 3)):
+        arguments = (*options, location, url, regression.__file__, "--epochs", str(epochs))
+        with Running("paramserver", *arguments, cwd=tmp_path, **env) as running:
+            code, result = running.finish(PATIENCE)
+        assert (code, result["epochs"]) == (0, epochs), running.stderr
+        assert result["model_file"] == f"{url}/{MODEL_FILE}"
+    assert "after 10 steps" in running.stderr
+    assert list(tmp_path.glob("tb/regression-*/events.out.*"))
+    assert not list(tmp_path.glob("runs/*"))
