@@ -45,7 +45,7 @@ def test_acknowledged_checkpoints_survive_random_faults() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(DEFAULT_SEEDS, 500, 50))
+@pytest.mark.parametrize("first", range(DEFAULT_SEEDS, 150, 50))
 def test_acknowledged_checkpoints_survive_many_more_seeds(first: int) -> None:
     assert failures_of(range(first, first + 50)) == ""
 

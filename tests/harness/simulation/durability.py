@@ -22,6 +22,7 @@ from paramserver.client.connect import Client
 from paramserver.client.table import TableClient
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.durability.checkpointer import KEPT_CHECKPOINTS
+from paramserver.durability.files import decode_manifest, decode_slice
 from paramserver.errors import NotReady, ParamserverError, RequestFailed, RolledBack, StorageFailed
 from paramserver.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer
@@ -40,6 +41,8 @@ TIMEOUT, RECOVERY_TIMEOUT, CLIENT_TIMEOUT = 4.0, 6.0, 30.0
 SETTLE_TIMEOUT = 90.0
 """Virtual seconds after the last fault within which the table must work again."""
 MAX_PUSHES = 20_000
+RESET_EVERY = 10
+"""Updates after which the momentum is zeroed, or it would converge and hide a stale state."""
 FAULTS = ("kill_all", "restart", "shutdown", "kill_some", "freeze", "replace", "full_disk", "join")
 CLEAN_FAULTS = {"kill_all", "restart", "shutdown", "full_disk"}
 """The faults that never delay a push to only some slices."""
@@ -55,6 +58,7 @@ class MemoryDirectory(Directory):
     def __init__(self) -> None:
         self.files: dict[str, bytes] = {}
         self.full = False
+        self.on_create: Callable[[str, bytes], None] = lambda *_: None
 
     def write(self, key: str, *parts: Content) -> None:
         """See `Directory.write`."""
@@ -67,6 +71,7 @@ class MemoryDirectory(Directory):
         if key in self.files:
             return False
         self.write(key, content)
+        self.on_create(key, content)
         return True
 
     def read(self, key: str, limit: int) -> bytes | None:
@@ -208,10 +213,29 @@ class _Clients:
         self.healthy = asyncio.Event()
         """Set by each acknowledged push."""
         # With momentum, the weights would be off if a restore lost the optimizer state.
-        self._optimizer = Optimizer(name="momentum", learning_rate=1.0, momentum=0.5)
-        self._weights = np.cumsum([0, *(2 - 0.5 ** np.arange(MAX_PUSHES))])
+        self._optimizer = Optimizer(
+            name="momentum", learning_rate=1.0, momentum=0.5, reset_every=RESET_EVERY
+        )
+        self._weights = np.cumsum([0, *(2 - 0.5 ** (np.arange(MAX_PUSHES) % RESET_EVERY))])
         if self._mode == "shared":
             self._optimizer, self._weights = Optimizer(learning_rate=1.0), np.arange(MAX_PUSHES)
+
+    def check_commit(self, key: str, content: bytes) -> None:
+        """Check every checkpoint as it is committed, since only a few are ever restored."""
+        if not content or self._mode == "shared":
+            return
+        manifest, violations = decode_manifest(content), self._world.loop.violations
+        updates = sorted({file.updates for file in manifest.slices})
+        if self._mode == "bsp" and len(updates) > 1:
+            violations.append(f"{key} mixes steps {updates}")
+        folder = f"{key.partition('/log/')[0]}/slices/{manifest.checkpoint}"
+        for index, file in enumerate(manifest.slices):
+            stored = self._world.storage.files.get(f"{folder}/{index:04d}.safetensors")
+            if stored is not None and (count := file.updates):
+                tensors, weight = decode_slice(stored, file).tensors, self._weights[count]
+                found = tensors["weights"][0], abs(tensors["state.0"][0])
+                if not np.allclose(found, (weight, weight - self._weights[count - 1]), 0, 0.001):
+                    violations.append(f"{key} has weight and momentum {found} at update {count}")
 
     async def create(self) -> None:
         table = await self._open()
@@ -403,6 +427,7 @@ async def run_durable_scenario(
         world = DurableCluster(loop, trace, scenario)
         clients = _Clients(world)
         faults = _Faults(world, clients)
+        world.storage.on_create = clients.check_commit
         await world.start()
         await loop.create_task(clients.create(), context=world.process.context.copy())
 
