@@ -169,12 +169,16 @@ class LoopbackChannel:
         if pending.on_progress is not None:
             pending.on_progress(progress.size)
 
-    def add_close_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` when the channel closes; at once if it has closed already."""
+    def add_close_callback(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call ``callback`` when the channel closes; at once if it has closed already.
+
+        Returns:
+            A function that removes the callback.
+        """
         if self.closed:
             callback()
-        else:
-            self._changes.subscribe(callback)
+            return lambda: None
+        return self._changes.subscribe(callback)
 
     async def close(self) -> None:
         """Close the channel and fail all pending requests."""

@@ -79,8 +79,12 @@ class Channel(Protocol):
             ParamserverError: The handler raised this error.
         """
 
-    def add_close_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` when the channel closes; at once if it has closed already."""
+    def add_close_callback(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call ``callback`` when the channel closes; at once if it has closed already.
+
+        Returns:
+            A function that removes the callback.
+        """
 
     async def close(self) -> None:
         """Close the channel and fail all pending requests."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from functools import cached_property
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 from paramserver.errors import ConnectionLost, Unreachable
 from paramserver.transport.network import Channel, Network
@@ -28,7 +29,7 @@ class ConnectionPool:
     def __init__(self, network: Network) -> None:
         self._network = network
         self._channels: dict[_Key, Channel] = {}
-        self._locks: dict[_Key, asyncio.Lock] = {}
+        self._locks: MutableMapping[_Key, asyncio.Lock] = WeakValueDictionary()
         self._attempts: dict[str, set[asyncio.Timeout]] = {}
         self._closed = False
 
@@ -72,6 +73,8 @@ class ConnectionPool:
             ) from None
         finally:
             attempts.discard(attempt)
+            if not attempts and self._attempts.get(address) is attempts:
+                del self._attempts[address]  # every run's driver has an address of its own
             del attempt  # it refers to this task, which may fail with this frame in its traceback
         return channel
 

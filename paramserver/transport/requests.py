@@ -39,8 +39,12 @@ class Requester(Protocol):
     def send_progress(self, progress: Progress, number: int) -> None:
         """Report progress to request ``number``."""
 
-    def add_close_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` when the connection closes; at once if it has closed already."""
+    def add_close_callback(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call ``callback`` when the connection closes; at once if it has closed already.
+
+        Returns:
+            A function that removes the callback.
+        """
 
 
 @dataclass(slots=True)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import os
 import threading
 import tracemalloc
+from dataclasses import replace
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 import numpy as np
@@ -19,6 +22,8 @@ from paramserver.base.identity import new_identity
 from paramserver.base.wording import redirect_echo
 from paramserver.client.connect import open_client
 from paramserver.client.operator import Operator
+from paramserver.cluster.admission import table_bytes
+from paramserver.cluster.map import STARVED
 from paramserver.errors import NotReady, UserError
 from paramserver.peer.peer import Peer
 from paramserver.training.result import Result
@@ -129,6 +134,33 @@ async def test_queue_is_visible_and_commands_select_a_run(tmp_path: Path) -> Non
         assert [runs.states[name]["batch_size"] for name in "abc"] == [64, 32, 64]
 
 
+async def test_run_waits_for_memory_and_for_a_worker_of_another_run(tmp_path: Path) -> None:
+    runs = Runs(tmp_path)
+    recipe = recipe_of(train__epochs=8, train__microbatches=2)
+    wrap = {"worker-1": runs.hold}
+    async with cluster(shards=1, workers=1, timeout=30.0, wrap=wrap) as running:
+        host, members = running.host, running.peers[0].coordinator.members
+        size = table_bytes(plan_of(recipe).spec(workers=1, min_workers=1, min_shards=1).table, 1)
+        assert members.own_info is not None
+        await members.register(replace(members.own_info, memory=5 * size // 2))
+        role = worker_role(wrap=runs.hold)
+        other = Peer(host.config, new_identity("other"), SECRET, role=role, join=host.address)
+        async with other.running():
+            tasks = {"a": runs.submit(running, "a", recipe)}
+            await until(lambda: len(runs.workers("a")) == 2)
+            tasks["b"] = runs.submit(running, "b", recipe)
+            await until(lambda: [len(runs.workers(name)) for name in "ab"] == [1, 1])
+            starved = "a" if runs.workers("a") == {"other"} else "b"
+            tasks["c"] = runs.submit(running, "c", recipe)
+            await until(lambda: "free memory on shard-0" in str(host.view.map.queue))
+            await other.drain()
+        await until(lambda: (running.peers[0].runs.document(starved) or {})["waits_for"] == STARVED)
+        runs.released.set()
+        expected = train_reference(recipe, 2, "numpy")
+        for task in tasks.values():
+            np.testing.assert_array_equal((await task)[1], expected)
+
+
 async def test_exception_in_a_computation_ends_its_run_but_no_worker(tmp_path: Path) -> None:
     runs = Runs(tmp_path)
 
@@ -165,7 +197,10 @@ async def test_pinned_worker_computes_only_for_its_run(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-async def test_two_hundred_runs_leave_nothing_behind(tmp_path: Path) -> None:
+async def test_two_hundred_runs_leave_nothing_behind(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.CRITICAL)  # captured records would keep their exceptions' frames
     task = plan_of(recipe_of(train__epochs=1, train__batch_size=512)).task
     diverging = plan_of(recipe_of(train__epochs=1, train__learning_rate=1e30)).task
 
@@ -199,19 +234,22 @@ async def test_two_hundred_runs_leave_nothing_behind(tmp_path: Path) -> None:
         return {
             "memory": tracemalloc.get_traced_memory()[0],
             "descriptors": len(os.listdir("/proc/self/fd")),
+            "functions": sum(type(one) is FunctionType for one in gc.get_objects()),
             "tasks": len(asyncio.all_tasks()),
             "znodes": znodes,
             "znode bytes": size,
         }
 
     async with cluster(both=2, workers=1, replicas=2, timeout=30.0) as running:
-        await footprint(range(32))
-        tracemalloc.start()
+        early = await footprint(range(20))
+        await footprint(range(20, 120))
+        tracemalloc.start()  # only now, because it slows everything down
         try:
-            before, after = await footprint(range(32, 48)), await footprint(range(48, 200))
+            before, after = await footprint(range(120, 140)), await footprint(range(140, 200))
         finally:
             tracemalloc.stop()
-    print(before, after)
-    # Each allowance is far less than one item, or 4 kB, for each of the 152 runs in between.
-    allowed = {"memory": 600_000, "descriptors": 16, "tasks": 16, "znodes": 0, "znode bytes": 100}
-    assert all(after[key] - before[key] <= allowed[key] for key in allowed), (before, after)
+    assert after["memory"] - before["memory"] <= 60 * 4000, "at most 4 kB for each of 60 runs"
+    # Each allowance is far less than one for each of the 180 runs in between.
+    allowed = {"descriptors": 40, "tasks": 20, "znodes": 0, "znode bytes": 100}
+    assert after["functions"] - before["functions"] < 30, "a run must not leave a callback behind"
+    assert all(after[key] - early[key] <= allowed[key] for key in allowed), (early, after)

@@ -130,6 +130,7 @@ async def test_close_fails_requests_and_runs_callbacks() -> None:
     ended: list[str] = []
     channel, _ = channel_to(never)
     channel.add_close_callback(lambda: ended.append("before"))
+    channel.add_close_callback(lambda: ended.append("removed"))()
     waiting = asyncio.create_task(channel.request(Query("x"), timeout=5))
     await asyncio.sleep(0)
     await channel.close()

@@ -150,7 +150,7 @@ class SchedulerService:
         self._disconnected: asyncio.Queue[PeerId] = asyncio.Queue()
         self._view = view
         self._max_wait = LONG_POLL_FRACTION * spec.timeout
-        self._watched: set[tuple[Requester, PeerId]] = set()
+        self._watched: dict[tuple[Requester, PeerId], Callable[[], None]] = {}
         self._driver_deadline = self._active_clock.read(clock()) + spec.recovery_timeout
 
     def __repr__(self) -> str:
@@ -319,6 +319,8 @@ class SchedulerService:
                     self.handle(Tick(self._starved))
                     await asyncio.sleep(self._tick_interval)
         finally:
+            for unwatch in self._watched.values():  # a connection outlives the runs it serves
+                unwatch()
             self._watched.clear()
 
     async def _probe_disconnected(self, group: asyncio.TaskGroup) -> None:
@@ -364,18 +366,20 @@ class SchedulerService:
         watched = (connection, peer)
         if watched in self._watched:
             return
-        self._watched.add(watched)
+        self._watched[watched] = lambda: None
 
-        this = weakref.ref(self)  # a connection outlives the runs it serves
+        this = weakref.ref(self)  # a request may arrive after `monitor_workers` has ended
 
         def lost() -> None:
             service = this()
             if service is not None and watched in service._watched:
-                service._watched.remove(watched)
+                del service._watched[watched]
                 service.handle(Disconnected(*peer))
                 service._disconnected.put_nowait(peer)
 
-        connection.add_close_callback(lost)
+        unwatch = connection.add_close_callback(lost)
+        if watched in self._watched:  # otherwise the connection has closed already
+            self._watched[watched] = unwatch
 
     @handles(Report)
     async def _report(self, request: Request[Report]) -> Response:

@@ -96,8 +96,8 @@ class RunWorker:
 
         After a transient error the worker requests work again, because the cluster map may have
         changed.
-        If the run has moved to a new attempt, `WorkerRole` sees that in the map and cancels this
-        call.
+        If the run has ended or moved to a new attempt, `WorkerRole` sees that in the map and cancels
+        this call.
 
         Returns:
             The run's final status, or status "left".

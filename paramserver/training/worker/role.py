@@ -155,7 +155,7 @@ class WorkerRole:
         unsubscribe = peer.view.changes.subscribe(forget_ended_runs)
         try:
             while not self._leaving:
-                await self._publish_declined(peer)
+                await self._publish(peer)
                 if (run := self._allotted(peer)) is not None:
                     await self._work_while_allotted(peer, run)
                 else:
@@ -163,13 +163,16 @@ class WorkerRole:
         finally:
             unsubscribe()
 
-    async def _publish_declined(self, peer: RoleHost) -> None:
-        """Register the runs that this worker has declined, so that the leader allots it to others."""
-        members = peer.coordinator.members
+    async def _publish(self, peer: RoleHost) -> None:
+        """Register this worker's scope and the runs that it has declined, for the leader."""
+        members, (task, run) = peer.coordinator.members, self.scope
+        if members.own_info is None:
+            return
         declined = tuple(key for key, past in self._history.items() if past.declined)
-        if members.own_info is not None and members.own_info.declined != declined:
+        info = replace(members.own_info, task=task, run=run, declined=declined)
+        if info != members.own_info:
             with contextlib.suppress(StoreError):  # the membership task repeats the write
-                await members.register(replace(members.own_info, declined=declined))
+                await members.register(info)
 
     async def _work_while_allotted(self, peer: RoleHost, run: RunEntry) -> None:
         """Work on a run until it ends or this worker is allotted to another.
@@ -179,6 +182,8 @@ class WorkerRole:
         """
 
         def is_moved() -> bool:
+            if self.scope.run is not None:  # a pinned worker has no other run to move to
+                return not peer.view.map.has_run(run.name, run.attempt)
             allotted = peer.view.map.run_for(peer.me.name, self.scope)
             return allotted is None or (allotted.name, allotted.attempt) != (run.name, run.attempt)
 

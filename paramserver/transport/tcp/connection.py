@@ -437,12 +437,16 @@ class Connection(FrameStream):
 
     # Closing
 
-    def add_close_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` when the connection closes; at once if it has closed already."""
+    def add_close_callback(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call ``callback`` when the connection closes; at once if it has closed already.
+
+        Returns:
+            A function that removes the callback.
+        """
         if self.closed:
             callback()
-        else:
-            self.changes.subscribe(callback)
+            return lambda: None
+        return self.changes.subscribe(callback)
 
     async def close(self) -> None:
         """Close the connection and cancel its running handlers, within a second."""

@@ -177,12 +177,16 @@ class End:
     def abort_requests(self) -> None:
         """Abort the requests in flight."""
 
-    def add_close_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` when this end closes; at once if it has closed already."""
+    def add_close_callback(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call ``callback`` when this end closes; at once if it has closed already.
+
+        Returns:
+            A function that removes the callback.
+        """
         if self.closed:
             callback()
-        else:
-            self.changes.subscribe(callback)
+            return lambda: None
+        return self.changes.subscribe(callback)
 
 
 def _noop() -> None:

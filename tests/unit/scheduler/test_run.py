@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted
+from paramserver.scheduler.commands.events import Tick
 from paramserver.scheduler.commands.instructions import PermitPull, Respond
 from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.run import Run
@@ -173,6 +174,15 @@ def test_run_without_workers_fails_after_recovery_timeout() -> None:
     assert run.finished
     assert run.exit_code == 75
     assert "start one with `paramserver worker`" in str(run.error)
+
+
+def test_time_in_which_other_runs_have_all_workers_does_not_count() -> None:
+    run = Run(spec(recovery_timeout=60.0), 0.0)
+    apply_event(run, Tick(starved=True), 1000.0)
+    tick(run, 1059.0)
+    assert not run.finished
+    tick(run, 1061.0)
+    assert run.exit_code == 75
 
 
 def test_worker_that_hangs_while_preparing_does_not_hold_the_run_forever() -> None:
