@@ -35,8 +35,8 @@ class Parameters:
     """A model's trainable parameters, in table order.
 
     A contiguous float32 parameter on the CPU is a view of the array that weights arrive in, and its
-    gradient is a view of the array that is pushed. Any other parameter is copied to and from them,
-    so the table holds its float32 master weights.
+    gradient moves into the array that is pushed as soon as autograd has it. Any other parameter is
+    copied to and from them, so the table holds its float32 master weights.
 
     Args:
         parameters: The script's parameters.
@@ -57,17 +57,22 @@ class Parameters:
         ]
         self._views: dict[int, list[Any]] = {}
         self.used = [False] * len(parameters)
-        self._in_backward = False
+        self._gradients: list[Any] | None = None  # where they go, during `backward`
+        self._padding = [index for slot in slots for index in range(slot.elements.stop, slot.stop)]
         self._hooks = [
-            p.register_post_accumulate_grad_hook(partial(self._record_use, index))
+            p.register_post_accumulate_grad_hook(partial(self._take_gradient, index))
             for index, p in enumerate(parameters)
         ]
         self.clear_gradients()
 
-    def _record_use(self, index: int, _: object) -> None:
-        if not self._in_backward:
+    def _take_gradient(self, index: int, parameter: Any) -> None:
+        """Move a new gradient into its slot. To accumulate there, autograd would need it zeroed."""
+        if self._gradients is None:
             raise UserError("call run.backward(loss) instead of loss.backward()")
-        self.used[index] = True
+        self.used[index], view = True, self._gradients[index]
+        if self._shared[index] and parameter.grad is not None and parameter.grad is not view:
+            _copy_gradient(parameter.grad, view)
+            parameter.grad = view
 
     def _views_of(self, table: Floats) -> list[Any]:
         # The views keep an array alive, so its address cannot be reused while it is a key.
@@ -101,22 +106,23 @@ class Parameters:
 
     def backward(self, loss: Any | None, out: Floats) -> None:
         """Write the gradient of a scalar into the parameters' slots of ``out``; zeros for None."""
-        out[: self._slots[-1].stop] = 0
+        out[self._padding] = 0
         self.used = [False] * len(self.used)
-        members = list(zip(self._parameters, self._views_of(out), self._shared, strict=True))
+        views = self._views_of(out)
         if loss is not None:
-            for parameter, view, shared in members:
-                parameter.grad = view if shared else None
-            self._in_backward = True
+            self.clear_gradients()
+            self._gradients = views
             try:
                 loss.backward()
             finally:
-                self._in_backward = False
-        for (parameter, view, _), used, hidden in zip(
-            members, self.used, self._hidden, strict=True
+                self._gradients = None
+        for parameter, view, used, hidden in zip(
+            self._parameters, views, self.used, self._hidden, strict=True
         ):
-            if used and (gradient := parameter.grad) is not view and gradient is not None:
-                view.copy_(gradient.to_dense())
+            if not used or parameter.grad is None:
+                view.zero_()
+            elif parameter.grad is not view:
+                _copy_gradient(parameter.grad, view)
             parameter.grad = hidden
 
     def unused_ranges(self) -> tuple[tuple[int, int], ...]:
@@ -143,3 +149,10 @@ class Parameters:
             for parameter, slot in zip(self._parameters, self._slots, strict=True):
                 values = torch.from_numpy(weights[slot.elements].copy()).view(parameter.shape)
                 parameter.data = torch.empty_like(parameter).copy_(values)
+
+
+def _copy_gradient(gradient: Any, out: Any) -> None:
+    if gradient.is_sparse and (gradient.device, gradient.dtype) == (out.device, out.dtype):
+        out.zero_().add_(gradient)  # without a dense copy of an embedding table
+    else:
+        out.copy_(gradient.to_dense())

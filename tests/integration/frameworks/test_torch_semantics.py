@@ -16,10 +16,12 @@ torch = pytest.importorskip("torch")
 from safetensors.torch import load_file
 from torch import nn, optim
 from torch.optim import lr_scheduler
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 import paramserver.torch
-from nodes.frameworks.description import Description
+from nodes.frameworks.description import Description, Slot, TensorInfo
+from nodes.frameworks.torch.parameters import Parameters
 from paramserver.errors import UserError
 from tests.harness.scripts import LocalRun, in_process
 from tests.integration.frameworks.torch_models import (
@@ -214,6 +216,22 @@ def test_channels_last_and_sparse_gradients(local: LocalRun) -> None:
     assert weight.is_contiguous(memory_format=torch.channels_last)
 
 
+def test_gradients_overwrite_a_used_buffer_and_accumulate_within_a_backward_pass() -> None:
+    """Reentrant checkpointing accumulates into a shared parameter once per segment."""
+    shared, unused = nn.Parameter(torch.tensor([1.0, 2, 3])), nn.Parameter(torch.ones(2))
+    slots = [
+        Slot(TensorInfo(names=("shared",), shape=(3,)), 0, 16),
+        Slot(TensorInfo(names=("unused",), shape=(2,)), 16, 32),
+    ]
+    parameters, out = Parameters([shared, unused], slots), np.full(32, np.nan, np.float32)
+    x = torch.ones(3, requires_grad=True)
+    for _ in range(2):
+        x = checkpoint(lambda x: x * shared, x, use_reentrant=True)
+    parameters.backward(x.sum(), out)
+    assert out.tolist() == [2, 4, 6] + [0] * 29
+    assert parameters.unused_ranges() == ((16, 32),)
+
+
 def test_autocast_around_the_whole_loop(local: LocalRun) -> None:
     def loss(model: nn.Module, batch: Any) -> tuple[torch.Tensor, int]:
         with torch.autocast("cpu", torch.bfloat16):
@@ -245,9 +263,9 @@ def test_parameters_and_gradients_are_views_of_the_transfer_buffers(local: Local
     problem, seen = build(mlp), set()
     weight = problem.model[0].weight
     run = paramserver.torch.prepare(problem.model, problem.optimizer, problem.loader)
-    weight.register_post_accumulate_grad_hook(lambda p: seen.add(p.grad.data_ptr()))
     for batch in run.batches(max_steps=3):
         seen.clear()
+        weight.register_post_accumulate_grad_hook(lambda p: seen.add(p.grad.data_ptr()))
         run.backward(problem.loss(problem.model, batch)[0])
         assert (weight.data_ptr(), seen) == (run._weights.ctypes.data, {run._out.ctypes.data})
         problem.optimizer.step()
