@@ -13,7 +13,7 @@ from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import BadMessage, Moved
 from paramserver.replication.slice_replica import Change, SliceReplica
-from paramserver.shard.memory import copy_array
+from paramserver.shard.memory import Recycler
 from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, Slice
 from paramserver.shard.table import ShardTable
 from paramserver.wire.messages.replication import SliceBatch
@@ -46,6 +46,7 @@ class ReplicatedTable:
         self._table: Callable[[], ShardTable | None] = lambda: None
         self._on_change = on_change
         self._clock = clock
+        self._copies = Recycler()
 
     def __repr__(self) -> str:
         return f"<ReplicatedTable of {self.name}: {len(self.slices)} slices>"
@@ -189,7 +190,7 @@ class ReplicatedTable:
         is_new = batch.last_index > local.replica.last_index
         if batch.vectors is not None and batch.prev_index is not None and is_new:
             local.backup.vectors.check(batch.vectors)
-        replica, owned = local.replica, arrays if shared else [*map(copy_array, arrays)]
+        replica, owned = local.replica, arrays if shared else [*map(self._copies.copy, arrays)]
         new = replica.receive(
             Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
         )

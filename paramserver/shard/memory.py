@@ -4,8 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import numpy as np
+
 from paramserver.base.arrays import Floats, aligned
 from paramserver.errors import OutOfMemory
+
+MIN_RECYCLED_SIZE = 1 << 15
+"""Elements from which the C allocator may return an array's pages to the system (128 KiB)."""
+MAX_RECYCLED = 6
+"""Unused arrays of each size that a `Recycler` keeps: Adam's weights and state of two slices."""
 
 
 def allocate(size: int) -> Floats:
@@ -38,6 +45,38 @@ def allocate_resident(size: int) -> Floats:
     array = allocate(size)
     array.fill(0)
     return array
+
+
+class Recycler:
+    """Copies arrays into the memory of earlier copies that nothing refers to any more.
+
+    Writing to new pages takes three times as long, for page faults. Unlike with `BufferPool`, nobody
+    has to know when an array's last reader is done.
+    """
+
+    def __init__(self) -> None:
+        self._free: dict[int, list[Floats]] = {}
+
+    def copy(self, values: Floats) -> Floats:
+        """Return an aligned copy of an array; raises like `copy_array`."""
+        if values.size < MIN_RECYCLED_SIZE:
+            return copy_array(values)
+        free = self._free.setdefault(values.size, [])
+        memory = free.pop() if free else allocate(values.size)
+        memory[:] = values
+        return np.asarray(_Loan(memory, free))
+
+
+class _Loan:
+    """The base of an array and of all its views; returns their memory when it is collected."""
+
+    def __init__(self, memory: Floats, free: list[Floats]) -> None:
+        self._memory, self._free = memory, free
+        self.__array_interface__ = memory.__array_interface__
+
+    def __del__(self) -> None:
+        if len(self._free) < MAX_RECYCLED:
+            self._free.append(self._memory)
 
 
 class BufferPool:

@@ -13,6 +13,7 @@ from paramserver.base.arrays import aligned
 from paramserver.errors import OutOfMemory
 from paramserver.shard import jobs, snapshots
 from paramserver.shard import memory as memories
+from paramserver.shard.memory import MAX_RECYCLED, MIN_RECYCLED_SIZE, Recycler
 from paramserver.shard.pushes import SequencedPush
 from paramserver.shard.snapshots import SnapshotWork
 from paramserver.shard.steps import StepWork
@@ -118,3 +119,21 @@ def test_initialize_and_restore(memory: LimitedAllocator) -> None:
 
         assert fail_at_each(shard, memory, give) == 9
         assert (shard.weights() == 1).all()
+
+
+def test_a_copy_is_recycled_only_after_its_last_view_is_gone() -> None:
+    recycler, ones = Recycler(), np.ones(MIN_RECYCLED_SIZE, np.float32)
+    first = recycler.copy(ones)
+    address, sending = first.ctypes.data, first[8:].data.cast("B")
+    del first
+    second = recycler.copy(2 * ones)
+    assert (np.frombuffer(sending, np.float32) == 1).all()
+    del sending
+    third = recycler.copy(3 * ones)
+    assert (third.ctypes.data, third.flags.writeable) == (address, True)
+    assert (set(second), set(third)) == ({2}, {3})
+
+    del second, third
+    copies = [recycler.copy(ones) for _ in range(2 * MAX_RECYCLED)]
+    del copies
+    assert len(recycler._free[ones.size]) == MAX_RECYCLED
