@@ -116,7 +116,10 @@ def _dispatch(
             else:
                 run.idle.pop(peer, None)
         case Disconnected():
-            run.workers.connection_lost(PeerId(event.worker, event.incarnation), now)
+            run.workers.connection_lost(peer := PeerId(event.worker, event.incarnation), now)
+            worker = run.workers.active.get(peer)
+            if worker is not None and run.step.route_around(worker, run.workers):
+                run.needs_scheduling = True
         case Suspected():
             run.workers.suspect(PeerId(event.worker, event.incarnation))
         case Leave():
@@ -256,6 +259,8 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     # A worker that lost its microbatches still reports a median from before it slowed down.
     if calibrated or worker.speed is not None or run.step.has_work(worker.id):
         worker.speed = report.speed or worker.speed
+    if calibrated and run.step.admit(worker, run.workers):
+        run.needs_scheduling = True
     if report.progress is not None and run.in_bsp:
         _record_steps(run, worker, report, report.progress, now)
     if report.ranges:

@@ -173,9 +173,10 @@ class BspSteps:
         return None if validates or last.epoch + 1 >= spec.epochs else (last.epoch + 1, 0)
 
     def _candidates(self, workers: Workers) -> list[Worker]:
-        """Return the workers that may get microbatches; a late one must be measured first."""
+        """Return the workers that may get microbatches: if possible, measured and connected ones."""
         eligible = [workers.active[peer] for peer in workers.eligible()]
-        return [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
+        measured = [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
+        return [w for w in measured if w.disconnected_at is None] or measured
 
     def _cover(self, assignment: Assignment, candidates: Sequence[Worker]) -> None:
         """Assign a window's uncovered microbatches by speed, if there are any candidates."""
@@ -233,11 +234,46 @@ class BspSteps:
 
     def reclaim(self, worker: Worker, workers: Workers) -> None:
         """Reassign a worker's microbatches; it gets new ones only after it is measured again."""
-        worker.plan += 1
         worker.speed = None
+        self._reassign(worker, workers)
+
+    def route_around(self, worker: Worker, workers: Workers) -> bool:
+        """Reassign a disconnected worker's microbatches; return False if nobody else can take them.
+
+        It has probably died, and a duplicate is harmless, so the step does not wait for its eviction.
+        If it reconnects, it gets microbatches again in the next window.
+        """
+        if not self.has_work(worker.id) or any(w is worker for w in self._candidates(workers)):
+            return False
+        self._reassign(worker, workers)
+        return True
+
+    def _reassign(self, worker: Worker, workers: Workers) -> None:
+        worker.plan += 1
         for assignment in self.assignments:
             assignment.ranges.pop(worker.id, None)
         self.cover(workers)
+
+    def admit(self, worker: Worker, workers: Workers) -> bool:
+        """Give a newly measured worker its share of the windows that no other worker has reached.
+
+        Returns:
+            True if it got any microbatches.
+        """
+        candidates = self._candidates(workers)
+        others = [other for other in candidates if other is not worker]
+        if self.has_work(worker.id) or len(others) in (0, len(candidates)):
+            return False
+        reached, position = max(other.step for other in others), candidates.index(worker)
+        for assignment in self.assignments:
+            window = assignment.window
+            shares = _shares(candidates, window.microbatches, window.stride / window.microbatches)
+            if window.step > reached and shares.counts[position]:
+                for peer in assignment.ranges:
+                    workers.active[peer].plan += 1
+                assignment.ranges.clear()
+                assignment.distribute(assignment.uncovered(), candidates, shares.counts)
+        return self.has_work(worker.id)
 
     def cover(self, workers: Workers) -> None:
         """Assign all microbatches of open steps that have no worker."""

@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.assignment import reassign, stragglers
-from paramserver.scheduler.commands.events import Tick
+from paramserver.scheduler.commands.events import Disconnected, Tick
 from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
 from paramserver.spec.table import Combine, TableSpec
@@ -132,6 +132,16 @@ def test_disconnected_worker_takes_nothing_over() -> None:
     assert microbatches_of(run, B) == [2, 3]
 
 
+def test_microbatches_of_a_disconnected_worker_are_reassigned_before_its_eviction() -> None:
+    run = run_that_waits_for_b()
+    apply_event(run, Disconnected(*B), 1.0)
+    assert (microbatches_of(run, A), B in run.workers.active) == ([0, 1, 2, 3], True)
+    assert not run.step.has_work(B)
+
+    apply_event(run, Disconnected(*A), 1.0)
+    assert microbatches_of(run, A) == [0, 1, 2, 3], "nobody else could take them"
+
+
 def test_straggler_is_calibrated_until_it_recovers() -> None:
     run = run_that_waits_for_b()
     reassign(run, 11.0)
@@ -147,10 +157,7 @@ def test_straggler_is_calibrated_until_it_recovers() -> None:
     assert isinstance(calibration, Calibrate)
     apply_event(run, report(B, **results_for(calibration)), 61.0)
     assert stragglers(run, 61.0) == {}
-    for _ in range(2):
-        complete_task(run, A, 61.0)
-    assert run.step.number == 3
-    assert (microbatches_of(run, A), microbatches_of(run, B)) == ([0, 1], [2, 3])
+    assert [microbatches_in(plan_of(run, who), 2) for who in (A, B)] == [[0, 1], [2, 3]]
 
 
 def test_calibrations_of_a_worker_that_is_left_out_back_off() -> None:

@@ -75,6 +75,21 @@ def notices(run: Run) -> list[str]:
     return [line for line in lines if "microbatches" in line]
 
 
+@pytest.mark.parametrize("slow", [False, True])
+def test_late_worker_shares_the_windows_that_nobody_has_reached(slow: bool) -> None:
+    run = started(A, epochs=99)
+    train(run)
+    current, following = run.step.number, run.step.horizon
+    apply_event(run, report(A, **waits_at(plan_of(run, A), following - 1)), 0.0)
+    assert current < following < run.step.horizon
+    before = plan_of(run, A).revision
+    join(run, B, Speed(example=1.0, step=1e-6, warm=True) if slow else FAST)
+    assert microbatches_in(plan_of(run, A), following - 1) == [0, 1, 2, 3]
+    assert microbatches_in(plan_of(run, B), following) == ([] if slow else [2, 3])
+    assert microbatches_in(plan_of(run, A), following) == ([0, 1, 2, 3] if slow else [0, 1])
+    assert (plan_of(run, A).revision == before) == slow
+
+
 @pytest.mark.parametrize("warm", [False, True])
 def test_slow_worker_is_left_out_only_by_a_warm_estimate(warm: bool) -> None:
     run = started(A, B, epochs=9)
