@@ -36,6 +36,7 @@ from scripts.benchmarks.suites import (
     step,
     tables,
     tls,
+    torch,
     train,
     wire,
 )
@@ -63,6 +64,7 @@ SUITES: dict[str, Suite] = {
         data.SUITE,
         engines.SUITE,
         serving.SUITE,
+        torch.SUITE,
     )
 }
 ALL = "all"

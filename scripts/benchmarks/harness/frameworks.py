@@ -14,7 +14,7 @@ from paramserver.errors import NotReady
 from scripts.benchmarks.harness.reporter import Reporter
 
 TITLES = {"torch": "PyTorch", "jax": "JAX"}
-"""Display name of each package."""
+"""Display names that differ from the package's."""
 
 
 def is_installed(package: str, reporter: Reporter) -> bool:
@@ -22,7 +22,7 @@ def is_installed(package: str, reporter: Reporter) -> bool:
     if importlib.util.find_spec(package) is not None:
         return True
     reporter.note(
-        f"{TITLES[package]} is not installed and is skipped; to add it as a baseline: "
+        f"{TITLES.get(package, package)} is not installed and is skipped; to add it as a baseline: "
         f"{sys.executable} -m pip install {package}"
     )
     return False

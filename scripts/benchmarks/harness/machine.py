@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 CPUINFO = Path("/proc/cpuinfo")
@@ -18,3 +19,9 @@ def cpu_name(cpuinfo: Path = CPUINFO) -> str:
         if key.strip() == "model name" and value.strip():
             return value.strip()
     return "unknown"
+
+
+def megabytes(pid: int, key: str) -> float:
+    """Return a memory figure, such as VmRSS or its peak VmHWM, from a process's status."""
+    (kibibytes,) = re.findall(rf"{key}:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(kibibytes) * 1024 / 1e6

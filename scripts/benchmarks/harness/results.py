@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 GEOMEAN = "geomean"
-TIME_UNITS = {"s": 1.0, "ms": 1e3, "µs": 1e6}
-"""Conversion factors from seconds. Any unit not listed here is a rate."""
+COST_UNITS = {"s": 1.0, "ms": 1e3, "µs": 1e6, "MB": 1.0}
+"""Conversion factors from seconds, or from megabytes. Any unit not listed here is a rate."""
 
 
 @dataclass(frozen=True)
@@ -19,7 +19,7 @@ class Case:
 
     Attributes:
         name: Display name, such as ``adam/64KiB``.
-        unit: A key of `TIME_UNITS`, or a rate such as GFLOP/s.
+        unit: A key of `COST_UNITS`, or a rate such as GFLOP/s.
         work: For a rate, the work per run in the unit's numerator, such as GFLOP.
         params: JSON values that are passed to each contender's ``prepare``.
         target: The ratio that the project aims for; None if there is none.
@@ -33,7 +33,7 @@ class Case:
 
     def convert(self, seconds: float) -> float:
         """Convert the duration of one run to the case's unit."""
-        return seconds * TIME_UNITS[self.unit] if self.unit in TIME_UNITS else self.work / seconds
+        return seconds * COST_UNITS[self.unit] if self.unit in COST_UNITS else self.work / seconds
 
 
 @dataclass(frozen=True)

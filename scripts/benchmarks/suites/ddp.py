@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import datetime
 import itertools
 import math
@@ -17,6 +16,7 @@ from nodes.driver.task import RecipeTask
 from nodes.recipe.config import TrainConfig
 from nodes.recipe.loading import load_recipe
 from paramserver.errors import NotReady, ParamserverError
+from scripts.benchmarks.harness.allocator import keep_freed_memory
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.processes import BenchProcess
 from scripts.benchmarks.harness.results import Case, Prepared
@@ -33,7 +33,6 @@ RATES = {"sgd": 0.01, "nesterov": 0.01, "adam": 0.0005, "adamw": 0.0005}
 """Constant learning rates; a schedule would only add to the baseline's time."""
 TIMEOUT = datetime.timedelta(seconds=600)
 """Limit on waiting for the other rank, which may be compiling."""
-M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # from glibc's malloc.h
 
 Step = Callable[[], None]
 
@@ -68,7 +67,7 @@ class Rank:
     """One process of DDP, which trains the model of a recipe with the recipe's optimizer."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
-        _keep_freed_memory()
+        keep_freed_memory()
         self._rank, self._quick = settings["rank"], settings["quick"]
         try:
             self._library = Torch(compiled=settings["compile"])
@@ -178,13 +177,6 @@ def _fused_optimizer(torch: Any, parameters: list[Any], train: TrainConfig) -> A
         return torch.optim.SGD(parameters, momentum=train.momentum, nesterov=True, **common)
     adam = torch.optim.Adam if name == "adam" else torch.optim.AdamW
     return adam(parameters, betas=(train.beta1, train.beta2), **common)
-
-
-def _keep_freed_memory() -> None:
-    """Make glibc reuse freed memory; by default, PyTorch page-faults on every large gradient."""
-    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
-        mallopt(M_MMAP_MAX, 0)
-        mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
 
 
 async def rank_role(channel: ParentChannel) -> None:

@@ -19,14 +19,13 @@ import psutil
 
 from paramserver.base.wording import pluralize
 from paramserver.errors import NotReady
-from scripts.benchmarks.harness.environments import for_baseline
 from scripts.benchmarks.harness.frameworks import is_installed
-from scripts.benchmarks.harness.pinning import pinned_command
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Measurements, build_row
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites import torchrun_rank
 from scripts.benchmarks.suites.networks import LEARNING_RATE
+from scripts.benchmarks.suites.torchrun import start_torchrun
 from scripts.benchmarks.suites.training_run import (
     BATCH,
     NETWORK,
@@ -54,14 +53,7 @@ CHECKPOINT_INTERVAL = 50
 """Steps between the torchrun baseline's checkpoints (about 0.5 s). A checkpoint takes about 5
 ms, and a kill loses half an interval on average.
 """
-MAX_RESTARTS = 1000
 TORCHRUN = "torchrun"
-ENVIRONMENT = {
-    "GLOO_SOCKET_IFNAME": "lo",
-    "OMP_NUM_THREADS": "1",
-    # Otherwise restarted ranks read the addresses of dead ranks from the shared rendezvous store.
-    "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
-}
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
@@ -115,10 +107,10 @@ SUITE = Suite(
 
 
 class ProcessKiller:
-    """Kills the processes of a run on a fixed, seeded schedule."""
+    """Kills the processes of a run on a fixed, seeded schedule, beginning after ``first`` seconds."""
 
-    def __init__(self, *, quick: bool) -> None:
-        self._quick = quick
+    def __init__(self, *, quick: bool, first: float = KILL_INTERVAL) -> None:
+        self._quick, self._first = quick, first
         self._runs = 0
         self._kills = 0
 
@@ -133,7 +125,7 @@ class ProcessKiller:
         self._runs += 1
         start, rng = time.monotonic(), random.Random(self._runs)
         for delay in (
-            (QUICK_KILL_DELAY,) if self._quick else itertools.count(KILL_INTERVAL, KILL_INTERVAL)
+            (QUICK_KILL_DELAY,) if self._quick else itertools.count(self._first, KILL_INTERVAL)
         ):
             await asyncio.sleep(start + delay - time.monotonic())
             if pids := victims():
@@ -211,17 +203,8 @@ class TorchrunRun:
         """
         self._checkpoint.unlink(missing_ok=True)
         log = self._directory / "torchrun.log"
-        with log.open("wb") as errors:
-            process = await asyncio.create_subprocess_exec(
-                *pinned_command(self._cores, "torch.distributed.run"),
-                *("--standalone", f"--nproc-per-node={PEERS}", f"--max-restarts={MAX_RESTARTS}"),
-                *("--module", torchrun_rank.__name__, json.dumps(self._options)),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=errors,
-                start_new_session=True,
-                env=for_baseline() | ENVIRONMENT,
-            )
+        script = "--module", torchrun_rank.__name__, json.dumps(self._options)
+        process = await start_torchrun(PEERS, self._cores, log, *script)
         try:
             async with asyncio.timeout(RUN_TIMEOUT):
                 await _wait_for_line(process, torchrun_rank.STARTED)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from contextlib import AsyncExitStack
-from pathlib import Path
 
 import numpy as np
 
@@ -13,6 +11,7 @@ from paramserver.base.spans import Span
 from paramserver.client.connect import Client
 from paramserver.client.table import PartialSum, PulledTable
 from paramserver.spec.table import Optimizer, TableSpec
+from scripts.benchmarks.harness.machine import megabytes
 from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared, Row
@@ -70,17 +69,11 @@ async def _measure(settings: Settings, size: int, replicas: int) -> tuple[float,
         for _ in range(replicas - 1):
             shards.append(await launch("shard", replicas=replicas, join=shards[0].address))
         workers = [await launch("worker", address=shards[0].address) for _ in range(WORKERS)]
-        idle = max(_megabytes(shard, "VmRSS") for shard in shards)
+        idle = max(megabytes(shard.pid, "VmRSS") for shard in shards)
         for index, worker in enumerate(workers):
             await worker.prepare(Case("the table", "MB", params={"size": size, "index": index}))
         await asyncio.gather(*(worker.measure() for worker in workers))
-        return idle, max(_megabytes(shard, "VmHWM") for shard in shards)
-
-
-def _megabytes(process: BenchProcess, key: str) -> float:
-    """Return a memory figure from the kernel's status of a process."""
-    (kibibytes,) = re.findall(rf"{key}:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())
-    return int(kibibytes) * 1024 / 1e6
+        return idle, max(megabytes(shard.pid, "VmHWM") for shard in shards)
 
 
 class Worker:

@@ -19,7 +19,7 @@ BENCH = (sys.executable, "-m", "scripts.benchmarks")
 FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"}
 SUITES = (
     "gemm, conv, step, optimizers, wire, tls, latency, scheduler, train, scaling, checkpoint, "
-    "durability, replication, memory, faults, start, tables, data, engines, serving"
+    "durability, replication, memory, faults, start, tables, data, engines, serving, torch"
 )
 
 
@@ -145,3 +145,13 @@ def test_train_rows_share_one_baseline() -> None:
     assert (two["target"], one["target"]) == (1.5, 1.8)
     assert two["against"] == "torch DDP"
     assert two["other"] == one["other"]
+
+
+@pytest.mark.integration
+@pytest.mark.long
+def test_torch_script_trains_on_both_sides_and_loses_no_example() -> None:
+    pytest.importorskip("torch")
+    rows = {row["case"]: row for row in parse_rows(bench("torch", "--quick", "--json"))}
+    assert (rows["cnn/one-replica"]["target"], rows["cnn/two-replicas"]["target"]) == (1.0, 0.85)
+    kills = rows["kills/goodput/torchrun"]
+    assert (kills["ours_lost"], kills["other_lost"]) == (0, 0)
