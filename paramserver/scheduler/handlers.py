@@ -116,10 +116,7 @@ def _dispatch(
             else:
                 run.idle.pop(peer, None)
         case Disconnected():
-            run.workers.connection_lost(peer := PeerId(event.worker, event.incarnation), now)
-            worker = run.workers.active.get(peer)
-            if worker is not None and run.step.route_around(worker, run.workers):
-                run.needs_scheduling = True
+            run.workers.connection_lost(PeerId(event.worker, event.incarnation), now)
         case Suspected():
             run.workers.suspect(PeerId(event.worker, event.incarnation))
         case Leave():

@@ -173,10 +173,9 @@ class BspSteps:
         return None if validates or last.epoch + 1 >= spec.epochs else (last.epoch + 1, 0)
 
     def _candidates(self, workers: Workers) -> list[Worker]:
-        """Return the workers that may get microbatches: if possible, measured and connected ones."""
+        """Return the workers that may get microbatches; a late one must be measured first."""
         eligible = [workers.active[peer] for peer in workers.eligible()]
-        measured = [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
-        return [w for w in measured if w.disconnected_at is None] or measured
+        return [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
 
     def _cover(self, assignment: Assignment, candidates: Sequence[Worker]) -> None:
         """Assign a window's uncovered microbatches by speed, if there are any candidates."""
@@ -234,22 +233,8 @@ class BspSteps:
 
     def reclaim(self, worker: Worker, workers: Workers) -> None:
         """Reassign a worker's microbatches; it gets new ones only after it is measured again."""
-        worker.speed = None
-        self._reassign(worker, workers)
-
-    def route_around(self, worker: Worker, workers: Workers) -> bool:
-        """Reassign a disconnected worker's microbatches; return False if nobody else can take them.
-
-        It has probably died, and a duplicate is harmless, so the step does not wait for its eviction.
-        If it reconnects, it gets microbatches again in the next window.
-        """
-        if not self.has_work(worker.id) or any(w is worker for w in self._candidates(workers)):
-            return False
-        self._reassign(worker, workers)
-        return True
-
-    def _reassign(self, worker: Worker, workers: Workers) -> None:
         worker.plan += 1
+        worker.speed = None
         for assignment in self.assignments:
             assignment.ranges.pop(worker.id, None)
         self.cover(workers)

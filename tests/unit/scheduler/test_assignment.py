@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.assignment import reassign, stragglers
-from paramserver.scheduler.commands.events import Disconnected, Tick
+from paramserver.scheduler.commands.events import Tick
 from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
 from paramserver.spec.table import Combine, TableSpec
@@ -130,16 +130,6 @@ def test_disconnected_worker_takes_nothing_over() -> None:
     run.workers.connection_lost(A, 1.0)
     computes(run, B, 60.0, 1.0)
     assert microbatches_of(run, B) == [2, 3]
-
-
-def test_microbatches_of_a_disconnected_worker_are_reassigned_before_its_eviction() -> None:
-    run = run_that_waits_for_b()
-    apply_event(run, Disconnected(*B), 1.0)
-    assert (microbatches_of(run, A), B in run.workers.active) == ([0, 1, 2, 3], True)
-    assert not run.step.has_work(B)
-
-    apply_event(run, Disconnected(*A), 1.0)
-    assert microbatches_of(run, A) == [0, 1, 2, 3], "nobody else could take them"
 
 
 def test_straggler_is_calibrated_until_it_recovers() -> None:
