@@ -40,6 +40,7 @@ nav:
       - how-to/kubernetes.md
       - how-to/operations.md
       - how-to/share-a-cluster.md
+      - how-to/detached-runs.md
       - how-to/health.md
       - how-to/bottlenecks.md
       - how-to/tracking.md

@@ -102,7 +102,7 @@ class BadCheckpoint(UserError):
 
 
 class LockLost(UserError):
-    """Another driver has taken over a run's prefix in an object store."""
+    """Another driver has taken over a run, or its prefix in an object store."""
 
 
 class ClientClosed(UserError):

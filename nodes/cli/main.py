@@ -27,7 +27,8 @@ COMMANDS = {
 {0} train digits --epochs 20
 {0} train mine.csv --label price
 {0} train mine.toml --workers 3
-{0} train --resume runs/NAME""",
+{0} train --resume runs/NAME
+{0} train mine.toml --join HOST:PORT --detach""",
         ),
         "run": LazyCommand(
             "nodes.cli.run:run",
@@ -120,7 +121,27 @@ COMMANDS = {
             "{0} drain NAME --join 127.0.0.1:7000",
         ),
     },
-    "Control the active run": {
+    "Control a run": {
+        "attach": LazyCommand(
+            "nodes.cli.detached:attach",
+            "Follow a detached run, or pick up a paused one.",
+            "{0} attach NAME --join 127.0.0.1:7000",
+        ),
+        "logs": LazyCommand(
+            "nodes.cli.detached:logs",
+            "Print the output of a detached run.",
+            "{0} logs NAME --follow --join 127.0.0.1:7000",
+        ),
+        "download": LazyCommand(
+            "nodes.cli.detached:download",
+            "Copy a detached run's model and checkpoint.",
+            "{0} download NAME --join 127.0.0.1:7000",
+        ),
+        "stop": LazyCommand(
+            "nodes.cli.detached:stop",
+            "Stop a run on a cluster.",
+            "{0} stop NAME --join 127.0.0.1:7000",
+        ),
         "checkpoint": LazyCommand("paramserver.cli.operate:checkpoint", "Save a checkpoint now."),
         "set": LazyCommand(
             "paramserver.cli.operate:set_value",

@@ -20,6 +20,7 @@ from nodes.search.journal import JOURNAL_FILE
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, format_columns, pluralize
 from paramserver.checkpoint.files import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES
+from paramserver.cli.options import ConfigFile, Join, Secret, Sets, ZooKeeper
 from paramserver.config.documents import MAX_DOCUMENT_BYTES, Key, leaves, read_document
 from paramserver.config.launch import EngineName
 from paramserver.errors import ConfigurationError, UserError
@@ -74,11 +75,27 @@ def runs(
     directory: Annotated[
         Path, typer.Argument(metavar="DIR", help="A run directory, or a directory of runs.")
     ] = RUNS,
+    join: Join = None,
+    zookeeper: ZooKeeper = None,
+    secret_file: Secret = None,
+    config: ConfigFile = None,
+    set_: Sets = None,
+    json_: Annotated[bool, typer.Option("--json", help="Print a cluster's runs as JSON.")] = False,
 ) -> None:
     """List runs, oldest first, with their status, metrics and resume command.
 
     By default, lists the runs in ./runs and those that --output wrote to the current directory.
+    With --join, --zookeeper or --config, lists the runs of that cluster.
     """
+    if join or zookeeper or config:
+        from nodes.cli.detached import list_runs, standing_cluster
+
+        if directory != RUNS:
+            raise UserError("pass either a directory or a cluster, not both")
+        list_runs(standing_cluster(join, zookeeper, secret_file, config, set_), json_=json_)
+        return
+    if json_:
+        raise UserError("--json lists the runs of a cluster: add --join or --zookeeper")
     if directory != RUNS and not directory.is_dir():
         raise UserError(f"{directory}: no such directory")
     candidates = [directory, *directory.glob("*/")]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -16,7 +17,7 @@ from nodes.reports.metrics_text import describe_baseline, format_test_summary, f
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import call_at_exit
-from paramserver.cli.options import Join, Secret, Sets, ZooKeeper
+from paramserver.cli.options import CLUSTER_PANEL, Join, Secret, Sets, ZooKeeper
 from paramserver.cli.signals import Signals, interruptible
 from paramserver.config.address import check_join
 from paramserver.errors import UserError
@@ -60,6 +61,14 @@ def train(
     join: Join = None,
     zookeeper: ZooKeeper = None,
     secret_file: Secret = None,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach",
+            help="Hand the run to the cluster, print its name, and exit.",
+            rich_help_panel=CLUSTER_PANEL,
+        ),
+    ] = False,
     data: options.Data = None,
     label: options.Label = None,
     progress: options.ShowProgress = ProgressMode.AUTO,
@@ -91,6 +100,10 @@ def train(
             raise UserError("pass either --join or --zookeeper, not both")
         if (recipe is None) == (resume is None):
             raise UserError("pass either a RECIPE or --resume with a run directory")
+        if detach and output is not None:
+            raise UserError("--detach has no --output: `paramserver download` copies the run")
+        if detach:  # for a checkpoint that is downloaded; the run's own directory is the cluster's
+            output = Path(command.stack.enter_context(tempfile.TemporaryDirectory()))
         with interruptible():
             target, checkpoint = command.stack.enter_context(open_run(result, output, resume))
         if checkpoint is not None:
@@ -101,7 +114,13 @@ def train(
             config = load_recipe(str(recipe), sets=set_ or (), flags=flags).config
         check_join(join)
         session = TrainingSession(result, output=target, join=join, checkpoint=checkpoint)
-        command.run(session, lambda: session.prepare(config), linger=config.status.linger)
+        if not detach:
+            command.run(session, lambda: session.prepare(config), linger=config.status.linger)
+            return
+        with interruptible():
+            session.detach(config)
+        if not json_:
+            print(result.run)
 
 
 class Foreground:

@@ -44,48 +44,46 @@ async def existing_cluster(
 
 
 async def train_on_cluster(
+    peer: Peer,
     plan: Plan[RecipeTask],
     result: Result,
     output: Path,
     listener: StateListener,
     on_driver: Callable[[Driver], None],
     page: RunPage,
-    join: str | None,
 ) -> Result:
     """Wait for ``cluster.min_workers`` workers and one shard, then drive a run on that cluster.
 
     Args:
+        peer: The driver's peer, from `existing_cluster`.
         plan: What to train.
         result: Updated as the run progresses, and returned.
         output: The run's directory.
         listener: Called with each state of the run.
         on_driver: Called with the driver of each attempt.
         page: The run's status page.
-        join: The coordinator's address; None uses the recipe's ZooKeeper.
 
     Raises:
         NotReady: The peers did not join within ``cluster.recovery_timeout`` seconds.
     """
     cluster = plan.task.recipe.cluster
-    async with existing_cluster(plan.task.recipe, join, page) as peer:
-        members = peer.coordinator.members
-        page.waits_for = lambda: missing_peers(
-            members.current.values(), plan.run, RECIPE_TASK, cluster.min_workers, 1
-        )
-        await _wait_for_peers(peer, plan)
-        present = [member for member in members.current.values() if not member.leaving]
-        workers = sum(member.serves(plan.run, RECIPE_TASK) for member in present)
-        spec = plan.spec(
-            workers=min(workers, cluster.max_workers or workers),
-            min_workers=cluster.min_workers,
-            max_workers=cluster.max_workers,
-            min_shards=1,
-        )
-        result.peers = sum(bool(member.roles) for member in present)
-        driver = Driver(plan, spec, peer, output, listener)
-        return await drive(
-            driver, result, on_driver, restarts=plan.task.recipe.train.max_restarts or 0
-        )
+    members = peer.coordinator.members
+    page.waits_for = lambda: missing_peers(
+        members.current.values(), plan.run, RECIPE_TASK, cluster.min_workers, 1
+    )
+    if not plan.term or plan.run not in peer.view.map.runs:  # else it may only need saving
+        await wait_for_peers(peer, plan)
+    present = [member for member in members.current.values() if not member.leaving]
+    workers = sum(member.serves(plan.run, RECIPE_TASK) for member in present)
+    spec = plan.spec(
+        workers=max(min(workers, cluster.max_workers or workers), 1),
+        min_workers=cluster.min_workers,
+        max_workers=cluster.max_workers,
+        min_shards=1,
+    )
+    result.peers = sum(bool(member.roles) for member in present)
+    driver = Driver(plan, spec, peer, output, listener)
+    return await drive(driver, result, on_driver, restarts=plan.task.recipe.train.max_restarts or 0)
 
 
 def join_options(cluster: ClusterConfig, join: str | None) -> list[str]:
@@ -130,7 +128,7 @@ def _without_cluster(plan: Plan[RecipeTask]) -> str:
     return f"resume on this machine with `{command}`"
 
 
-async def _wait_for_peers(peer: Peer, plan: Plan[RecipeTask]) -> None:
+async def wait_for_peers(peer: Peer, plan: Plan[RecipeTask]) -> None:
     """Wait until the cluster has the workers and the shard that the run needs.
 
     Raises:

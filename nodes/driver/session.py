@@ -32,14 +32,14 @@ from nodes.driver.tracking import create_trackers
 from nodes.models.file import MODEL_FILE, read_table_schema
 from nodes.models.warm_start import warm_start
 from nodes.recipe.config import CheckpointConfig, Recipe, TrackingConfig
-from nodes.recipe.loading import RECIPE_FILE
+from nodes.recipe.loading import RECIPE_FILE, RECIPE_HEADER, recipe_file
 from nodes.reports.bottleneck import explain_speed
 from paramserver.base.files import write_atomic
 from paramserver.base.line_writer import nonblocking_echo
+from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize
 from paramserver.checkpoint.files import Checkpoint
 from paramserver.cli.signals import Interrupted
-from paramserver.config.documents import to_toml
 from paramserver.config.secrets import read_secret
 from paramserver.errors import (
     ConfigurationError,
@@ -51,6 +51,7 @@ from paramserver.errors import (
 from paramserver.launch.engines import create_launcher
 from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
 from paramserver.training.driver.plan import Plan
+from paramserver.training.events.event_log import EVENTS_FILE, EventLog
 from paramserver.training.events.history import History
 from paramserver.training.events.progress import Progress
 from paramserver.training.events.stream import EventStream, Sink
@@ -66,11 +67,6 @@ if TYPE_CHECKING:
     from paramserver.training.events.run_page import RunPage
 
 T = TypeVar("T", bound=Task)
-
-RECIPE_HEADER = "# The recipe of run "
-"""The start of a generated recipe file. A file without it belongs to the user and is not
-overwritten.
-"""
 
 
 @contextlib.contextmanager
@@ -212,14 +208,11 @@ class Session(ABC, Generic[T]):
         """
         result = self.result
         # Imported here so that the local peers start in parallel with these slow imports.
-        from paramserver.training.events.event_log import EVENTS_FILE, EventLog
         from paramserver.training.events.run_page import RunPage
 
         self._task, self._progress = asyncio.current_task(), progress
         page = self._page = RunPage(result)
-        history = History()
-        if (checkpoint := self._checkpoint) is not None:
-            history.load(run_directory("", checkpoint) / EVENTS_FILE, checkpoint.run["epochs_done"])
+        history = self._earlier_history()
         with EventLog(self.directory / EVENTS_FILE) as events, progress, nonblocking_echo():
             if not self._resuming:  # a resumed run keeps its old result until it starts
                 (self.directory / RESULT_FILE).unlink(missing_ok=True)
@@ -247,6 +240,12 @@ class Session(ABC, Generic[T]):
                 if result.time_breakdown is not None and result.status != "failed":
                     result.bottleneck = self._explain_speed(result.time_breakdown)
                 stream.end(result)
+
+    def _earlier_history(self) -> History:
+        history = History()
+        if (checkpoint := self._checkpoint) is not None:
+            history.load(run_directory("", checkpoint) / EVENTS_FILE, checkpoint.run["epochs_done"])
+        return history
 
     def stop(self, reason: str) -> None:
         """Stop gracefully: finish the current step, then save the model and a checkpoint."""
@@ -280,7 +279,13 @@ class Session(ABC, Generic[T]):
 
 
 class TrainingSession(Session[RecipeTask]):
-    """The run of a recipe; see `Session` for the arguments."""
+    """The run of a recipe; see `Session` for the arguments.
+
+    Attributes:
+        outlives: Whether a standing cluster keeps the run if this process vanishes.
+    """
+
+    outlives = True
 
     def prepare(
         self,
@@ -317,7 +322,30 @@ class TrainingSession(Session[RecipeTask]):
             self._write_recipe(recipe)
         if self._remote is not None:
             self._remote.link_saved_data(recipe)
+        if self._launched is None and self.outlives:
+            plan = replace(plan, pause_timeout=recipe.cluster.pause_timeout)
         self._commit(plan, recipe.checkpoint)
+
+    def detach(self, recipe: Recipe) -> None:
+        """Load the data, and hand the run to a standing cluster instead of running it. Blocks.
+
+        Raises:
+            UserError: There is no such cluster or it has no storage, or the recipe is invalid.
+            NotReady: The cluster or its storage is unreachable.
+        """
+        from nodes.driver.detached.submitting import require_storage, submit_detached
+
+        if not self._joins(recipe):
+            raise UserError("--detach needs a standing cluster: add --join or --zookeeper")
+        if recipe.tracking != TrackingConfig():
+            raise UserError("tracking: a detached run cannot write to your trackers: unset it")
+        run_loop(require_storage(recipe, self._join))
+        plan = self._build_plan(recipe, None, None, local=False)
+        plan.spec(workers=1, min_workers=1, min_shards=1)  # reports mistakes here, not on a shard
+        if recipe.cluster.shared_cache is not None:
+            _publish(plan.task.dataset, recipe.cluster.shared_cache)
+        run_loop(submit_detached(plan, self._join))
+        self.result.status, self.result.settings = "detached", recipe.dump()
 
     def _write_recipe(self, recipe: Recipe) -> None:
         """Save the explicitly set keys as the run's recipe file, unless the user's own file is
@@ -332,8 +360,7 @@ class TrainingSession(Session[RecipeTask]):
             self.track_file(path)
         except OSError:
             return
-        text = to_toml(recipe.model_dump(mode="json", exclude_unset=True))
-        write_atomic(path, f"{RECIPE_HEADER}{self.result.run}.\n{text}".encode())
+        write_atomic(path, recipe_file(recipe, self.result.run))
 
     def _build_plan(
         self, recipe: Recipe, schema: Schema | None, dataset: Dataset | None, *, local: bool
@@ -397,24 +424,31 @@ class TrainingSession(Session[RecipeTask]):
             echo(f"resuming from {checkpoint.directory}, after {pluralize(done, 'epoch')}{over}")
         return plan
 
-    async def _train(self, stream: EventStream, page: RunPage) -> None:
-        plan, result = self._plan, self.result
-        if plan is None:
-            raise ValueError("prepare the session first")
-        from nodes.driver.best_weights import restore_best_weights  # slow to import
-        from nodes.driver.joined import train_on_cluster
+    async def _drive(self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage) -> None:
+        from nodes.driver.detached.submitting import standing_by  # slow to import
+        from nodes.driver.joined import existing_cluster, train_on_cluster
         from nodes.driver.launched import LaunchedPeers, new_cluster
 
-        task, recipe = plan.task, plan.task.recipe
+        recipe, result = plan.task.recipe, self.result
         if self._launched is not None:
             async with new_cluster(recipe, plan.run, self._launched.host, page) as cluster:
                 peers = LaunchedPeers(recipe, self._launched, *cluster)
                 async with peers.running(result):
                     await peers.train(plan, result, self.directory, stream, self._on_driver, page)
         else:
-            await train_on_cluster(
-                plan, result, self.directory, stream, self._on_driver, page, self._join
-            )
+            async with existing_cluster(recipe, self._join, page) as peer, standing_by(peer, plan):
+                await train_on_cluster(
+                    peer, plan, result, self.directory, stream, self._on_driver, page
+                )
+
+    async def _train(self, stream: EventStream, page: RunPage) -> None:
+        plan, result = self._plan, self.result
+        if plan is None:
+            raise ValueError("prepare the session first")
+        from nodes.driver.best_weights import restore_best_weights  # slow to import
+
+        task, recipe = plan.task, plan.task.recipe
+        await self._drive(plan, stream, page)
         diverged = result.status == "failed" and result.exit_code == ParamserverError.exit_code
         if diverged and stream.run is not None:
             found = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)

@@ -76,7 +76,14 @@ class RecipeTask:
         if launch.max_peers and join is None and cluster.zookeeper.address is None:
             options += count_options(cluster, launch.max_peers)  # a checkpoint has only the minimum
         checkpoint = self.recipe.checkpoint
-        return Plan(self, run, checkpoint.every, checkpoint.keep, cluster_options=options)
+        return Plan(
+            self,
+            run,
+            checkpoint.every,
+            checkpoint.keep,
+            cluster_options=options,
+            restores_best=self.recipe.early_stopping.restore_best,
+        )
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Translate the recipe into a run specification; see `Task.spec`."""

@@ -25,7 +25,7 @@ from nodes.models.file import read_recipe
 from nodes.recipe.config import Recipe
 from paramserver.base.files import open_file
 from paramserver.base.wording import did_you_mean
-from paramserver.config.documents import parse_document, read_document
+from paramserver.config.documents import parse_document, read_document, to_toml
 from paramserver.config.layers import DEFAULT
 from paramserver.config.loading import LoadedConfig, load
 from paramserver.config.sections import Section, expand_path
@@ -46,6 +46,10 @@ COMMAND_KEYS = (
     "launch.kubernetes.pod_template",
 )
 """The keys that select code to run, or a server whose messages the driver would deserialize."""
+RECIPE_HEADER = "# The recipe of run "
+"""The start of a generated recipe file. A file without it belongs to the user and is not
+overwritten.
+"""
 RECIPE_FILE = "recipe.toml"
 """The name of the fully resolved recipe in a run directory."""
 
@@ -259,6 +263,12 @@ def _reject_run_directory(directory: Path) -> None:
             f"{directory}: a run directory, not an image dataset: `paramserver train --resume "
             f"{shlex.quote(str(directory))}` resumes it, `paramserver train {recipe_file}` starts over"
         )
+
+
+def recipe_file(recipe: Recipe, run: str) -> bytes:
+    """Return the content of a run's `RECIPE_FILE`: the keys that were set explicitly."""
+    text = to_toml(recipe.model_dump(mode="json", exclude_unset=True))
+    return f"{RECIPE_HEADER}{run}.\n{text}".encode()
 
 
 def recipe_name(recipe: str | Path) -> str:

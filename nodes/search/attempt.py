@@ -115,6 +115,7 @@ class Attempt(Progress):
         name = new_run_name(f"{recipe.name[:48]}-trial{trial.number}")
         self._result = Result(checkpoint.spec.name if checkpoint else name, recipe.name)
         self._session = TrainingSession(self._result, output=directory, checkpoint=checkpoint)
+        self._session.outlives = False  # a trial is of no use without its search
         self._session_run = SessionRun(self._session, self)
         self._cleanup = contextlib.ExitStack()
         self._error: BaseException | None = None

@@ -25,6 +25,8 @@ from paramserver.peer.role import Role
 from paramserver.peer.watchdog import watch_coordinator, watch_driver
 from paramserver.status.server import page_url
 from paramserver.storage.directory import open_storage
+from paramserver.training.detached.host import DriverHost
+from paramserver.training.detached.process import run_driver_process
 from paramserver.training.events.peer_log import log_cluster_events
 from paramserver.transport.tcp.sockets import is_local
 from paramserver_kernels.factory import open_optimizer_device
@@ -91,7 +93,7 @@ def run_peer(
     token = None if secret or config.status.token_file else peer.status_token
     with name_listen_in_errors(listen):
         signals = run_loop(
-            _serve(peer, monitor, on_ready, token, lifeline=lifeline, embedded=embedded)
+            _serve(peer, secret, monitor, on_ready, token, lifeline=lifeline, embedded=embedded)
         )
     signals.reraise()
 
@@ -110,6 +112,7 @@ def listening_toward(config: PeerConfig, driver: str) -> PeerConfig:
 
 async def _serve(
     peer: Peer,
+    secret: bytes,
     monitor: Callable[[Peer], Coroutine[None, None, None]] | None,
     on_ready: Callable[[str], None] | None,
     printed_token: str | None,
@@ -156,6 +159,9 @@ async def _serve(
                 "--listen 0.0.0.0:PORT, and set cluster.advertise if they need another host name"
             )
 
+    host = None
+    if peer.storage is not None and "shard" in peer.roles:
+        host = DriverHost(peer, peer.storage, partial(run_driver_process, peer, secret))
     try:
         async with asyncio.TaskGroup() as group:
             # Keep watching the lifeline during shutdown, in case the shutdown hangs.
@@ -170,6 +176,8 @@ async def _serve(
                     monitors = [group.create_task(log_cluster_events(peer))]
                     if monitor is not None:
                         monitors.append(group.create_task(monitor(peer)))
+                    if host is not None:
+                        monitors.append(group.create_task(host.run()))
                     try:
                         await stop.wait()
                         if signals.received is not None:

@@ -27,6 +27,7 @@ from paramserver.wire.messages.scheduler import (
     SetBatchSize,
     SetLearningRate,
     SetWorkerEnabled,
+    StopRun,
     WatchRun,
 )
 from paramserver.wire.registry import RequestMessage
@@ -124,6 +125,11 @@ class Operator(Client):
                     f"{status.state['phase']} after {status.state['steps']:,} steps"
                 )
             await asyncio.sleep(0.1)
+
+    async def stop(self, reason: str) -> None:
+        """Stop the run gracefully; its driver then saves the model and a checkpoint."""
+        run = self.run
+        await self._request_scheduler(run, StopRun(run=run, reason=reason))
 
     async def set_batch_size(self, size: int) -> None:
         """Change the run's minibatch size, starting with the next step or lease.

@@ -51,7 +51,7 @@ def schedule_runs(view: LeaderView) -> ClusterMap:
         elif memory := _missing_memory(view, placed := _place(view, view.map, spec), spec):
             reason, barrier = f"another run to free {memory}", name
         elif _keeps_minimums(wanted := {**demands, name: demand}, shares, new := allocate(wanted)):
-            return _with_shares(placed, wanted, new)
+            return _with_shares(view, placed, wanted, new)
         else:
             needed = describe_shortfall(
                 {"worker": (spec.min_workers, _spare(wanted, shares, name))}
@@ -59,7 +59,7 @@ def schedule_runs(view: LeaderView) -> ClusterMap:
             reason = f"{needed or 'workers'}: other runs need the rest"
         reserved_by = dict.fromkeys(demand.candidates, name) | reserved_by
         queue.append(QueuedRun(name=name, waits_for=reason, behind_others=True))
-    updated = _with_shares(view.map, demands, shares)
+    updated = _with_shares(view, view.map, demands, shares)
     if updated.runs == view.map.runs and tuple(queue) == view.map.queue:
         return view.map
     return updated.model_copy(update={"revision": view.map.revision + 1, "queue": tuple(queue)})
@@ -74,7 +74,16 @@ def table_bytes(spec: TableSpec, replicas: int) -> int:
     return spec.size * ITEMSIZE * (versions + state_count(spec.optimizer.name) + 1)
 
 
+def _is_paused(view: LeaderView, spec: RunSpec) -> bool:
+    """Return True if an active run must wait for a driver, which saves what it trains."""
+    if spec.pause_timeout is None or (run := view.map.runs.get(spec.name)) is None:
+        return False
+    return not is_registered(view, spec.driver) and (view.quiesced or run.paused)
+
+
 def _demand(view: LeaderView, spec: RunSpec) -> Demand:
+    if _is_paused(view, spec):
+        return Demand((), spec.min_workers, spec.max_workers)
     candidates, run = workers_for(view, spec), view.map.runs.get(spec.name)
     held = () if run is None else candidates if run.workers is None else run.workers
     if not view.quiesced:  # they are probably still at work, and about to register again
@@ -149,14 +158,25 @@ def _spare(demands: Mapping[str, Demand], shares: Mapping[str, tuple[str, ...]],
 
 
 def _with_shares(
-    cluster_map: ClusterMap, demands: Mapping[str, Demand], shares: Mapping[str, tuple[str, ...]]
+    view: LeaderView,
+    cluster_map: ClusterMap,
+    demands: Mapping[str, Demand],
+    shares: Mapping[str, tuple[str, ...]],
 ) -> ClusterMap:
     """Return the map with each run's workers, at the same revision."""
     tasks = Counter(run.task for run in cluster_map.runs.values())
     runs = {}
     for name, run in cluster_map.runs.items():
-        takes_all = tasks[run.task] == 1 and demands[name].maximum is None
+        paused = _is_paused(view, view.runs[name])
+        takes_all = tasks[run.task] == 1 and demands[name].maximum is None and not paused
         starved = not shares[name] and bool(demands[name].candidates)
         workers = None if takes_all else shares[name]
-        runs[name] = run.model_copy(update={"workers": workers, "starved": starved})
+        runs[name] = run.model_copy(
+            update={
+                "workers": workers,
+                "starved": starved,
+                "paused": paused,
+                "term": view.runs[name].term,
+            }
+        )
     return cluster_map.model_copy(update={"runs": runs})

@@ -206,7 +206,7 @@ class Leader:
                 await self._coordinator.records.put_outcome(run.name, outcome)
 
     async def _withdraw_orphaned_runs(self, view: LeaderView) -> None:
-        """Withdraw each run whose driver has been gone for its ``recovery_timeout``."""
+        """Withdraw each run whose driver has been gone for too long; see `RecoveryTimer`."""
         for spec in view.runs.values():
             if spec.driver is None or not view.quiesced:
                 continue
@@ -378,8 +378,15 @@ class Leader:
         )
         now = self._clock()
         awaited = self._timer.awaited_peers(view, now)
-        for name, _ in awaited - self._awaited:
-            log.warning("%s is unresponsive: waiting for up to cluster.recovery_timeout", name)
+        pausing = {spec.driver: spec for spec in runs.values() if spec.pause_timeout is not None}
+        for peer in sorted(awaited - self._awaited):
+            if (spec := pausing.get(peer)) is not None:
+                text = "run %s is paused: its driver %s is gone; keeping its state for %g s"
+                log.warning(text, spec.name, peer[0], spec.pause_timeout)
+            else:
+                log.warning(
+                    "%s is unresponsive: waiting for up to cluster.recovery_timeout", peer[0]
+                )
         self._awaited = awaited
         view = replace(view, awaited=awaited, run_abandoned=self._timer.is_run_abandoned(view, now))
         preemptible = [run for run in view.map.runs if self._may_preempt(view, run)]

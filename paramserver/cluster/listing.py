@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TypedDict
 
-from paramserver.cluster.map import STARVED, ClusterMap
+from paramserver.cluster.map import ClusterMap
 from paramserver.coordination.members import MemberInfo
 
 
@@ -18,7 +18,8 @@ class ListedRun(TypedDict):
         task: Its kind of task.
         scheduler: The name of the peer that serves it, whose status document has its progress.
         workers: The names of the workers that are allotted to it.
-        waits_for: Set while other runs have all the workers that could compute for it.
+        waits_for: Set while other runs have all the workers that could compute for it, or
+            while it is paused for lack of a driver.
     """
 
     name: str
@@ -49,7 +50,7 @@ def list_active(cluster_map: ClusterMap, members: Collection[MemberInfo]) -> lis
                 if run.workers is not None
                 else (member.name for member in members if member.serves(run.name, run.task))
             ),
-            waits_for=STARVED if run.starved else None,
+            waits_for=run.waits_for,
         )
         for run in cluster_map.runs.values()
     ]

@@ -39,7 +39,9 @@ REQUIRED_KEYS = ("revision", "members", "tables", "runs")
 """The keys that every release writes into a map. Keys added by later releases have defaults."""
 
 STARVED = "a worker: all are busy with other runs"
-"""What a run waits for while `RunEntry.starved` is set."""
+"""What a run waits for while other runs have all the workers."""
+PAUSED = "a driver: its own is gone"
+"""What a run waits for while `RunEntry.paused` is set."""
 
 
 class Member(FrozenModel):
@@ -218,6 +220,8 @@ class RunEntry(FrozenModel):
         workers: The names of the workers allotted to the run. None stands for all that can compute
             for it, so that workers join the only run without waiting for the leader.
         starved: True if the run has no worker only because other runs have them all.
+        paused: True if the run gets no worker because its driver is gone.
+        term: The `RunSpec.term` of its driver, from which an earlier one learns that it was replaced.
     """
 
     name: str
@@ -229,6 +233,13 @@ class RunEntry(FrozenModel):
     task: TaskKind = RECIPE_TASK
     workers: tuple[str, ...] | None = None
     starved: bool = False
+    paused: bool = False
+    term: Attempt = 0
+
+    @property
+    def waits_for(self) -> str | None:
+        """Why the leader allots no worker to the run, if it does not."""
+        return PAUSED if self.paused else STARVED if self.starved else None
 
 
 class QueuedRun(FrozenModel):

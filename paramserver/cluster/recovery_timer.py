@@ -5,16 +5,22 @@ from __future__ import annotations
 from paramserver.base.clock import PauseAwareClock
 from paramserver.cluster.failover import missing_replicas
 from paramserver.cluster.view import LeaderView, is_registered
+from paramserver.spec.run import RunSpec
 
 MAX_POLL_GAP = 5.0
 """Longest expected gap between two leader checks, in seconds; longer gaps mean a paused process."""
+
+
+def _patience(spec: RunSpec, peer: tuple[str, int]) -> float:
+    """Return the seconds for which a run waits for a missing peer."""
+    return (spec.pause_timeout if peer == spec.driver else None) or spec.recovery_timeout
 
 
 class RecoveryTimer:
     """Records since when each peer that a submitted run depends on has been missing.
 
     Such a peer is the driver or holds the last replica of a chain. The run can resume when the peer
-    returns, so it waits for its ``recovery_timeout``.
+    returns, so it waits for its ``recovery_timeout``, or for a driver its ``pause_timeout``.
 
     Args:
         now: The current time in monotonic seconds.
@@ -41,7 +47,7 @@ class RecoveryTimer:
         return frozenset(
             peer
             for (run, peer), since in self._missing_since.items()
-            if now - since <= view.runs[run].recovery_timeout
+            if now - since <= _patience(view.runs[run], peer)
         )
 
     def is_run_abandoned(self, view: LeaderView, now: float) -> bool:

@@ -208,6 +208,8 @@ class ClusterConfig(Section):
             A run that would exceed it is queued. Defaults to 80 % of the machine's or container's.
         timeout: How long a request may go without progress.
         recovery_timeout: How long a run survives without workers, or while it is unreachable.
+        pause_timeout: How long a standing cluster keeps the state of a recipe's run whose driver is
+            gone. The run is paused meanwhile, and ``paramserver attach`` picks it up.
         session_timeout: How long the coordinator keeps a silent peer's session. Defaults to 4, or to
             0.4 times ``timeout`` if that is less.
         host: The address to listen on. Anything but loopback requires a secret, ``tls`` or
@@ -245,6 +247,7 @@ class ClusterConfig(Section):
     shard_memory: Annotated[PositiveInt, BeforeValidator(parse_size)] | None = None
     timeout: Seconds = DEFAULT_TIMEOUT
     recovery_timeout: Seconds = 60.0
+    pause_timeout: Seconds = 900.0
     session_timeout: Seconds = SESSION_TIMEOUT
     host: Host = "127.0.0.1"
     port: Port = 0

@@ -156,17 +156,18 @@ class Documents:
                 if self._store.session.clock() >= deadline:
                     raise
 
-    async def delete(self, path: str, *, commit: Commit | None = None) -> None:
+    async def delete(self, path: str, *, version: int = ANY, commit: Commit | None = None) -> None:
         """Delete a document if it exists. ``commit`` is as in `compare_and_set`.
 
         Raises:
+            BadVersion: The document is not at ``version``.
             Unavailable: The store was unreachable for two session timeouts.
             Fenced: This peer is not the leader.
         """
         write = commit if commit is not None else self._store.multi
 
         async def attempt() -> None:
-            await write([Delete(path, ANY)])
+            await write([Delete(path, version)])
 
         try:
             await with_retries(self._store.session, path, attempt)

@@ -51,6 +51,27 @@ class Records:
         """
         return await self._documents.put(self._layout.config(run), config)
 
+    async def config_document(self, run: str) -> Document | None:
+        """Return a run's configuration with its version, or None if there is none."""
+        return await self._documents.get(self._layout.config(run))
+
+    async def replace_config(
+        self, run: str, config: dict[str, object] | None, previous: Document | None
+    ) -> None:
+        """Write a run's configuration, or delete it if None, unless it changed since ``previous``.
+
+        Raises:
+            BadVersion: It has changed.
+            StoreError: See `Documents.compare_and_set`.
+        """
+        path, version = self._layout.config(run), previous.version if previous else ABSENT
+        if previous is not None and version == ABSENT:  # unreadable, but may be deletable
+            await self._documents.delete(path)
+        if config is not None:
+            await self._documents.compare_and_set(path, config, version)
+        elif version != ABSENT:
+            await self._documents.delete(path, version=version)
+
     async def get_config(self, run: str) -> dict[str, object] | None:
         """Return a run's configuration, or None if there is none.
 

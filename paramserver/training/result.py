@@ -22,7 +22,7 @@ class Result:
     Attributes:
         run: Name of the run.
         recipe: Name of its recipe.
-        status: "done", "stopped" or "failed".
+        status: "done", "stopped" or "failed"; "detached" if it was handed to a cluster.
         error: Why the run failed, or None.
         epochs: Completed epochs.
         steps: Updates applied to the weights.

@@ -29,7 +29,7 @@ from paramserver.wire.registry import message
 class Tick:
     """Periodic timer event that triggers timeout checks for workers and the driver.
 
-    While ``starved``, other runs have all the workers, and the run waits for one without a timeout.
+    While ``starved``, the leader allots the run no worker, and the run waits for one without a timeout.
     """
 
     starved: bool = False

@@ -20,7 +20,7 @@ from paramserver.base.timing import (
 )
 from paramserver.base.waiting import Notifier
 from paramserver.cluster.failure_detector import has_exited
-from paramserver.cluster.map import STARVED, Member
+from paramserver.cluster.map import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
 from paramserver.scheduler.commands.events import (
@@ -316,7 +316,7 @@ class SchedulerService:
                 group.create_task(self._evictions.run())
                 group.create_task(self._probe_disconnected(group))
                 while True:
-                    self.handle(Tick(self._starved))
+                    self.handle(Tick(self._withheld is not None))
                     await asyncio.sleep(self._tick_interval)
         finally:
             for unwatch in self._watched.values():  # a connection outlives the runs it serves
@@ -343,15 +343,15 @@ class SchedulerService:
     def describe(self) -> RunDocument:
         """Return the run's status document."""
         document = describe(self.run, self._replicated.time(self._now()))
-        if self._starved and document["waits_for"] is not None:
-            document["waits_for"] = STARVED
+        if self._withheld is not None and document["waits_for"] is not None:
+            document["waits_for"] = self._withheld
         return document
 
     @property
-    def _starved(self) -> bool:
-        """True if the leader has allotted all of the run's possible workers to other runs."""
+    def _withheld(self) -> str | None:
+        """Why the leader allots no worker to the run, if it does not."""
         entry = self._view.map.runs.get(self.spec.name)
-        return entry is not None and entry.starved
+        return entry.waits_for if entry is not None else None
 
     def _check_worker(self, request: Request[Report | Heartbeat | RequestPull | Leave]) -> None:
         """Reject a request from a worker that is on another attempt of the run."""

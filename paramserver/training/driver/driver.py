@@ -16,9 +16,8 @@ from paramserver.blobs.server import BlobServer
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE
 from paramserver.cluster.admission import MAX_QUEUED_RUNS
 from paramserver.cluster.map import STARVED
-from paramserver.config.untrusted import parse_strict
 from paramserver.errors import (
-    InvalidDocument,
+    BadVersion,
     ParamserverError,
     RequestFailed,
     SlicesLost,
@@ -31,6 +30,14 @@ from paramserver.peer.peer import Peer
 from paramserver.scheduler.advice import microbatches_setting
 from paramserver.scheduler.evaluation import EVAL_RANGE_SIZE
 from paramserver.spec.run import RunSpec
+from paramserver.training.driver.best_model import BEST_FILE
+from paramserver.training.driver.ownership import (
+    can_adopt,
+    read_submitted,
+    taken_over,
+    wait_for_turn,
+    withdraw,
+)
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.events.run_page import missing_peers
@@ -44,8 +51,8 @@ log = logging.getLogger(__name__)
 
 WARN_UNREACHABLE_AFTER = 3.0
 """Seconds before an unreachable run is logged; a scheduler failover takes less."""
-DEAD_DRIVER_SESSIONS = 1.5
-"""Session timeouts for which a dead driver may still be listed as a member."""
+MAX_SUBMISSIONS = 5
+"""Tries to write a run's specification while others change it."""
 
 StateListener = Callable[[RunDocument], None]
 """Callback that receives each run state that the driver fetches."""
@@ -252,34 +259,41 @@ class Driver:
         Raises:
             UserError: Another live driver owns the run.
         """
-        coordinator, name = self._peer.coordinator, self._spec.name
-        try:
-            config = await coordinator.records.get_config(name)
-            previous = parse_strict(RunSpec, config) if config is not None else None
-        except InvalidDocument:
-            previous = None  # it gets overwritten
-        owner = previous.driver if previous is not None else None
-        if owner is not None and owner != (*self._peer.me,):
-
-            def owner_gone() -> bool:
-                member = coordinator.members.current.get(owner[0])
-                return member is None or member.incarnation != owner[1]
-
-            timeout = DEAD_DRIVER_SESSIONS * self._peer.config.cluster.session_timeout
-            if not await coordinator.changes.until(owner_gone, timeout):
-                raise UserError(
-                    f"run {name} already has a driver ({owner[0]}): stop that one first"
+        records, name = self._peer.coordinator.records, self._spec.name
+        for remaining in reversed(range(MAX_SUBMISSIONS)):
+            document, previous = await read_submitted(records, name)
+            await wait_for_turn(self._peer, self._spec, previous)
+            adopts = previous is not None and await can_adopt(
+                self._peer, self._spec, previous, self.output / BEST_FILE, self.plan.restores_best
+            )
+            if previous is not None and adopts:
+                spec = previous.model_copy(
+                    update={"driver": self._spec.driver, "term": self._spec.term}
                 )
-        # An attempt that died before its first checkpoint may still be in the cluster, half restored.
-        placed = self._peer.view.map.runs.get(name)
-        attempts = [previous.attempt] if previous is not None else []
-        if placed is not None:
-            attempts.append(placed.attempt)
-        attempt = max(self._spec.attempt, max(attempts, default=-1) + 1)
-        self._spec = self._spec.model_copy(update={"attempt": attempt})
-        await coordinator.records.put_config(name, self._spec.model_dump(mode="json"))
-        # Delete it last: otherwise the leader could reject the old configuration a second time.
-        await coordinator.records.delete_outcome(name)
+            else:
+                # An attempt that died before its first checkpoint may still be there, half restored.
+                earlier = (previous, self._peer.view.map.runs.get(name))
+                last = max((one.attempt for one in earlier if one is not None), default=-1)
+                spec = self._spec.model_copy(update={"attempt": max(self._spec.attempt, last + 1)})
+            try:
+                await records.replace_config(name, spec.model_dump(mode="json"), document)
+                break
+            except BadVersion:
+                if not remaining:
+                    raise
+        self._spec = spec
+        if adopts:
+            self.plan = replace(self.plan, resume=None)
+            echo(f"run {name}: continuing attempt {spec.attempt} from its state in the cluster")
+        else:
+            # Delete it last: otherwise the leader could reject the old configuration a second time.
+            await records.delete_outcome(name)
+
+    def _check_term(self) -> None:
+        """Raise `LockLost` if another driver has taken the run over."""
+        spec, run = self._spec, self._peer.view.map.runs.get(self._spec.name)
+        if run is not None and run.attempt >= spec.attempt and run.term > spec.term:
+            raise taken_over(spec.name)
 
     async def _follow(
         self, result: Result, saver: RunSaver, group: asyncio.TaskGroup
@@ -314,6 +328,7 @@ class Driver:
         while True:
             if self._poll_peers():
                 failing_since = None
+            self._check_term()
             self._announce_wait()
             try:
                 address = self._peer.runs.address(name)
@@ -323,6 +338,7 @@ class Driver:
                 directive = await pool.request(
                     address, AwaitDirective(name, revision), timeout=timeout
                 )
+                self._check_term()
                 if directive.attempt != self._spec.attempt:
                     raise UnknownTable(f"run {name} is still at an earlier attempt")
                 await saver.restore(initializing=directive.initializing)
@@ -491,7 +507,5 @@ class Driver:
         """Remove the run from the cluster, so that the shards free its slices."""
         if self._unreachable and self._peer.coordinator.state != "connected":
             return  # the cluster is gone, or its leader will notice that this driver is
-        try:
-            await self._peer.coordinator.records.delete_config(self._spec.name)
-        except (ParamserverError, TimeoutError) as error:
-            log.warning("could not withdraw run %s: %s", self._spec.name, error)
+        if not self.plan.term:
+            await withdraw(self._peer, self._spec.name)

@@ -27,7 +27,7 @@ T = TypeVar("T", bound=Task, covariant=True)
 MUTABLE_ON_RESUME = (
     *("staleness", "local_optimizer", "pull_every", "epochs", "untrained_loss", "early_stopping"),
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
-    *("elastic_microbatches", "max_steps", "max_workers"),
+    *("elastic_microbatches", "max_steps", "max_workers", "pause_timeout", "term"),
 )
 """Fields of `RunSpec` that a resumed run takes from its task instead of from its checkpoint."""
 
@@ -78,6 +78,10 @@ class Plan(Generic[T]):
         cluster_options: Command-line options that a resume command needs to reach the cluster.
         url: Where the run's directory is uploaded to, if anywhere.
         script: The path and arguments of the run's script, as its user gave them; empty for a recipe.
+        pause_timeout: See `RunSpec.pause_timeout`.
+        term: See `RunSpec.term`. Above 0, the driver continues the cluster's attempt if it can, and
+            leaves it to its caller to `withdraw` the run once the model is safe.
+        restores_best: True if the run's result depends on the file of its best model.
     """
 
     task: T
@@ -89,6 +93,9 @@ class Plan(Generic[T]):
     cluster_options: tuple[str, ...] = ()
     url: str | None = None
     script: tuple[str, ...] = ()
+    pause_timeout: float | None = None
+    term: int = 0
+    restores_best: bool = False
 
     def spec(
         self,
@@ -114,6 +121,7 @@ class Plan(Generic[T]):
             microbatches = self.resume.checkpoint.spec.table.microbatches
         peers = {"workers": workers, "min_workers": min_workers, "min_shards": min_shards}
         spec = self.task.spec(self.run, workers, microbatches)
+        spec = spec.model_copy(update={"pause_timeout": self.pause_timeout, "term": self.term})
         spec = spec.model_copy(
             update={**peers, "max_workers": max_workers, "resumed": self.weights is not None}
         )

@@ -1,4 +1,4 @@
-"""Messages that carry a run's blobs from its driver to its workers. Kinds 208 to 223."""
+"""Messages that carry a run's blobs from its driver to its workers. Kinds 208 to 215."""
 
 from __future__ import annotations
 

@@ -22,9 +22,8 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-from nodes.driver.session import RECIPE_HEADER
 from nodes.models.file import MODEL_FILE
-from nodes.recipe.loading import RECIPE_FILE
+from nodes.recipe.loading import RECIPE_FILE, RECIPE_HEADER
 from paramserver.base.identity import PeerId
 from paramserver.client.connect import Client, open_client
 from paramserver.errors import ParamserverError

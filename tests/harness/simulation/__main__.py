@@ -42,6 +42,9 @@ def simulate(
     durable: Annotated[
         bool, typer.Option("--durable", help="Simulate a durable table instead of a run.")
     ] = False,
+    detached: Annotated[
+        bool, typer.Option("--detached", help="Simulate a run whose drivers fail over.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -56,7 +59,7 @@ def simulate(
     count = seeds or (1 if seed is not None else DEFAULT_SEEDS)
     completed, failed = 0, 0
     for result in run_seeds(
-        range(seed or 0, (seed or 0) + count), min(jobs, count), durable=durable
+        range(seed or 0, (seed or 0) + count), min(jobs, count), durable=durable, detached=detached
     ):
         completed += 1
         failed += result.failure is not None

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
 from paramserver.base.identity import PeerId
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.coordination.store.embedded import EmbeddedStore
 from paramserver.coordination.store.interface import Op
@@ -65,7 +66,7 @@ class Member:
         self.starts = 0
         self.down = False
         """True from a crash until the next start."""
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[object]] = []
         self._up = asyncio.Event()
         self._ended = asyncio.Event()
 
@@ -86,9 +87,9 @@ class Member:
         while not ended.is_set():
             self.starts += 1
             try:
-                async with self._create_peer().running():
+                async with self._create_peer().running() as peer:
                     self._up.set()
-                    await ended.wait()
+                    await self._serve(peer, ended)
             except ParamserverError as error:
                 self._cluster.record(f"{self.name} ended: {type(error).__name__}")
                 await asyncio.sleep(RESTART_DELAY)
@@ -96,6 +97,40 @@ class Member:
                 message = "".join(traceback.format_exception(error)[-2:]).strip()
                 self._cluster.fabric.loop.violations.append(f"{self.name} ended: {message}")
                 return
+
+    async def _serve(self, peer: Peer, ended: asyncio.Event) -> None:
+        if self._cluster.service is None or not self.shard:
+            await ended.wait()
+            return
+        async with asyncio.TaskGroup() as group:
+            service = group.create_task(self._cluster.service(self, peer))
+            await ended.wait()
+            service.cancel()
+
+    async def run_once(self, main: Callable[[Peer], Awaitable[None]]) -> str | None:
+        """Run ``main`` as a process that joins the cluster; return how it failed, if it did.
+
+        Cancellation kills the process.
+        """
+
+        async def run() -> str | None:
+            self.starts += 1
+            try:
+                async with self._create_peer().running() as peer:
+                    await main(peer)
+            except ParamserverError as error:
+                return str(error)
+            return None
+
+        task = self._cluster.fabric.loop.create_task(run(), context=self.process.context.copy())
+        self._tasks.append(task)
+        try:
+            await asyncio.wait({task})
+        finally:
+            if not task.done():
+                self.crash(silently=False)
+                await cancel_and_wait(task)
+        return "killed" if task.cancelled() else task.result()
 
     def _create_peer(self) -> Peer:
         cluster, process = self._cluster, self.process
@@ -115,7 +150,7 @@ class Member:
             b"",
             shard=self.shard,
             role=WorkerRole(ArithmeticBackend()) if self.worker else None,
-            join=cluster.address if is_candidate else None,
+            join=cluster.address if self is not cluster.host else None,
             candidate=is_candidate,
             open_optimizer_device=partial(open_optimizer_device, "numpy") if self.shard else None,
             network=SimulatedNetwork(
@@ -190,6 +225,8 @@ class Cluster:
         self.host = Member(self, "host", shard=False, worker=False)
         self.storage: Directory | None = None
         """The shards' ``cluster.storage``."""
+        self.service: Callable[[Member, Peer], Coroutine[None, None, None]] | None = None
+        """Runs beside each shard's peer."""
         self.host_port = 0
         """A fixed port lets the host restart at the same address."""
         self.first_map = b""

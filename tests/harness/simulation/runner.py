@@ -20,6 +20,7 @@ from paramserver.base.wording import suppress_echo
 from paramserver.wire.messages.run_document import RunDocument
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
+from tests.harness.simulation.detached import DetachedScenario, run_detached_scenario
 from tests.harness.simulation.durability import DurableScenario, run_durable_scenario
 from tests.harness.simulation.faults import inject
 from tests.harness.simulation.invariants import InvariantChecker, check_final_state
@@ -67,12 +68,13 @@ class SeedResult:
     trace: tuple[str, ...]
 
 
-def simulate(seed: int, *, durable: bool = False) -> SeedResult:
-    """Simulate a seed's run, or else its durable table, and check all invariants."""
+def simulate(seed: int, *, durable: bool = False, detached: bool = False) -> SeedResult:
+    """Simulate a seed's run, or else its durable table or detached run, and check all invariants."""
     if seed % GC_INTERVAL == 0:
         gc.collect()
     started = time.process_time()
-    scenario = DurableScenario.generate(seed) if durable else generate_scenario(seed)
+    kind = DurableScenario if durable else DetachedScenario if detached else None
+    scenario = kind.generate(seed) if kind is not None else generate_scenario(seed)
     loop, trace = SimulatedLoop(seed), Trace()
     loop.set_exception_handler(lambda _, context: loop.violations.append(_describe_error(context)))
     random.seed(seed)  # for the backoff jitter
@@ -86,6 +88,8 @@ def simulate(seed: int, *, durable: bool = False) -> SeedResult:
             loop.run_until_complete(
                 run_durable_scenario(scenario, loop, trace)
                 if isinstance(scenario, DurableScenario)
+                else run_detached_scenario(scenario, loop, trace, Path(directory))
+                if isinstance(scenario, DetachedScenario)
                 else _run_scenario(scenario, loop, trace, Path(directory))
             )
             pending = [task for task in asyncio.all_tasks(loop) if not task.done()]

@@ -12,9 +12,11 @@ CHUNK_SIZE = 4
 """Seeds sent to a process at a time."""
 
 
-def run_seeds(seeds: Iterable[int], jobs: int, *, durable: bool = False) -> Iterator[SeedResult]:
+def run_seeds(
+    seeds: Iterable[int], jobs: int, *, durable: bool = False, detached: bool = False
+) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
-    run = partial(simulate, durable=durable)
+    run = partial(simulate, durable=durable, detached=detached)
     if jobs == 1:
         yield from map(run, seeds)
         return

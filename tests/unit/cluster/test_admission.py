@@ -7,7 +7,7 @@ from typing import Any
 
 from paramserver.cluster.admission import MAX_ACTIVE_RUNS, MAX_QUEUED_RUNS
 from paramserver.cluster.decisions import decide
-from paramserver.cluster.map import ClusterMap, Member, read_map
+from paramserver.cluster.map import PAUSED, ClusterMap, Member, read_map
 from paramserver.cluster.recovery_timer import RecoveryTimer
 from paramserver.cluster.view import LeaderView, Registration
 from paramserver.spec.run import RunSpec, WorkerScope
@@ -180,3 +180,22 @@ def test_queued_run_waits_for_its_driver_only_for_the_recovery_timeout() -> None
     cluster.submit("orphan", driver=("gone", 1), recovery_timeout=3.0)
     timer, view = RecoveryTimer(0.0, 60.0), LeaderView(cluster.present, cluster.map, cluster.runs)
     assert [timer.awaited_peers(view, now) for now in (0, 2, 4)] == [{("gone", 1)}] * 2 + [set()]
+
+
+def test_run_without_its_driver_gives_up_its_workers_until_the_pause_timeout() -> None:
+    cluster = Cluster(2)
+    cluster.join("driver", "none")
+    cluster.submit("paused", driver=("driver", 1), recovery_timeout=1.0, pause_timeout=3.0)
+    del cluster.present["driver"]
+    cluster.settle(quiesced=False)
+    assert cluster.shares == {"paused": ["w0", "w1"]}, "the driver may be about to register again"
+    cluster.settle()
+    assert (cluster.shares, cluster.map.runs["paused"].waits_for) == ({"paused": []}, PAUSED)
+    cluster.submit("other", min_workers=2)
+    assert cluster.shares == {"paused": [], "other": ["w0", "w1"]}
+    timer, view = RecoveryTimer(0.0, 60.0), LeaderView(cluster.present, cluster.map, cluster.runs)
+    assert [len(timer.awaited_peers(view, now)) for now in (0, 2, 4)] == [1, 1, 0]
+    cluster.withdraw("other")
+    cluster.join("successor", "none")
+    cluster.submit("paused", driver=("successor", 1), term=1, pause_timeout=3.0)
+    assert (cluster.shares, cluster.map.runs["paused"].term) == ({"paused": ["w0", "w1"]}, 1)

@@ -1,0 +1,1 @@
+"""A recipe's run that outlives its submitter; see `paramserver.training.detached`."""

@@ -1,0 +1,115 @@
+"""Hands a recipe and its prepared data to a cluster that has storage."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shlex
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from pathlib import Path
+
+from nodes.data.progress import Progress
+from nodes.driver.joined import join_options
+from nodes.driver.peers import peer_config
+from nodes.driver.task import RecipeTask
+from nodes.recipe.config import Recipe
+from nodes.recipe.loading import RECIPE_FILE, recipe_file
+from paramserver.base.wording import echo
+from paramserver.checkpoint.files import CHECKPOINTS_DIR
+from paramserver.config.secrets import read_secret
+from paramserver.errors import LockLost, NotReady, ParamserverError, UserError
+from paramserver.peer.peer import Peer
+from paramserver.training.detached.client import StoredRuns, connect_stored_runs
+from paramserver.training.detached.stored import RunState
+from paramserver.training.driver.directory import owning_directory
+from paramserver.training.driver.plan import Plan
+from paramserver.training.events.event_log import EVENTS_FILE
+
+DATA_PREFIX = "data/"
+"""Starts the names of the inputs that are the dataset's manifest and blocks."""
+MANIFEST_INPUT = "manifest.json"
+"""The input with the dataset's manifest; its schema has the names that the model file gets."""
+FINGERPRINT_INPUT = "fingerprint"
+WEIGHTS_INPUT = "weights.f32"
+"""The input with the initial weights of a warm start."""
+
+
+def _connect(
+    recipe: Recipe, join: str | None
+) -> contextlib.AbstractAsyncContextManager[StoredRuns]:
+    return connect_stored_runs(recipe.cluster, join, read_secret(peer_config(recipe), join))
+
+
+async def require_storage(recipe: Recipe, join: str | None) -> None:
+    """Raise `UserError` unless the cluster at ``join``, or at its ZooKeeper, has storage."""
+    async with _connect(recipe, join) as runs:
+        if not await runs.hosts():
+            raise UserError(
+                f"--detach: no shard of cluster {recipe.cluster.name} has cluster.storage: set it "
+                "on the shards, or train without --detach"
+            )
+
+
+async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
+    """Hand a run to the cluster, which starts a driver for it."""
+    async with _connect(plan.task.recipe, join) as runs:
+        await _submit(runs, plan, None)
+    command = ["paramserver", "attach", plan.run, *join_options(plan.task.recipe.cluster, join)]
+    echo(f"the cluster has run {plan.run}; follow it with `{shlex.join(command)}`")
+
+
+@contextlib.asynccontextmanager
+async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]:
+    """Let a cluster with storage take a run over if ``peer``, which drives it, vanishes.
+
+    Raises:
+        UserError: The cluster is already training a run of this name.
+    """
+    cluster, state = plan.task.recipe.cluster, None
+    # The run does not depend on the storage, so it does not wait long for it.
+    patience = cluster.model_copy(update={"recovery_timeout": cluster.timeout})
+    runs = StoredRuns(peer.coordinator, peer.blob_pool, patience)
+    if plan.pause_timeout is not None and await runs.hosts():
+        try:
+            state = await _submit(runs, plan, peer.me)
+        except NotReady as error:
+            echo(f"the run will pause, not go on, if this process vanishes: {error}")
+    try:
+        yield
+    except LockLost:
+        state = None
+        raise
+    finally:
+        if state is not None:
+            try:
+                async with asyncio.timeout(2 * cluster.timeout):
+                    await runs.release(state)
+            except (ParamserverError, TimeoutError):
+                echo(f"the cluster will continue run {plan.run}: see `paramserver runs`")
+
+
+async def _submit(
+    runs: StoredRuns, plan: Plan[RecipeTask], driver: tuple[str, int] | None
+) -> RunState:
+    recipe, dataset = plan.task.recipe, plan.task.dataset
+    manifest = dataset.manifest.model_copy(update={"data_schema": dataset.schema})
+    files: dict[str, Callable[[], bytes] | Path] = {
+        RECIPE_FILE: partial(recipe_file, recipe, plan.run),
+        MANIFEST_INPUT: manifest.to_bytes,
+        FINGERPRINT_INPUT: dataset.fingerprint().encode,
+        **{DATA_PREFIX + name: partial(dataset.store.read, name) for name in plan.task.blobs()},
+    }
+    if plan.weights is not None:
+        files[WEIGHTS_INPUT] = plan.weights.tobytes
+    if plan.resume is not None:
+        checkpoint = plan.resume.checkpoint
+        folder = f"{CHECKPOINTS_DIR}/{plan.run}-{checkpoint.spec.attempt}-{checkpoint.step:09d}"
+        paths = (path for path in checkpoint.directory.iterdir() if path.name[0] != ".")
+        files |= {f"{folder}/{path.name}": path for path in paths if path.is_file()}
+        if (home := owning_directory(checkpoint)) is not None and (home / EVENTS_FILE).is_file():
+            files[EVENTS_FILE] = home / EVENTS_FILE
+    with Progress("copying to the cluster", len(files), "files") as progress:
+        return await runs.submit(
+            plan.run, recipe.dump(), files, driver, lambda: progress.advance(1)
+        )

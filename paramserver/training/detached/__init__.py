@@ -1,0 +1,1 @@
+"""Runs that outlive their submitter: they are kept in ``cluster.storage``, and driven by shards."""

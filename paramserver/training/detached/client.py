@@ -1,0 +1,248 @@
+"""Submits, lists, stops and downloads stored runs through any shard that has the storage."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from paramserver.base.files import open_atomic
+from paramserver.base.identity import new_identity
+from paramserver.base.timing import MAX_RETRY_DELAY, MIN_RETRY_DELAY
+from paramserver.base.waiting import gather_or_cancel
+from paramserver.config.sections import ClusterConfig
+from paramserver.coordination.connecting import connect_observer
+from paramserver.coordination.coordinator import Coordinator
+from paramserver.errors import (
+    AuthenticationFailed,
+    BlobUnavailable,
+    NotReady,
+    RequestFailed,
+    Unavailable,
+    Unsupported,
+    UserError,
+    VersionMismatch,
+)
+from paramserver.training.detached.stored import (
+    PART_BYTES,
+    Index,
+    RunState,
+    Submission,
+    parse,
+    part_of,
+    verify,
+)
+from paramserver.transport.pool import ConnectionPool
+from paramserver.transport.tcp.network import TcpNetwork
+from paramserver.wire.handshake import Identity
+from paramserver.wire.messages.detached import (
+    MAX_PART_BYTES,
+    Part,
+    PutInput,
+    ReadPart,
+    ReadStates,
+    ReleaseRun,
+    StopStoredRun,
+    StoredStates,
+    SubmitRun,
+)
+from paramserver.wire.registry import RequestMessage
+
+MAX_TRANSFERS = 4
+MAX_STALE_READS = 10
+"""Tries to read a run whose driver keeps replacing its parts."""
+
+
+@contextlib.asynccontextmanager
+async def connect_stored_runs(
+    cluster: ClusterConfig, join: str | None, secret: bytes
+) -> AsyncIterator[StoredRuns]:
+    """Connect to the cluster at ``join``, or at its ZooKeeper, without becoming a member.
+
+    Raises:
+        NotReady: The cluster does not exist, is unreachable, or rejects the credentials.
+    """
+    network = TcpNetwork(Identity(cluster.name, *new_identity(None), "client"), secret, cluster.tls)
+    async with connect_observer(cluster, join, network) as coordinator:
+        pool = ConnectionPool(network)
+        try:
+            yield StoredRuns(coordinator, pool, cluster)
+        finally:
+            await pool.close()
+
+
+class StoredRuns:
+    """A client of the runs in a cluster's storage. It needs no access to the storage itself.
+
+    All methods raise `NotReady` if no shard with storage replies for ``cluster.recovery_timeout``.
+
+    Args:
+        coordinator: Lists the cluster's members.
+        pool: Connections to them.
+        cluster: Supplies the timeouts.
+    """
+
+    def __init__(
+        self, coordinator: Coordinator, pool: ConnectionPool, cluster: ClusterConfig
+    ) -> None:
+        self.coordinator, self._pool, self._cluster = coordinator, pool, cluster
+        self._address: str | None = None
+        self._failed: set[str] = set()
+
+    async def hosts(self) -> list[str]:
+        """Return the addresses of the shards with storage; empty if the cluster has none."""
+        return [
+            member.address for member in await self.coordinator.members.read() if member.storage
+        ]
+
+    async def submit(
+        self,
+        run: str,
+        recipe: dict[str, Any],
+        files: Mapping[str, Callable[[], bytes] | Path],
+        driver: tuple[str, int] | None = None,
+        on_file: Callable[[], None] = lambda: None,
+    ) -> RunState:
+        """Upload a run's inputs, and hand the run to the cluster.
+
+        Args:
+            run: The run's name.
+            recipe: What to train.
+            files: By name, each input's path, or a blocking function that returns its content.
+            driver: The peer that drives the run until it is gone; None to start a driver now.
+            on_file: Called after each file.
+
+        Raises:
+            UserError: Another run of this name has not ended.
+        """
+        pending, uploaded = iter(files.items()), dict.fromkeys(files, tuple[Part, ...]())
+        blocking = partial(asyncio.get_running_loop().run_in_executor, None)
+
+        async def upload() -> None:
+            for name, source in pending:
+                opened = (
+                    source.open("rb")
+                    if isinstance(source, Path)
+                    else io.BytesIO(await blocking(source))
+                )
+                with opened as file:
+                    while content := await blocking(file.read, PART_BYTES):
+                        uploaded[name] += (await self._put(run, content),)
+                on_file()
+
+        await gather_or_cancel(upload() for _ in range(MAX_TRANSFERS))
+        document = Submission(recipe=recipe, files=uploaded).model_dump_json().encode()
+        if len(document) > MAX_PART_BYTES:
+            raise UserError(f"run {run} has too much data to hand to the cluster")
+        (state,) = await self._request(SubmitRun(run, await self._put(run, document), driver))
+        return state
+
+    async def _put(self, run: str, content: bytes) -> Part:
+        part = part_of(content, 0)
+        await self._request(PutInput(run, part), [content])
+        return part
+
+    async def release(self, state: RunState) -> None:
+        """Make the cluster forget a run that was submitted with a driver, unless it took over."""
+        await self._request(ReleaseRun(state.run, state.term))
+
+    async def states(self) -> list[RunState]:
+        """Return the states of the open and of the most recent runs, the oldest first."""
+        return await self._request(ReadStates(None))
+
+    async def state(self, run: str) -> RunState | None:
+        """Return a run's state; None if the storage has no such run."""
+        return next(iter(await self._request(ReadStates(run))), None)
+
+    async def stop(self, run: str) -> None:
+        """Request a graceful stop; it holds for later drivers too."""
+        await self._request(StopStoredRun(run))
+
+    async def read_part(self, run: str, part: Part) -> bytearray:
+        """Return a verified part; raise `BlobUnavailable` if the run's driver has replaced it."""
+        content = bytearray(part.size)
+        await self._request(ReadPart(run, part), into=[memoryview(content)])
+        verify(part, content, run)
+        return content
+
+    async def read(
+        self, run: str, visit: Callable[[Mapping[str, Sequence[Part]]], Awaitable[None]]
+    ) -> RunState:
+        """Pass a run's files to ``visit``, again if they change meanwhile; return their state.
+
+        Raises:
+            UserError: The storage has no such run.
+            BlobUnavailable: A part is damaged.
+        """
+        stale_reads = 0
+        while True:
+            if (state := await self.state(run)) is None:
+                raise UserError(
+                    f"the cluster has no detached run {run}: `paramserver runs` lists them"
+                )
+            try:
+                content = await self.read_part(run, state.index) if state.index else b"{}"
+                await visit(parse(Index, content, f"the index of run {run}").files)
+                return state
+            except BlobUnavailable:
+                if (stale_reads := stale_reads + 1) >= MAX_STALE_READS:
+                    raise
+
+    async def download(self, run: str, directory: Path) -> RunState:
+        """Copy a run's files into a directory, and return their state; raises like `read`."""
+        done: dict[str, Sequence[Part]] = {}
+
+        async def copy(files: Mapping[str, Sequence[Part]]) -> None:
+            for name in done.keys() - files.keys():  # of a checkpoint that has been replaced
+                (directory / name).unlink()
+                del done[name]
+                with contextlib.suppress(OSError):
+                    (directory / name).parent.rmdir()
+            # The checkpoint last: logs are replaced within seconds.
+            for name, parts in sorted(files.items(), key=lambda item: "/" in item[0]):
+                if done.get(name) != parts:
+                    (directory / name).parent.mkdir(parents=True, exist_ok=True)
+                    with open_atomic(directory / name) as file:
+                        for part in parts:
+                            file.write(await self.read_part(run, part))
+                    done[name] = parts
+
+        return await self.read(run, copy)
+
+    async def _request(
+        self,
+        message: RequestMessage[StoredStates],
+        body: Sequence[bytes] = (),
+        into: Sequence[memoryview] | None = None,
+    ) -> list[RunState]:
+        """Send a request to the shard that replied last, and then to the others in turn."""
+        now, cluster = asyncio.get_running_loop().time, self._cluster
+        deadline, delay = now() + cluster.recovery_timeout, MIN_RETRY_DELAY
+        while True:
+            try:
+                address = self._address = self._address or await self._next_host()
+                reply = await self._pool.request(
+                    address, message, body, timeout=cluster.timeout, into=into
+                )
+            except (RequestFailed, NotReady, Unsupported, Unavailable) as error:
+                if now() > deadline or isinstance(error, AuthenticationFailed | VersionMismatch):
+                    raise NotReady(f"cannot reach the cluster's storage: {error}") from error
+                self._failed.update(filter(None, [self._address]))
+                self._address = None
+                await asyncio.sleep(delay)
+                delay = min(2 * delay, MAX_RETRY_DELAY)
+            else:
+                return [parse(RunState, text, "a run's state") for text in reply.states]
+
+    async def _next_host(self) -> str:
+        if not (hosts := await self.hosts()):
+            raise NotReady("no shard has cluster.storage")
+        if self._failed.issuperset(hosts):
+            self._failed.clear()
+        # At random, because the shard that accepts a run is likely to drive it.
+        return random.choice([address for address in hosts if address not in self._failed])

@@ -1,0 +1,221 @@
+"""A shard's part in stored runs: it serves them to clients, and drives those that have no driver."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Coroutine
+
+from paramserver.base.timing import POLL_INTERVAL
+from paramserver.base.waiting import Notifier
+from paramserver.durability.calls import StorageCalls
+from paramserver.errors import LockLost, NotReady, ParamserverError
+from paramserver.peer.peer import Peer
+from paramserver.storage.directory import Directory
+from paramserver.training.detached.stored import (
+    Claim,
+    RunState,
+    StoredRun,
+    open_runs,
+    recent_states,
+    verify,
+)
+from paramserver.training.driver.ownership import is_member, read_submitted
+from paramserver.transport.requests import Request, Response, collect_handlers, handles
+from paramserver.wire.messages.detached import (
+    PutInput,
+    ReadPart,
+    ReadStates,
+    ReleaseRun,
+    StopStoredRun,
+    StoredStates,
+    SubmitRun,
+)
+
+log = logging.getLogger(__name__)
+
+
+MAX_DRIVERS = 8
+"""Drivers on one shard; further runs wait for one to end."""
+MAX_FAILURES = 5
+"""Drivers that may crash or give up in a row, without a new checkpoint, before their run fails."""
+SCAN_INTERVAL = 30.0
+"""Seconds between looks at the storage while the cluster's members stay the same."""
+
+StartDriver = Callable[[RunState], Coroutine[None, None, str | None]]
+"""Runs the driver of a term until it exits or is cancelled; returns why it crashed, if it did."""
+
+
+class DriverHost:
+    """Serves the runs in a cluster's storage, and starts their drivers.
+
+    Every shard with storage has one. They race for the next term of a run whose owner has left the
+    cluster, and the storage picks the winner; see `paramserver.training.detached.stored`.
+
+    Args:
+        peer: The shard's running peer.
+        storage: Its ``cluster.storage``.
+        start: Runs a driver.
+    """
+
+    def __init__(self, peer: Peer, storage: Directory, start: StartDriver) -> None:
+        self._peer, self._storage, self._start = peer, storage, start
+        self._calls = StorageCalls(storage, peer.config.cluster.recovery_timeout)
+        self._group = asyncio.TaskGroup()
+        self._drivers: dict[str, asyncio.Task[None]] = {}
+        self._exits: dict[str, str | None] = {}  # by run: how this shard's last driver ended
+        self._ownerless: dict[tuple[str, int], float] = {}  # by run and term: since when
+        self._errors: set[str] = set()
+        self._changes, self._dirty = Notifier(), True
+        peer.requests.add(collect_handlers(self))
+
+    def _wake(self) -> None:
+        self._dirty = True
+        self._changes.notify()
+
+    async def run(self) -> None:
+        """Start drivers whenever runs need one, until cancelled; that ends the drivers too."""
+        unsubscribe = self._peer.coordinator.changes.subscribe(self._wake)
+        try:
+            async with self._group:
+                while True:
+                    soon = self._ownerless or self._errors
+                    await self._changes.until(
+                        lambda: self._dirty, POLL_INTERVAL if soon else SCAN_INTERVAL
+                    )
+                    self._dirty = False
+                    await self._scan()
+        finally:
+            unsubscribe()
+            self._calls.close()
+
+    async def _scan(self) -> None:
+        before, self._ownerless = self._ownerless, {}
+        errors: set[str] = set()
+        try:
+            names = await self._calls.run(open_runs, self._storage)
+            self._exits = {name: self._exits[name] for name in names if name in self._exits}
+        except ParamserverError as error:
+            names, errors = [], {str(error)}
+        for name in names:
+            try:
+                await self._check(StoredRun(self._storage, name), before)
+            except LockLost:
+                self._dirty = True
+            except ParamserverError as error:
+                errors.add(str(error))
+        for text in sorted(errors - self._errors):
+            log.warning("cannot check the detached runs, retrying: %s", text)
+        self._errors = errors
+
+    async def _check(self, run: StoredRun, ownerless: dict[tuple[str, int], float]) -> None:
+        """Close a run that has ended, or take it over if it has no driver."""
+        peer, call = self._peer, self._calls.run
+        if run.name in self._drivers:
+            return None
+        state = await call(run.state)
+        term, claim = await call(run.latest_term)  # second, so that a takeover is never missed
+        if state is None or (state.ended and state.term == term):
+            self._exits.pop(run.name, None)
+            records = peer.coordinator.records
+            document, spec = await read_submitted(records, run.name)
+            if spec is not None and 0 < spec.term <= term:  # its driver did not live to withdraw it
+                await records.replace_config(run.name, None, document)
+            return await call(run.close)
+        coordinator, now = peer.coordinator, asyncio.get_running_loop().time()
+        mine = claim.owner == peer.me
+        if not mine and is_member(coordinator, claim.owner):
+            return None
+        since = self._ownerless[run.name, term] = ownerless.get((run.name, term), now)
+        # An owner whose session has expired may be about to register again.
+        cluster = peer.config.cluster
+        grace = cluster.timeout if claim.attached else cluster.session_timeout
+        if not mine and claim.owner is not None and now - since < grace:
+            return None
+        own = coordinator.members.own_info
+        able = coordinator.state == "connected" and coordinator.quiesced and own and not own.leaving
+        if able and len(self._drivers) < MAX_DRIVERS:
+            await self._take_over(run, term + 1)
+        return None
+
+    async def _take_over(self, run: StoredRun, term: int) -> None:
+        me, call = self._peer.me, self._calls.run
+        state = await call(run.claim, term, Claim(owner=me))
+        if state is not None and not state.ended:
+            state = state.updated(host=me.name, attached=False, waits_for="its driver to start")
+            if run.name in self._exits:
+                error = self._exits.pop(run.name) or state.error
+                state = state.updated(failures=state.failures + 1, error=error)
+            if state.failures >= MAX_FAILURES:
+                error = f"{MAX_FAILURES} drivers failed in a row; the last: {state.error}"
+                log.warning("run %s failed: %s", run.name, error)
+                state = state.updated(status="failed", exit_code=1, error=error, waits_for=None)
+        if state is not None:
+            await call(run.write_state, state)
+        if state is None or state.ended:
+            self._wake()
+            return
+        log.info("driving run %s in term %d", run.name, term)
+        self._drivers[run.name] = self._group.create_task(self._drive(state))
+
+    async def _drive(self, state: RunState) -> None:
+        crash = await self._start(state)
+        self._exits[state.run] = crash
+        if crash is not None:
+            log.warning("the driver of run %s failed: %s", state.run, crash)
+        del self._drivers[state.run]
+        self._wake()
+
+    def _stored(self, run: str) -> StoredRun:
+        return StoredRun(self._storage, run)
+
+    @handles(PutInput)
+    async def _put_input(self, request: Request[PutInput]) -> Response:
+        run, part = self._stored(request.message.run), request.message.part._replace(term=0)
+        content = bytes(request.body)
+        await self._calls.run(verify, part, content, run.name)
+        await self._calls.run(run.write_part, part, content)
+        return _states()
+
+    @handles(SubmitRun)
+    async def _submit(self, request: Request[SubmitRun]) -> Response:
+        message = request.message
+        submit = self._stored(message.run).submit
+        try:
+            state = await self._calls.run(submit, message.submission, message.driver, time.time())
+        except LockLost as error:  # probably to an earlier copy of this request
+            raise NotReady(str(error)) from None
+        self._wake()
+        return _states(state)
+
+    @handles(ReadStates)
+    async def _read_states(self, request: Request[ReadStates]) -> Response:
+        if request.message.run is None:
+            return _states(*await self._calls.run(recent_states, self._storage))
+        return _states(await self._calls.run(self._stored(request.message.run).state))
+
+    @handles(ReadPart)
+    async def _read_part(self, request: Request[ReadPart]) -> Response:
+        run = self._stored(request.message.run)
+        return Response(
+            StoredStates(), [await self._calls.run(run.read_part, request.message.part)]
+        )
+
+    @handles(StopStoredRun)
+    async def _stop(self, request: Request[StopStoredRun]) -> Response:
+        run = self._stored(request.message.run)
+        if (state := await self._calls.run(run.state)) is not None and not state.ended:
+            await self._calls.run(run.request_stop)
+        return _states(state)
+
+    @handles(ReleaseRun)
+    async def _release(self, request: Request[ReleaseRun]) -> Response:
+        with contextlib.suppress(LockLost):
+            await self._calls.run(self._stored(request.message.run).release, request.message.term)
+        return _states()
+
+
+def _states(*states: RunState | None) -> Response:
+    return Response(StoredStates([one.model_dump_json() for one in states if one is not None]))

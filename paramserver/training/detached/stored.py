@@ -1,0 +1,286 @@
+"""A run in ``cluster.storage``, and the terms that fence its drivers.
+
+    detached/open/RUN/0               exists until the run has ended
+    detached/terms/RUN/TERM           the peer that claimed this term; created once, never deleted
+    detached/states/RUN/TERM          the `RunState`, as the driver of this term last wrote it
+    detached/inputs/RUN/HASH          the parts of the `Submission` and of its files
+    detached/outputs/RUN/TERM-HASH    the parts of the run's directory, and of their index
+    detached/stop/RUN                 exists once a stop was requested
+
+Each driver writes only keys of its own term, and the state of the highest term is the run's. So what
+a replaced driver writes has no effect, however long it was frozen. A driver deletes parts only after
+it has written a state without them and then seen no later term. A successor claims its term before it
+reads the state, so it never inherits a deleted part. No clock is involved.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Any, Literal, TypeVar
+
+from pydantic import AfterValidator, BaseModel, Field, ValidationError
+
+from paramserver.base.files import content_hash
+from paramserver.checkpoint.files import CHECKPOINTS_DIR
+from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, UserError
+from paramserver.spec.table import FrozenModel
+from paramserver.storage.directory import Directory
+from paramserver.wire.messages.detached import MAX_LISTED_RUNS, Part, RunName, Term
+
+M = TypeVar("M", bound=BaseModel)
+
+ROOT = "detached"
+PART_BYTES = 4 << 20
+MAX_STATE_BYTES = 1 << 16
+MAX_ERROR_CHARS = 500
+
+_LEVEL = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,200}"
+FileName = Annotated[str, Field(pattern=rf"^(data/|{CHECKPOINTS_DIR}/{_LEVEL}/)?{_LEVEL}$")]
+"""A relative path that cannot leave its directory."""
+Text = Annotated[str, AfterValidator(lambda text: text[:MAX_ERROR_CHARS])]
+
+
+class Index(FrozenModel):
+    """The parts of each file of a directory."""
+
+    files: dict[FileName, tuple[Part, ...]] = Field(default_factory=dict)
+
+
+class Submission(Index):
+    """What a driver needs to start a run: its input ``files``, and the ``recipe`` of its task."""
+
+    recipe: dict[str, Any]
+
+
+class Claim(FrozenModel):
+    """A term's owner: the shard whose child drives the run, or the submitter if ``attached``."""
+
+    owner: tuple[str, int] | None
+    attached: bool = False
+
+
+class RunState(FrozenModel):
+    """What the storage knows about a run.
+
+    Attributes:
+        format: The version of the layout.
+        run: The run's name.
+        term: The term of the driver that wrote this state.
+        submitted: When the run was submitted, in Unix seconds.
+        submission: The part that holds its `Submission`.
+        index: The part that holds the `Index` of its directory, once that has files.
+        host: The peer that drives it.
+        attached: True while that is its submitter, which stores no files.
+        status: "running" until the run has ended, and then the status of its result.
+        waits_for: What it waits for, if it is not training.
+        error: Why it failed, or why its last driver gave up.
+        exit_code: The exit code that ``paramserver train`` would have had.
+        epochs: Completed epochs.
+        steps: Completed steps.
+        loss: The training loss.
+        checkpoint: The name of the stored checkpoint.
+        failures: Drivers that crashed or gave up since that checkpoint.
+    """
+
+    format: Literal["paramserver-detached/1"] = "paramserver-detached/1"
+    run: RunName
+    term: Term
+    submitted: float
+    submission: Part
+    index: Part | None = None
+    host: Text | None = None
+    attached: bool = False
+    status: Literal["running", "done", "stopped", "failed"] = "running"
+    waits_for: Text | None = None
+    error: Text | None = None
+    exit_code: int = 0
+    epochs: int = 0
+    steps: int = 0
+    loss: float | None = None
+    checkpoint: Text | None = None
+    failures: int = 0
+
+    @property
+    def ended(self) -> bool:
+        """True once no driver will continue the run."""
+        return self.status != "running"
+
+    def updated(self, **changes: object) -> RunState:
+        """Return a validated copy with some fields changed."""
+        return RunState.model_validate({**dict(self), **changes})
+
+
+def parse(model: type[M], content: bytes | bytearray | str, what: str) -> M:
+    """Validate untrusted JSON; raise `InvalidDocument`, which names it as ``what``."""
+    try:
+        return model.model_validate_json(content)
+    except ValidationError as error:
+        first = error.errors(include_url=False)[0]
+        where = ".".join(map(str, first["loc"]))
+        raise InvalidDocument(f"{what} is invalid: {where:.100}: {first['msg']:.200}") from None
+
+
+def part_of(content: bytes, term: int) -> Part:
+    """Return the part that a driver of ``term`` would store ``content`` as."""
+    return Part(term, content_hash(content), len(content))
+
+
+def verify(part: Part, content: bytes | bytearray | memoryview, run: str) -> None:
+    """Raise `BlobUnavailable` unless ``content`` is that of ``part``."""
+    if len(content) != part.size or content_hash(content) != part.digest:
+        raise BlobUnavailable(f"part {part.digest:.12} of run {run} is missing or damaged")
+
+
+def open_runs(storage: Directory) -> list[str]:
+    """Return the names of the runs that have not ended, or whose inputs are still there."""
+    return [key.split("/")[2] for key in storage.list(f"{ROOT}/open") if key.endswith("/0")]
+
+
+def recent_states(storage: Directory) -> list[RunState]:
+    """Return the states of the open and of the most recent runs, the oldest first."""
+    states: list[RunState] = []
+    for name in dict.fromkeys(key.split("/")[2] for key in storage.list(f"{ROOT}/states")):
+        try:
+            states += filter(None, [StoredRun(storage, name).state()])
+        except InvalidDocument:
+            continue  # the shards log it
+    states.sort(key=lambda state: (not state.ended, state.submitted))
+    return sorted(states[-MAX_LISTED_RUNS:], key=lambda state: state.submitted)
+
+
+class StoredRun:
+    """One run's files in a cluster's storage. All methods block, and may raise `StorageFailed`."""
+
+    def __init__(self, storage: Directory, name: str) -> None:
+        self._storage, self.name = storage, name
+
+    def _key(self, folder: str, leaf: object = None) -> str:
+        return f"{ROOT}/{folder}/{self.name}" + (f"/{leaf}" if leaf is not None else "")
+
+    def _terms_in(self, folder: str) -> list[int]:
+        leaves = (key.rpartition("/")[2] for key in self._storage.list(self._key(folder)))
+        return sorted(int(leaf) for leaf in leaves if leaf.isascii() and leaf.isdigit())
+
+    def _read(self, model: type[M], folder: str, term: int) -> M | None:
+        content = self._storage.read(key := self._key(folder, term), MAX_STATE_BYTES)
+        return parse(model, content, key) if content is not None else None
+
+    def latest_term(self) -> tuple[int, Claim]:
+        """Return the highest term and its claim; 0 if there is none."""
+        term = max(self._terms_in("terms"), default=0)
+        return term, self._read(Claim, "terms", term) or Claim(owner=None)
+
+    def state(self) -> RunState | None:
+        """Return the run's state; None if there is no such run."""
+        return self._read(RunState, "states", max(self._terms_in("states"), default=0))
+
+    def write_state(self, state: RunState) -> None:
+        """Write the state of a term.
+
+        Raises:
+            LockLost: A later term has begun, so the write may have no effect.
+        """
+        self._storage.write(self._key("states", state.term), state.model_dump_json().encode())
+        self.check_term(state.term)
+
+    def check_term(self, term: int) -> None:
+        """Raise `LockLost` if a later term than ``term`` has begun."""
+        if max(self._terms_in("terms"), default=0) != term:
+            raise LockLost(f"another driver has taken over run {self.name}")
+
+    def claim(self, term: int, claim: Claim) -> RunState | None:
+        """Begin ``term``, and return the state to continue from; None if there is none.
+
+        Raises:
+            LockLost: Another peer was faster.
+        """
+        if not self._storage.create(self._key("terms", term), claim.model_dump_json().encode()):
+            raise LockLost(f"another peer has taken over run {self.name}")
+        state = self.state()
+        return state.updated(term=term) if state is not None else None
+
+    def submit(self, submission: Part, driver: tuple[str, int] | None, now: float) -> RunState:
+        """Open the run, in place of an earlier one of this name that has ended.
+
+        Raises:
+            UserError: Another run of this name has not ended.
+        """
+        (term, _), state = self.latest_term(), self.state()
+        if state is not None and not state.ended:
+            if state.submission != submission:
+                raise UserError(
+                    f"the cluster is already training a run {self.name}: `paramserver attach` "
+                    "follows it, and `paramserver stop` ends it"
+                )
+        else:
+            self.claim(term + 1, Claim(owner=driver, attached=driver is not None))
+            self._storage.delete([self._key("stop")])
+            state = RunState(
+                run=self.name,
+                term=term + 1,
+                submitted=now,
+                submission=submission,
+                host=driver[0] if driver is not None else None,
+                attached=driver is not None,
+                waits_for="a driver" if driver is None else None,
+            )
+            self.write_state(state)
+        self._storage.write(self._key("open", 0), b"")
+        return state
+
+    def request_stop(self) -> None:
+        """Ask the current and all later drivers to stop."""
+        self._storage.write(self._key("stop"), b"")
+
+    def stop_requested(self) -> bool:
+        """Return True after `request_stop`."""
+        return self._storage.read(self._key("stop"), 1) is not None
+
+    def close(self) -> None:
+        """Delete the inputs of a run that has ended, so that no shard looks at it again."""
+        inputs = self._storage.list(self._key("inputs"))
+        self._storage.delete([*inputs, self._key("stop"), self._key("open", 0)])
+
+    def release(self, term: int) -> None:
+        """Delete all but the terms of a run, unless a later term than ``term`` has begun."""
+        if (state := self.claim(term + 1, Claim(owner=None))) is not None:
+            self.write_state(state.updated(status="stopped"))
+            self.close()
+            keys = (self._storage.list(self._key(folder)) for folder in ("outputs", "states"))
+            self._storage.delete([key for listed in keys for key in listed])
+
+    def _part_key(self, part: Part) -> str:
+        if not part.term:
+            return self._key("inputs", part.digest)
+        return self._key("outputs", f"{part.term}-{part.digest}")
+
+    def write_part(self, part: Part, content: bytes) -> None:
+        """Store the content of a part."""
+        self._storage.write(self._part_key(part), content)
+
+    def read_part(self, part: Part) -> bytes:
+        """Return the verified content of a part; raise `BlobUnavailable` if there is none."""
+        content = self._storage.read(self._part_key(part), part.size) or b""
+        verify(part, content, self.name)
+        return content
+
+    def read_index(self, state: RunState) -> dict[str, tuple[Part, ...]]:
+        """Return the parts of each file that a state refers to."""
+        content = self.read_part(state.index) if state.index is not None else b"{}"
+        return parse(Index, content, f"the index of run {self.name}").files
+
+    def delete_unused(self, term: int, used: Iterable[Part]) -> None:
+        """Delete the outputs of ``term`` and of earlier terms, except ``used``.
+
+        Call it only after `write_state` has succeeded for a state that needs no others.
+        """
+        kept = set(map(self._part_key, used))
+        self._storage.delete(
+            [
+                key
+                for key in self._storage.list(self._key("outputs"))
+                if key not in kept
+                and (writer := key.rpartition("/")[2].partition("-")[0]).isdecimal()
+                and int(writer) <= term
+            ]
+        )

@@ -1,0 +1,255 @@
+"""The driver's side of a stored run: it works in a local directory, and copies that to the storage."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO, TypeVar
+
+from paramserver.base.clock import PauseAwareClock
+from paramserver.base.files import open_atomic
+from paramserver.base.waiting import cancel_and_wait
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints
+from paramserver.errors import LockLost, NotReady, ParamserverError, StorageFailed, TryAgain
+from paramserver.peer.peer import Peer
+from paramserver.training.detached.stored import (
+    PART_BYTES,
+    Index,
+    RunState,
+    StoredRun,
+    part_of,
+)
+from paramserver.training.driver.best_model import BEST_FILE
+from paramserver.training.driver.ownership import withdraw
+from paramserver.training.events.event_log import EVENTS_FILE
+from paramserver.training.result import RESULT_FILE, Result
+from paramserver.wire.messages.detached import Part
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+SYNC_INTERVAL = 1.0
+STALL_TIMEOUT = 300.0
+"""Seconds without a transferred part after which a driver gives the storage up."""
+LOG_FILE = "driver-{}.log"
+"""The output of the driver of a term."""
+RUNNING_FILES = (LOG_FILE.format("*"), "*.toml", EVENTS_FILE, BEST_FILE)
+FINAL_FILES = (MODEL_FILE, RESULT_FILE)
+RETRIED_EXIT_CODES = (NotReady.exit_code, TryAgain.exit_code)
+
+
+class RunWriter:
+    """Copies a run's directory from and to the storage during one term. Its methods block.
+
+    Attributes:
+        stored: The run in the storage.
+        state: The state that was written last.
+        directory: The run's local directory.
+        transferred: Grows with each part that is read or written.
+    """
+
+    def __init__(self, stored: StoredRun, state: RunState, directory: Path) -> None:
+        self.stored, self.state, self.directory = stored, state, directory
+        self.transferred = 0
+        self._files: Mapping[str, tuple[Part, ...]] = {}
+        self._parts: dict[str, Part] = {}  # by digest: those that are known to be stored
+        self._seen: dict[str, tuple[tuple[int, ...], tuple[Part, ...]]] = {}
+
+    def read(self, part: Part) -> bytes:
+        """Return the content of a part."""
+        content = self.stored.read_part(part)
+        self.transferred += 1
+        return content
+
+    def download(self, files: Mapping[str, Iterable[Part]]) -> None:
+        """Write files to the directory."""
+        for name, parts in files.items():
+            (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
+            with open_atomic(self.directory / name) as file:
+                file.writelines(map(self.read, parts))
+
+    def restore(self) -> None:
+        """Download what the earlier drivers have stored."""
+        self._files = self.stored.read_index(self.state)
+        self._parts = {part.digest: part for parts in self._files.values() for part in parts}
+        self.download(self._files)
+
+    def sync(self, changes: Mapping[str, object], *, final: bool = False) -> None:
+        """Store the files that have changed and the newest checkpoint, then the state's ``changes``.
+
+        Raises:
+            LockLost: Another driver has taken over.
+            StorageFailed: The storage is full or unreachable; it still has the previous state.
+        """
+        self.stored.check_term(self.state.term)
+        patterns = (*RUNNING_FILES, *(FINAL_FILES if final else ()))
+        with contextlib.ExitStack() as stack:
+            checkpoint, opened = self._open_checkpoint(stack)
+            for path in sorted(path for one in patterns for path in self.directory.glob(one)):
+                with contextlib.suppress(FileNotFoundError):
+                    opened[path.name] = stack.enter_context(path.open("rb"))
+            files = {name: self._upload(name, file) for name, file in opened.items()}
+        state = self.state.updated(**changes)
+        if checkpoint != state.checkpoint:
+            state = state.updated(checkpoint=checkpoint, failures=0)
+        if files != self._files:
+            state = state.updated(index=self._write(Index(files=files).model_dump_json().encode()))
+        if state == self.state:
+            return
+        self.stored.write_state(state)
+        self.state, self._files = state, files
+        used = [*filter(None, [state.index]), *(part for one in files.values() for part in one)]
+        self._parts = {part.digest: part for part in used}
+        self._seen = {name: self._seen[name] for name in files}
+        with contextlib.suppress(StorageFailed):  # a policy may allow writing, but not deleting
+            self.stored.delete_unused(state.term, used)
+
+    def _open_checkpoint(
+        self, stack: contextlib.ExitStack
+    ) -> tuple[str | None, dict[str, BinaryIO]]:
+        """Open the files of the newest checkpoint, which then outlive its rotation."""
+        parent = self.directory / CHECKPOINTS_DIR
+        while newest := list_checkpoints(parent)[:1]:
+            with contextlib.suppress(FileNotFoundError):
+                files: dict[str, BinaryIO] = {
+                    str(path.relative_to(self.directory)): stack.enter_context(path.open("rb"))
+                    for path in sorted(newest[0].iterdir())
+                }
+                if newest == list_checkpoints(parent)[:1]:  # so it was not being deleted
+                    return newest[0].name, files
+        return None, {}
+
+    def _upload(self, name: str, file: BinaryIO) -> tuple[Part, ...]:
+        status = os.fstat(file.fileno())
+        identity = status.st_ino, status.st_size, status.st_mtime_ns
+        if name not in self._seen or self._seen[name][0] != identity:
+            pieces = iter(partial(file.read, PART_BYTES), b"")
+            self._seen[name] = identity, tuple(map(self._write, pieces))
+        return self._seen[name][1]
+
+    def _write(self, content: bytes) -> Part:
+        part = part_of(content, self.state.term)
+        if part.digest not in self._parts:
+            self.stored.write_part(part, content)
+            self._parts[part.digest] = part
+        self.transferred += 1
+        return self._parts[part.digest]
+
+
+class StoredDriver:
+    """Keeps the storage up to date while a run trains, and ends the run's term.
+
+    Args:
+        peer: The driver's running peer.
+        writer: The run in the storage.
+        result: The run's result, which training updates.
+        stop: Stops training gracefully, given the reason; returns False to be called again later.
+        waits_for: Describes what the run waits for.
+    """
+
+    def __init__(
+        self,
+        peer: Peer,
+        writer: RunWriter,
+        result: Result,
+        stop: Callable[[str], bool],
+        waits_for: Callable[[], str | None],
+    ) -> None:
+        self._peer, self._writer, self._result = peer, writer, result
+        self._stop, self._waits_for = stop, waits_for
+        self._stopping = False
+
+    async def run(self, train: Callable[[], Awaitable[object]]) -> None:
+        """Restore the directory, ``train`` in it, store the outcome, and withdraw the run.
+
+        A transient failure, or a stop by a shard that shuts down, leaves the run to the next driver.
+
+        Raises:
+            LockLost: Another driver has taken over.
+            ParamserverError: The storage failed.
+        """
+        writer, result = self._writer, self._result
+        await self._call(writer.restore)
+        training = asyncio.ensure_future(train())
+        try:
+            await self._sync_until(training)
+        finally:
+            await cancel_and_wait(training)
+        code = result.exit_code if result.status == "failed" else 0
+        if training.cancelled():
+            result.status, code = "stopped", 0
+        elif isinstance(error := training.exception(), ParamserverError):
+            if isinstance(error, LockLost):
+                raise error
+            result.status, result.error, code = "failed", str(error), error.exit_code
+        elif error is not None:
+            raise error
+        transient = code in RETRIED_EXIT_CODES or result.status == "stopped"
+        if transient and not await self._call(writer.stored.stop_requested):
+            reason = result.error or result.stopped_because
+            log.warning("leaving the run to the next driver: %s", reason)
+            await self._store({"error": reason, "waits_for": "a driver"}, final=False)
+        else:
+            result.write(writer.directory)
+            outcome = {"status": result.status, "error": result.error, "exit_code": code}
+            await self._store({**outcome, "waits_for": None}, final=True)
+        await withdraw(self._peer, result.run)  # only now: until then, a successor could save it
+
+    async def _sync_until(self, training: asyncio.Future[object]) -> None:
+        failing = False
+        while not (await asyncio.wait({training}, timeout=SYNC_INTERVAL))[0]:
+            try:
+                if not self._stopping and await self._call(self._writer.stored.stop_requested):
+                    self._stopping = self._stop("`paramserver stop`")
+                changes = {**self._progress(), "waits_for": self._waits_for()}
+                await self._call(partial(self._writer.sync, changes))
+            except StorageFailed as error:
+                if not failing:
+                    log.warning("the run's newest files are not stored; retrying: %s", error)
+                failing = True
+            else:
+                failing = False
+
+    def _progress(self) -> dict[str, object]:
+        result = self._result
+        loss = result.loss if result.loss is not None and math.isfinite(result.loss) else None
+        return (
+            {"epochs": result.epochs, "steps": result.steps, "loss": loss} if result.steps else {}
+        )
+
+    async def _store(self, changes: Mapping[str, object], *, final: bool) -> None:
+        """Sync for the last time, and retry while the storage fails."""
+        sync = partial(self._writer.sync, {**self._progress(), **changes}, final=final)
+        for _ in range(round(STALL_TIMEOUT / SYNC_INTERVAL)):
+            with contextlib.suppress(StorageFailed):
+                return await self._call(sync)
+            await asyncio.sleep(SYNC_INTERVAL)
+        return await self._call(sync)
+
+    async def _call(self, call: Callable[[], T]) -> T:
+        """Return the result of a blocking call, for as long as it makes progress.
+
+        Raises:
+            TryAgain: It hangs. The term must end, because its write might still arrive.
+        """
+        loop = asyncio.get_running_loop()
+        future, seen = loop.run_in_executor(None, call), self._writer.transferred
+        clock = PauseAwareClock(loop.time(), 2 * SYNC_INTERVAL)
+        since = clock.read(loop.time())
+        try:
+            while not (await asyncio.wait({future}, timeout=SYNC_INTERVAL))[0]:
+                now = clock.read(loop.time())
+                if self._writer.transferred != seen:
+                    seen, since = self._writer.transferred, now
+                if now - since > STALL_TIMEOUT:
+                    raise TryAgain(f"cluster.storage did not respond for {STALL_TIMEOUT:g} s")
+            return future.result()
+        finally:
+            future.cancel()

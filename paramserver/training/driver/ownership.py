@@ -1,0 +1,116 @@
+"""Which driver owns a run, and how another one takes it over.
+
+The run's specification in the coordinator names its driver and that driver's term. It changes only
+by compare-and-set, and a driver never replaces or withdraws that of a later term.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+
+from paramserver.base.timing import MAX_RETRY_DELAY
+from paramserver.client.retry import SCHEDULER_UNAVAILABLE
+from paramserver.config.untrusted import parse_strict
+from paramserver.coordination.coordinator import Coordinator
+from paramserver.coordination.documents import Document
+from paramserver.coordination.records import Records
+from paramserver.errors import InvalidDocument, LockLost, ParamserverError, UserError
+from paramserver.peer.peer import Peer
+from paramserver.spec.run import RunSpec
+from paramserver.training.driver.best_model import read_validation
+from paramserver.wire.messages.scheduler import AwaitDirective
+
+log = logging.getLogger(__name__)
+
+DEAD_DRIVER_SESSIONS = 1.5
+"""Session timeouts for which a dead driver may still be listed as a member."""
+
+
+async def read_submitted(records: Records, run: str) -> tuple[Document | None, RunSpec | None]:
+    """Return a run's document in the coordinator, and its specification if that is valid."""
+    document = await records.config_document(run)
+    try:
+        return document, parse_strict(RunSpec, document.value) if document is not None else None
+    except InvalidDocument:
+        return document, None
+
+
+def is_member(coordinator: Coordinator, peer: tuple[str, int] | None) -> bool:
+    """Return True if exactly this incarnation of a peer is a member of the cluster."""
+    member = coordinator.members.current.get(peer[0]) if peer is not None else None
+    return member is not None and member.id == peer
+
+
+def taken_over(run: str) -> LockLost:
+    """Return the error of a driver that has been replaced."""
+    return LockLost(
+        f"another driver has taken over run {run}, because this one seemed gone: see "
+        f"`paramserver attach {run}`"
+    )
+
+
+async def wait_for_turn(peer: Peer, spec: RunSpec, previous: RunSpec | None) -> None:
+    """Return once the driver of ``spec`` may replace the specification ``previous``.
+
+    Raises:
+        LockLost: It belongs to a later term.
+        UserError: Another live driver owns the run.
+    """
+    if previous is None or previous.driver in (None, spec.driver) or previous.term < spec.term:
+        return
+    if 0 < spec.term < previous.term:
+        raise taken_over(spec.name)
+    coordinator, owner = peer.coordinator, previous.driver
+    timeout = DEAD_DRIVER_SESSIONS * peer.config.cluster.session_timeout
+    if owner and not await coordinator.changes.until(
+        lambda: not is_member(coordinator, owner), timeout
+    ):
+        raise UserError(f"run {spec.name} already has a driver ({owner[0]}): stop that one first")
+
+
+async def can_adopt(
+    peer: Peer, spec: RunSpec, previous: RunSpec, best_file: Path, needs_best: bool
+) -> bool:
+    """Return True if a driver that is about to submit ``spec`` can continue ``previous`` instead.
+
+    It cannot if something was lost with the previous driver: a solver's state, half of a restore, or
+    the best model, if ``best_file`` has an older one or the result ``needs_best``.
+    """
+    same = (previous.recipe, previous.data_fingerprint) == (spec.recipe, spec.data_fingerprint)
+    # `spec` is one attempt ahead of the checkpoint that it would resume from.
+    current = previous.attempt >= spec.attempt - 1
+    if previous.term >= spec.term or not same or not current or previous.uses_solver:
+        return False
+    await peer.maps.wait_for_newer(0, spec.timeout)
+    now = asyncio.get_running_loop().time
+    deadline = now() + spec.recovery_timeout
+    while now() < deadline and peer.view.map.has_run(spec.name, previous.attempt):
+        try:
+            directive = await peer.pool.request(
+                peer.runs.address(spec.name), AwaitDirective(spec.name, -1), timeout=spec.timeout
+            )
+        except SCHEDULER_UNAVAILABLE:  # it may have died with the previous driver
+            await peer.maps.wait_for_newer(peer.view.map.revision, MAX_RETRY_DELAY)
+            continue
+        if directive.attempt != previous.attempt or directive.initializing:
+            return False
+        saved = read_validation(best_file)
+        if directive.save_best is not None or saved == directive.state["validation"]["best"]:
+            return True
+        if saved is None and not needs_best:
+            log.warning("the best model so far is only on the machine of the previous driver")
+        return saved is None and not needs_best
+    return False
+
+
+async def withdraw(peer: Peer, run: str) -> None:
+    """Remove a run from the cluster, unless another driver than ``peer`` has taken it over."""
+    records = peer.coordinator.records
+    try:
+        document, spec = await read_submitted(records, run)
+        if spec is None or spec.driver == peer.me:
+            await records.replace_config(run, None, document)
+    except (ParamserverError, TimeoutError) as error:
+        log.warning("could not withdraw run %s: %s", run, error)

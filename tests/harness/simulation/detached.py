@@ -1,0 +1,218 @@
+"""Simulates a run whose drivers fail over, with the real storage protocol and the real driver.
+
+Each driver is a process with its own peer and directory, and dies with the shard that started it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from random import Random
+
+from paramserver.checkpoint.files import MODEL_FILE
+from paramserver.errors import LockLost, ParamserverError
+from paramserver.peer.peer import Peer
+from paramserver.spec.run import RunSpec
+from paramserver.training.detached.client import StoredRuns
+from paramserver.training.detached.host import DriverHost
+from paramserver.training.detached.stored import RunState, StoredRun, open_runs
+from paramserver.training.detached.writer import RunWriter, StoredDriver
+from paramserver.training.driver.driver import Driver
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.restarts import drive, latest_resume
+from paramserver.training.result import Result
+from paramserver.wire.messages.run_document import RunDocument
+from tests.harness.simulation.cluster import Cluster, Member
+from tests.harness.simulation.durability import MemoryDirectory, virtual_wall_clock
+from tests.harness.simulation.faults import Fault, inject
+from tests.harness.simulation.invariants import check_final_state
+from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop
+from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.scenario import generate_scenario
+from tests.harness.simulation.trace import Trace
+from tests.harness.simulation.training import ArithmeticTask, RunOutcome
+
+SHARDS, WORK, CHECKPOINT_INTERVAL = 3, 0.3, 1.0
+PAUSE_TIMEOUT, RUN_TIMEOUT = 60.0, 400.0
+DRIVER_FAULTS = ("kill driver", "freeze driver", "kill host", "freeze host", "freeze both")
+FAULTS = (*DRIVER_FAULTS, *DRIVER_FAULTS, "kill all", "full disk", "depose", "lossy")
+
+
+@dataclass(frozen=True, slots=True)
+class DetachedScenario:
+    """A run, whether its submitter drives it at first, and faults as (kind, delay, seconds)."""
+
+    spec: RunSpec
+    attached: bool
+    faults: tuple[tuple[str, float, float], ...]
+
+    @classmethod
+    def generate(cls, seed: int) -> DetachedScenario:
+        """Return the scenario of a seed."""
+        rng, spec = Random(-seed - 1), generate_scenario(seed).spec
+        spec = spec.model_copy(update={"epochs": 3, "min_workers": 1, "min_shards": 1})
+        faults = tuple(
+            (rng.choice(FAULTS), rng.uniform(0.0, 3.0), rng.choice((0.3, 3.0, 6.0)) * spec.timeout)
+            for _ in range(rng.randint(1, 4))
+        )
+        return cls(spec, rng.random() < 0.3, faults)
+
+    def __str__(self) -> str:
+        table, how = self.spec.table, "attached" if self.attached else "detached"
+        faults = (f"{kind} after {at:.2f} for {seconds:.1f} s" for kind, at, seconds in self.faults)
+        return f"{table.consistency} {table.combine} {how}: {'; '.join(faults)}"
+
+
+class CheckedDirectory(MemoryDirectory):
+    """A storage in which deleting a part that the run's state needs is a violation."""
+
+    def __init__(self, loop: SimulatedLoop, run: str) -> None:
+        super().__init__()
+        self._loop, self._run = loop, StoredRun(self, run)
+
+    def delete(self, keys: Sequence[str]) -> None:
+        """See `Directory.delete`."""
+        super().delete(keys)
+        if keys and (state := self._run.state()) is not None:
+            try:
+                for parts in self._run.read_index(state).values():
+                    for part in parts:
+                        self._run.read_part(part)
+            except ParamserverError as error:
+                self._loop.violations.append(f"the state of term {state.term} is broken: {error}")
+
+
+class DetachedCluster:
+    """Shards with storage, and the drivers that they start."""
+
+    def __init__(self, spec: RunSpec, loop: SimulatedLoop, trace: Trace, directory: Path) -> None:
+        self._spec, self._loop, self._directory = spec, loop, directory
+        self.cluster = Cluster(
+            Fabric(loop, trace),
+            [(True, True)] * SHARDS,
+            timeout=spec.timeout,
+            recovery_timeout=spec.recovery_timeout,
+            work=WORK,
+            replicas=2,
+        )
+        self.storage = self.cluster.storage = CheckedDirectory(loop, spec.name)
+        self.stored = StoredRun(self.storage, spec.name)
+        self.cluster.service = self._host
+        self.drivers: list[tuple[Member | None, Member]] = []
+        """Each driver so far, with its shard; None for the submitter."""
+        self.outcome: tuple[RunSpec, RunDocument] | None = None
+        self._numbers = itertools.count()
+
+    async def _host(self, member: Member, peer: Peer) -> None:
+        await DriverHost(peer, self.storage, partial(self.run_driver, member)).run()
+
+    async def run_driver(self, host: Member | None, state: RunState | None) -> str | None:
+        """Run the driver of a term, or else the submitter; see `StartDriver`."""
+        driver = Member(self.cluster, f"driver-{next(self._numbers)}", shard=False, worker=False)
+        self.drivers.append((host, driver))
+        try:
+            return await driver.run_once(partial(self._drive, state))
+        finally:
+            driver.down = True
+
+    async def _drive(self, state: RunState | None, peer: Peer) -> None:
+        spec, output = self._spec, self._directory / peer.me.name
+        output.mkdir()
+        result = Result(spec.name, "simulation")
+        if state is not None:
+            train = partial(self._train, peer, result, output, state.term)
+            writer = RunWriter(self.stored, state, output)
+            await StoredDriver(peer, writer, result, lambda _: True, lambda: None).run(train)
+            return
+        runs = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster)
+        await runs.submit(spec.name, {}, {}, peer.me)
+        with contextlib.suppress(LockLost):  # without a release, a shard finishes the run
+            await self._train(peer, result, output, 0)
+
+    async def _train(self, peer: Peer, result: Result, output: Path, term: int) -> None:
+        plan = Plan(ArithmeticTask(self._spec, output), self._spec.name, CHECKPOINT_INTERVAL, 2)
+        plan = replace(
+            plan, resume=latest_resume(plan, output), term=term, pause_timeout=PAUSE_TIMEOUT
+        )
+        drivers: list[Driver] = []
+
+        def receive(state: RunDocument) -> None:
+            if term and state["phase"] == "finished" and self.stored.latest_term()[0] == term:
+                self.outcome = drivers[-1]._spec, state
+
+        spec = plan.spec(workers=SHARDS, min_workers=1, min_shards=1)
+        await drive(Driver(plan, spec, peer, output, receive), result, drivers.append, restarts=0)
+
+    async def inject(self, kind: str, seconds: float) -> None:
+        """Inject a fault into the newest driver or its shard, and wait until it is over."""
+        cluster, (host, driver) = self.cluster, self.drivers[-1]
+        cluster.record(f"fault: {kind}")
+        shard = [host] if host is not None else []
+        if kind == "kill driver" or (kind == "kill host" and host is None):
+            if not driver.down:
+                driver.crash(silently=seconds > 1)
+        elif kind.startswith("kill"):
+            victims = shard if kind == "kill host" else cluster.members
+            for member in victims:
+                member.crash(silently=seconds > 1)
+            await asyncio.sleep(seconds)
+            for member in victims:
+                member.start()
+        elif kind.startswith("freeze"):
+            frozen = {"freeze driver": [driver], "freeze host": shard}.get(kind, [driver, *shard])
+            for member in frozen:
+                self._loop.freeze(member.process)
+            await asyncio.sleep(seconds)
+            for member in frozen:
+                self._loop.thaw(member.process)
+        elif kind == "full disk":
+            self.storage.full = True
+            await asyncio.sleep(seconds)
+            self.storage.full = False
+        else:
+            await inject(cluster, Fault(kind, 0.0, seconds, "peer-0", "peer-1"))
+
+
+async def run_detached_scenario(
+    scenario: DetachedScenario, loop: SimulatedLoop, trace: Trace, directory: Path
+) -> None:
+    """Submit a run, inject the faults, and check the model that a client downloads."""
+    spec = scenario.spec
+    world = DetachedCluster(spec, loop, trace, directory)
+    cluster = world.cluster
+    with virtual_wall_clock(loop):
+        cluster.host.start()
+        peer = await cluster.host.running()
+        for member in cluster.members:
+            member.start()
+        runs = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster)
+        submitter = (
+            world.run_driver(None, None) if scenario.attached else runs.submit(spec.name, {}, {})
+        )
+        submitting = loop.create_task(submitter, context=cluster.host.process.context.copy())
+        async with asyncio.timeout(RUN_TIMEOUT):
+            while not world.drivers or not open_runs(world.storage):
+                await asyncio.sleep(0.1)
+            for kind, delay, seconds in scenario.faults:
+                await asyncio.sleep(delay)
+                await world.inject(kind, seconds)
+            while (
+                open_runs(world.storage)
+                or peer.view.map.runs
+                or not all(driver.down for _, driver in world.drivers)
+            ):
+                await asyncio.sleep(0.5)
+        await submitting
+        download = runs.download(spec.name, directory / "download")
+        state = await loop.create_task(download, context=cluster.host.process.context.copy())
+        if state.status != "done" or world.outcome is None:
+            raise InvariantViolation(f"the run is {state.status}: {state.error}")
+        weights = ArithmeticTask(spec, directory).load(directory / "download" / MODEL_FILE)
+        check_final_state(RunOutcome(*world.outcome, weights), fault_free=False)
+        for member in (*cluster.members, cluster.host):
+            await member.leave()

@@ -1,0 +1,222 @@
+"""Runs that outlive their submitter, with real processes and a real ZooKeeper."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import os
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from subprocess import CompletedProcess
+from typing import Any
+
+import pytest
+
+from nodes.data import load_dataset
+from nodes.data.blocks.serving import BlockFiles
+from nodes.driver.detached.submitting import DATA_PREFIX, FINGERPRINT_INPUT, MANIFEST_INPUT
+from nodes.recipe.loading import load_recipe
+from paramserver.config.sections import ClusterConfig
+from paramserver.storage.directory import LocalDirectory
+from paramserver.training.detached.client import connect_stored_runs
+from paramserver.training.detached.stored import RunState, StoredRun
+from tests.harness.process import (
+    SLOW_WORKERS,
+    Hold,
+    Running,
+    children_of,
+    run,
+    signal_all,
+    wait_for_exit,
+)
+from tests.harness.standalone import NUMPY, SHORT_TIMEOUTS, peers, status
+
+pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(400)]
+
+RECIPE = ("digits", "--epochs", "12", "--set=train.microbatches=2", "--set=data.validation=0.1")
+OFTEN = "--set=checkpoint.every=0.2"
+PATIENCE = 120.0
+
+
+class Standing:
+    """A standing cluster, and users who each have their own directory and data cache."""
+
+    def __init__(self, directory: Path, address: str, started: dict[str, Running]) -> None:
+        self.directory, self.address, self.peers = directory, address, started
+        self.worker = started["worker-1"]
+
+    def _place(self, user: str) -> tuple[Path, dict[str, str]]:
+        (home := self.directory / user).mkdir(exist_ok=True)
+        return home, {**NUMPY, "PARAMSERVER_CACHE_DIR": str(home / "cache")}
+
+    def command(self, user: str, *arguments: str, code: int = 0) -> CompletedProcess[str]:
+        home, env = self._place(user)
+        where = ("--zookeeper", self.address, *SHORT_TIMEOUTS)
+        done = run("paramserver", *arguments, *where, cwd=home, seconds=PATIENCE, **env)
+        assert done.returncode == code, done.stderr
+        return done
+
+    def start(self, user: str, *arguments: str) -> Running:
+        home, env = self._place(user)
+        where = ("--zookeeper", self.address, *SHORT_TIMEOUTS)
+        return Running("paramserver", *arguments, *where, cwd=home, **env)
+
+    def state(self, name: str) -> RunState:
+        state = StoredRun(LocalDirectory(self.directory / "storage/local"), name).state()
+        assert state is not None
+        return state
+
+    def runs(self) -> list[dict[str, Any]]:
+        """Return the active runs, as the worker's status page lists them."""
+        return list(status(self.worker, "/status")[1]["runs"])
+
+    def undisturbed(self) -> str:
+        """Return the SHA-256 of the model of an attached run without faults."""
+        done = self.command("reference", "train", *RECIPE, "--json")
+        return sha256(self.directory / "reference" / json.loads(done.stdout)["model_file"])
+
+
+@contextmanager
+def standing(
+    directory: Path, zookeeper: str, hold: Hold, shards: int, *, storage: bool = True
+) -> Iterator[Standing]:
+    address = f"{zookeeper}/{directory.name}"
+    env = {**SLOW_WORKERS, **hold.env, "PARAMSERVER_CACHE_DIR": str(directory / "cache")}
+    env |= {"PARAMSERVER_CLUSTER__STORAGE": str(directory / "storage")} if storage else {}
+    names = [*(f"shard-{index}" for index in range(shards)), "worker-1"]
+    with peers(directory, address, *names, TMPDIR=str(directory), **env) as started:
+        yield Standing(directory, address, started)
+
+
+def sha256(path: Path) -> str:
+    return hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+def test_a_detached_run_survives_its_submitter_and_the_peer_that_drives_it(
+    tmp_path: Path, zookeeper: str
+) -> None:
+    hold = Hold(tmp_path, gradients=30)
+    with standing(tmp_path, zookeeper, hold, shards=2) as cluster:
+        name = cluster.command("submitter", "train", *RECIPE, OFTEN, "--detach").stdout.strip()
+        assert not (tmp_path / "submitter/runs").exists()
+        cluster.worker.wait_until(lambda: cluster.state(name).checkpoint is not None, PATIENCE)
+        first = cluster.state(name)
+        host = cluster.peers[str(first.host)]
+        drivers = [*children_of(host.process.pid)]
+        host.signal(signal.SIGKILL)
+        assert drivers
+        assert not wait_for_exit(drivers, PATIENCE)
+        hold.release()
+        attached = cluster.command("colleague", "attach", name, "--json", "--output", "model")
+        result, last = json.loads(attached.stdout), cluster.state(name)
+        assert (result["status"], result["epochs"]) == ("done", 12)
+        assert result["history"]["epoch"][-1] == 12
+        assert last.term > first.term
+        for state in (first, last):  # the output of both drivers
+            assert f"driving it on {state.host}" in attached.stderr
+        downloaded = Path(cluster.command("other", "download", name).stdout.strip())
+        expected = cluster.undisturbed()
+        assert sha256(tmp_path / "other" / downloaded / "model.safetensors") == expected
+        assert sha256(tmp_path / "colleague" / result["model_file"]) == expected
+        # The attached run has left nothing behind, and the detached one only its outputs.
+        (listed,) = json.loads(cluster.command("other", "runs", "--json").stdout)
+        assert (listed["run"], listed["status"], listed["detached"]) == (name, "done", True)
+        stored = tmp_path / "storage/local/detached"
+        cluster.worker.wait_until(lambda: not (stored / "inputs").exists(), PATIENCE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("storage", [True, False])
+def test_an_attached_run_outlives_its_submitter(
+    tmp_path: Path, zookeeper: str, storage: bool
+) -> None:
+    hold = Hold(tmp_path, gradients=30)
+    with standing(tmp_path, zookeeper, hold, shards=1, storage=storage) as cluster:
+        with cluster.start("submitter", "train", *RECIPE) as training:
+            training.wait_until(lambda: "  step " in training.stderr, PATIENCE)
+            name = cluster.runs()[0]["name"]
+            training.signal(signal.SIGSTOP)
+            shard = cluster.peers["shard-0"]
+            shard.wait_until(lambda: f"run {name} is paused" in shard.stderr, PATIENCE)
+            if storage:  # the submitter comes back too late
+                shard.wait_until(lambda: cluster.state(name).steps > 0, PATIENCE)
+                training.signal(signal.SIGCONT)
+                assert training.process.wait(PATIENCE) == 2
+                assert "another driver has taken over" in training.stderr
+        if not storage:
+            assert "paused" in cluster.command("other", "runs").stdout
+            refused = cluster.command("other", "attach", name, code=2)
+            assert "attach on the machine that submitted it" in refused.stderr
+            refused = cluster.command("other", "train", *RECIPE, "--detach", code=2)
+            assert "has cluster.storage" in refused.stderr
+        hold.release()
+        user = "other" if storage else "submitter"
+        attached = cluster.command(user, "attach", name, "--json")
+        assert "continuing attempt 1 from its state in the cluster" in attached.stderr
+        model = tmp_path / user / json.loads(attached.stdout)["model_file"]
+        assert sha256(model) == cluster.undisturbed()
+
+
+@pytest.mark.long
+def test_a_frozen_driver_is_replaced_and_a_stopped_run_resumes(
+    tmp_path: Path, zookeeper: str
+) -> None:
+    hold = Hold(tmp_path, gradients=30)
+    with standing(tmp_path, zookeeper, hold, shards=2) as cluster:
+        name = cluster.command("user", "train", *RECIPE, OFTEN, "--detach").stdout.strip()
+        cluster.worker.wait_until(lambda: cluster.state(name).checkpoint is not None, PATIENCE)
+        first = cluster.state(name)
+        host = cluster.peers[str(first.host)].process.pid
+        drivers = [*children_of(host)]
+        signal_all([host, *drivers], signal.SIGSTOP)
+        cluster.worker.wait_until(lambda: cluster.state(name).term > first.term, PATIENCE)
+        signal_all([host, *drivers], signal.SIGCONT)
+        assert not wait_for_exit(drivers, PATIENCE)
+        cluster.command("user", "stop", name)
+        assert cluster.state(name).status == "stopped"
+        assert "driving it on" in cluster.command("user", "logs", name).stdout
+        directory = cluster.command("user", "download", name).stdout.strip()
+        hold.release()
+        cluster.command("user", "train", "--resume", directory, "--detach")
+        result = json.loads(cluster.command("other", "attach", name, "--json").stdout)
+        assert sha256(tmp_path / "other" / result["model_file"]) == cluster.undisturbed()
+
+
+@pytest.mark.long
+def test_a_bad_submission_ends_its_run_and_reads_no_file(tmp_path: Path, zookeeper: str) -> None:
+    os.mkfifo(trap := tmp_path / "secret.csv")  # whoever opens it hangs
+    recipe = load_recipe("digits", flags={"train.epochs": 1}).config
+    dataset, honest = load_dataset(recipe.data), recipe.dump()
+    files: dict[str, Callable[[], bytes]] = {
+        FINGERPRINT_INPUT: dataset.fingerprint().encode,
+        MANIFEST_INPUT: dataset.manifest.to_bytes,
+        **{DATA_PREFIX + n: partial(dataset.store.read, n) for n in BlockFiles(dataset.store)},
+    }
+    prying = {
+        **honest,
+        "data": {"path": str(trap), "test_path": str(trap)},
+        "cluster": {"secret_file": str(trap), "storage": str(tmp_path / "written")},
+        "tracking": {"tensorboard": str(tmp_path / "written")},
+        "launch": {"on": "slurm"},
+    }
+
+    async def submit(address: str) -> None:
+        cluster = ClusterConfig.model_validate({"zookeeper": {"address": address}})
+        async with connect_stored_runs(cluster, None, b"") as runs:
+            await runs.submit("invalid", {"model": 7}, files)
+            await runs.submit("no-data", prying, {})
+            await runs.submit("prying", prying, files)
+
+    with standing(tmp_path, zookeeper, Hold(tmp_path, 1000), shards=1) as cluster:
+        asyncio.run(submit(cluster.address))
+        for name, reason in (("invalid", "model"), ("no-data", "it has no file fingerprint")):
+            error = cluster.command("user", "attach", name, code=2).stderr.splitlines()[-1]
+            assert "the submission cannot be trained" in error
+            assert reason in error
+        result = json.loads(cluster.command("user", "attach", "prying", "--json").stdout)
+        assert result["examples"] == dataset.examples
+        assert not (tmp_path / "written").exists()

@@ -1,0 +1,59 @@
+"""Driver failover in simulated clusters."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from paramserver.training.detached.host import MAX_FAILURES
+from paramserver.training.detached.stored import RunState, open_runs, part_of
+from tests.harness.simulation.cluster import Member
+from tests.harness.simulation.detached import DetachedCluster, DetachedScenario
+from tests.harness.simulation.loop import SimulatedLoop
+from tests.harness.simulation.runner import simulate, unwind
+from tests.harness.simulation.trace import Trace
+
+DEFAULT_SEEDS = 5
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(DEFAULT_SEEDS), pytest.param(range(DEFAULT_SEEDS, 100), marks=pytest.mark.long)]
+)
+def test_a_run_survives_its_drivers(seeds: range) -> None:
+    results = (simulate(seed, detached=True) for seed in seeds)
+    assert not "\n".join(
+        f"scripts/simulate --detached --seed {result.seed}: {result.failure}"
+        for result in results
+        if result.failure is not None
+    )
+
+
+def test_a_run_that_crashes_every_driver_fails(tmp_path: Path) -> None:
+    spec, loop = DetachedScenario.generate(0).spec, SimulatedLoop(0)
+    terms = []
+
+    class Crashing(DetachedCluster):
+        async def run_driver(self, host: Member | None, state: RunState | None) -> str | None:
+            terms.append(state)
+            return "it was killed by signal 9"
+
+    async def scenario() -> RunState | None:
+        world = Crashing(spec, loop, Trace(), tmp_path)
+        world.stored.submit(part_of(b"submission", 0), None, 0.0)
+        world.cluster.host.start()
+        await world.cluster.host.running()
+        world.cluster.members[0].start()
+        await asyncio.sleep(60.0)
+        assert not open_runs(world.storage)
+        return world.stored.state()
+
+    try:
+        state = loop.run_until_complete(scenario())
+    finally:
+        unwind(loop)
+        loop.close()
+    assert state is not None
+    assert (state.status, len(terms)) == ("failed", MAX_FAILURES)
+    assert "killed by signal 9" in str(state.error)
