@@ -1,4 +1,4 @@
-"""Messages from the copies of a training script to their driver. Kinds 240 to 247. None has code."""
+"""Messages from the copies of a training script to their driver. Kinds 244 to 247. None has code."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class ScriptEnd(NamedTuple):
     traceback: Annotated[str, Field(max_length=MAX_TRACEBACK_CHARS)] = ""
 
 
-@message(241)
+@message(245)
 class CopyDirective:
     """Reply to `ReportCopy`.
 
@@ -57,7 +57,7 @@ class CopyDirective:
     reason: str = ""
 
 
-@message(240)
+@message(244)
 class ReportCopy(RequestMessage[CopyDirective]):
     """A copy's periodic report. Once the script reaches its loop, the body is its description in JSON.
 
@@ -84,12 +84,12 @@ class ReportCopy(RequestMessage[CopyDirective]):
     end: ScriptEnd | None = None
 
 
-@message(243)
+@message(247)
 class FinalWeights:
     """Reply to `FetchFinalWeights`. The body is the float32 weights."""
 
 
-@message(242)
+@message(246)
 class FetchFinalWeights(RequestMessage[FinalWeights]):
     """Read ``count`` elements of a finished run's weights, from ``start`` on."""
 
