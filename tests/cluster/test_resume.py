@@ -166,8 +166,10 @@ async def test_resume_supersedes_an_attempt_that_died_before_its_first_checkpoin
     async with cluster(shards=1, workers=2, device="auto") as running:
         dead = spec.model_copy(update={"driver": ("dead", 1)})
         host = running.host
-        await host.coordinator.records.put_config(dead.name, dead.model_dump(mode="json"))
+        # The leader starts no run whose driver is already gone.
+        await host.coordinator.records.put_config(spec.name, spec.model_dump(mode="json"))
         assert await host.view.changes.until(lambda: host.view.map.default_run is not None, 30.0)
+        await host.coordinator.records.put_config(dead.name, dead.model_dump(mode="json"))
         client = CaptureClient(
             host.pool, host.maps, dead.table_name, dead.attempt, host.me, timeout=5.0
         )

@@ -23,7 +23,7 @@ def stored(**changes: Any) -> Any:
         del layer["type"]
     del recipe["model"]["input_shape"], recipe["device"]["memory"], recipe["device"]["tune"]
     recipe["train"].update(changes)
-    spec, run = SimpleNamespace(recipe=recipe), {"learning_rate": None}
+    spec, run = SimpleNamespace(recipe=recipe, runs_script=False), {"learning_rate": None}
     return SimpleNamespace(spec=spec, run=run, directory=Path("somewhere"))
 
 
