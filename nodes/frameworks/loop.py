@@ -221,6 +221,8 @@ class ScriptRun(ABC, Generic[T]):
 
     def _sums(self, source: str, means: dict[str, float], weight: float) -> dict[str, float]:
         """Convert means to sums. A metric that some batches lack would get a wrong mean."""
+        if not weight and "loss" in means:  # a skipped batch; the mean over no tokens is NaN
+            return {"loss": 0.0}
         if (expected := self._names.get(source)) is None:
             try:
                 _SUMS.validate_python(means)
@@ -236,8 +238,7 @@ class ScriptRun(ABC, Generic[T]):
         elif expected != means.keys():
             name = min(expected ^ means.keys())
             raise UserError(f"{source} reported {name!r} for some batches only: report it for all")
-        # The mean over no tokens is NaN.
-        return {name: mean * weight if weight else 0.0 for name, mean in means.items()}
+        return {name: mean * weight for name, mean in means.items()}
 
 
 def _spill(weights: Floats) -> IO[bytes]:

@@ -14,6 +14,7 @@ from paramserver.errors import UserError
 
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The types that float32 holds exactly."""
+MOVING_AVERAGES = "Keep other state, such as a moving average, in the model's float32 buffers"
 
 
 class ModelTensors:
@@ -30,6 +31,7 @@ class ModelTensors:
     Attributes:
         infos: All tensors: the parameters in the optimizer's order, then the others.
         parameters: The trained parameters.
+        names: Each one's name.
         groups: Each one's index in ``optimizer.param_groups``.
         buffers: The buffers and counters.
 
@@ -43,10 +45,12 @@ class ModelTensors:
         names, refs = _named_tensors(model)
         self.infos: list[TensorInfo] = []
         self.parameters: list[Any] = []
+        self.names: dict[Any, str] = {}
         self.groups: list[int] = []
         self.buffers: list[BufferRef] = []
         self._frozen: list[Any] = []  # in the optimizer, but without requires_grad
         self._watched: list[tuple[str, BufferRef]] = []
+        self._constants: dict[str, str] = {}  # their checksums
         remaining = dict(names)
         for index, group in enumerate(optimizer.param_groups):
             for tensor in group["params"]:
@@ -62,10 +66,25 @@ class ModelTensors:
                     continue
                 self._add(tensor, remaining.pop(tensor), "parameter", refs[tensor])
                 self.parameters.append(tensor)
+                self.names[tensor] = names[tensor][0]
                 self.groups.append(index)
         for tensor, own in remaining.items():
             self._add(tensor, own, _role(tensor), refs[tensor])
         self._versions = self._read_versions()
+        self._check_separate(names)
+
+    def _check_separate(self, names: dict[Any, list[str]]) -> None:
+        """Refuse tensors that are tied through their memory: the table would untie them."""
+        owners = {parameter.data_ptr(): parameter for parameter in self.parameters}
+        for tensor, own in names.items():
+            plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)
+            if plain and tensor.layout == torch.strided and tensor.numel():
+                owner = owners.get(tensor.data_ptr(), tensor)
+                if owner is not tensor:
+                    raise UserError(
+                        f"{own[0]} shares its memory with {names[owner][0]}: to tie them, use the "
+                        "same Parameter in both places, and otherwise clone() one"
+                    )
 
     def _add(self, tensor: Any, names: list[str], role: Role, ref: BufferRef) -> None:
         dtype = str(tensor.dtype).removeprefix("torch.")
@@ -73,11 +92,11 @@ class ModelTensors:
             raise UserError(
                 f"{names[0]} is {dtype}, but the master weights are float32: convert it"
             )
-        checksum = _checksum(tensor) if role == "constant" else ""
+        if role == "constant":
+            self._constants[names[0]] = checksum(tensor)
+        digest = self._constants.get(names[0], "")
         shape = tuple(tensor.shape)
-        info = TensorInfo(
-            names=tuple(names), shape=shape, dtype=dtype, role=role, checksum=checksum
-        )
+        info = TensorInfo(names=tuple(names), shape=shape, dtype=dtype, role=role, checksum=digest)
         self.infos.append(info)
         if role in ("buffer", "counter"):
             self.buffers.append(ref)
@@ -87,7 +106,7 @@ class ModelTensors:
     def _tensors(self) -> list[Any]:
         """Return the parameters and constants that the model has now."""
         return [
-            module._parameters[name] if name in module._parameters else module._buffers.get(name)
+            module._parameters[name] if name in module._parameters else getattr(module, name, None)
             for _, (module, name) in self._watched
         ]
 
@@ -95,8 +114,12 @@ class ModelTensors:
         return [(id(tensor), getattr(tensor, "_version", 0)) for tensor in self._tensors()]
 
     def checksums(self) -> list[object]:
-        """Hash the parameters and constants. Writes through ``tensor.data`` show only in these."""
-        return [_checksum(tensor) for tensor in self._tensors()]
+        """Return the parameters' hashes, and the constants' initial ones.
+
+        Writes through ``tensor.data`` show only in these.
+        """
+        tensors = zip(self._watched, self._tensors(), strict=True)
+        return [self._constants.get(name) or checksum(tensor) for (name, _), tensor in tensors]
 
     def check_unchanged(self, checksums: list[object] | None) -> None:
         """Raise `UserError` if the script has modified a parameter or constant, or unfrozen one.
@@ -106,16 +129,19 @@ class ModelTensors:
         """
         before, after = self._versions, self._read_versions()
         if before == after and checksums is not None:
-            before, after = checksums, self.checksums()
+            before, after = checksums, [checksum(tensor) for tensor in self._tensors()]
         if before != after:
             changed = zip(self._watched, before, after, strict=True)
             name = next(name for (name, _), old, new in changed if old != new)
             raise UserError(
                 f"the loop modified {name}, but only the optimizer may change parameters, and the "
-                "other workers would not see it; keep state in a floating-point buffer"
+                f"other workers would not see it. {MOVING_AVERAGES}, with finite values"
             )
         if any(tensor.requires_grad for tensor in self._frozen):
-            raise UserError("the loop unfroze a parameter: frozen ones are not in the run's table")
+            raise UserError(
+                "the loop unfroze a parameter, but frozen ones are not in the run's table: start with "
+                "it unfrozen, and call requires_grad_(run.epoch >= N) at the top of every iteration"
+            )
 
 
 def _named_tensors(model: Any) -> tuple[dict[Any, list[str]], dict[Any, BufferRef]]:
@@ -123,7 +149,7 @@ def _named_tensors(model: Any) -> tuple[dict[Any, list[str]], dict[Any, BufferRe
     names: dict[Any, list[str]] = {}
     refs: dict[Any, BufferRef] = {}
     for prefix, module in model.named_modules(remove_duplicate=False):
-        for name, tensor in (module._parameters | module._buffers).items():
+        for name, tensor in (*module._parameters.items(), *module._buffers.items()):
             if tensor is None or name in module._non_persistent_buffers_set:
                 continue
             path = f"{prefix}.{name}" if prefix else name
@@ -145,7 +171,8 @@ def _role(tensor: Any) -> Role:
     return "constant"
 
 
-def _checksum(tensor: Any) -> str:
+def checksum(tensor: Any) -> str:
+    """Hash a tensor's values."""
     tensor = tensor.detach().cpu()
     if tensor.layout != torch.strided:
         tensor = tensor.to_sparse_coo().coalesce().values()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
@@ -88,6 +89,10 @@ def _values(group: Mapping[str, Any]) -> Values:
     return tuple(map(float, (*values, group.get("eps", 1e-8), group["weight_decay"])))
 
 
+def _is_required(argument: inspect.Parameter) -> bool:
+    return argument.kind is argument.POSITIONAL_OR_KEYWORD and argument.default is argument.empty
+
+
 class Schedule:
     """The hyperparameters of every global step, from the script's own scheduler.
 
@@ -120,6 +125,11 @@ class Schedule:
             raise UserError("ReduceLROnPlateau is not supported: use a schedule of the step alone")
         elif getattr(scheduler, "optimizer", None) is not optimizer:
             raise UserError(f"{type(scheduler).__name__} is not a scheduler of this optimizer")
+        elif any(map(_is_required, inspect.signature(scheduler.step).parameters.values())):
+            raise UserError(
+                f"{type(scheduler).__name__}.step() needs an argument: express the schedule with "
+                "torch.optim.lr_scheduler, such as LambdaLR"
+            )
         else:
             self._advance = scheduler.step  # the run replaces this attribute
             self._optimizer._opt_called = (

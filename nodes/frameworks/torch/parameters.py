@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
@@ -41,15 +41,24 @@ class Parameters:
     Args:
         parameters: The script's parameters.
         slots: Their places in the table.
+        aliased: Those that must keep their own memory, because other tensors are views of it.
 
     Attributes:
         used: Whether each parameter got a gradient in the last `backward`.
     """
 
-    def __init__(self, parameters: Sequence[Any], slots: Sequence[Slot]) -> None:
+    def __init__(
+        self,
+        parameters: Sequence[Any],
+        slots: Sequence[Slot],
+        aliased: Collection[Any] = frozenset(),
+    ) -> None:
         self._parameters, self._slots = parameters, slots
         self._shared = [
-            p.device.type == "cpu" and p.dtype == torch.float32 and p.is_contiguous()
+            p.device.type == "cpu"
+            and p.dtype == torch.float32
+            and p.is_contiguous()
+            and p not in aliased
             for p in parameters
         ]
         self._hidden = [
@@ -125,6 +134,16 @@ class Parameters:
                 _copy_gradient(parameter.grad, view)
             parameter.grad = hidden
 
+    def check_gradients(self) -> None:
+        """Raise `UserError` if the script has replaced or cleared a gradient since `backward`."""
+        for index, parameter in enumerate(self._parameters):
+            if self.used[index] and parameter.grad is not self._hidden[index]:
+                raise UserError(
+                    f"the loop replaced the gradient of {self._slots[index].tensor.names[0]} between "
+                    "run.backward() and optimizer.step(): to skip a parameter, call "
+                    "requires_grad_(False) before the forward pass, and to skip a batch, pass weight=0"
+                )
+
     def unused_ranges(self) -> tuple[tuple[int, int], ...]:
         """Return the merged element ranges of the parameters that are not `used`."""
         ranges: list[tuple[int, int]] = []
@@ -146,9 +165,12 @@ class Parameters:
         for hook in self._hooks:
             hook.remove()
         if weights is not None:
-            for parameter, slot in zip(self._parameters, self._slots, strict=True):
+            members = zip(self._parameters, self._slots, self._shared, strict=True)
+            for parameter, slot, shared in members:
+                if shared:
+                    parameter.data = torch.empty_like(parameter)
                 values = torch.from_numpy(weights[slot.elements].copy()).view(parameter.shape)
-                parameter.data = torch.empty_like(parameter).copy_(values)
+                parameter.data.copy_(values)
 
 
 def _copy_gradient(gradient: Any, out: Any) -> None:

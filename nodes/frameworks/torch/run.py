@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import math
 from collections.abc import Callable, Generator, Iterator, Mapping
 from typing import Any, Literal
 
@@ -12,16 +14,21 @@ from nodes.frameworks.loop import ScriptRun
 from nodes.frameworks.sampling import Batch, Sampler
 from nodes.frameworks.step_counts import count_changes, skipped_steps
 from nodes.frameworks.torch.buffers import Buffers, is_normalization
+from nodes.frameworks.torch.hooks import check_hooks
 from nodes.frameworks.torch.loading import BatchLoader, seed_globally
 from nodes.frameworks.torch.model import ModelTensors
 from nodes.frameworks.torch.optimizer import Schedule, parameter_groups
 from nodes.frameworks.torch.parameters import Parameters
+from nodes.frameworks.torch.surroundings import Surroundings
+from nodes.frameworks.torch.switches import Positions, Switches
 from paramserver.base.arrays import Floats
 from paramserver.errors import UserError
 from paramserver.training.task import MicrobatchInfo, StepResult
 
-CHECKSUM_PERIOD = 1000
-"""The model's tensors are hashed around one in this many microbatches, starting with the first."""
+EARLY_CHECKSUMS, CHECKSUM_PERIOD = (10, 100), 1000
+"""The tensors are hashed around these microbatches of a copy, and one in this many from the first."""
+CPU_TOLERANCE, ACCELERATOR_TOLERANCE = 1e-5, 1e-2
+"""The relative difference up to which two losses of one microbatch count as equal."""
 
 
 def prepare(
@@ -117,6 +124,9 @@ class TorchRun(ScriptRun[Any]):
         self._weights: Floats | None = None
         self._out: Floats | None = None
         self._optimizer_steps = self._scheduler_steps = self._computed = 0
+        self._last_step = -1
+        self._positions: Positions = []  # of the switches, in the last `backward`
+        self._harmless: tuple[Positions, Positions] | None = None  # left behind, and then used
 
     def backward(self, loss: torch.Tensor, *, weight: Any = None) -> None:
         """Compute the current microbatch's gradient; call it instead of ``loss.backward()``.
@@ -131,10 +141,12 @@ class TorchRun(ScriptRun[Any]):
             UserError: It is called outside the loop or twice, or the loss is not a scalar tensor.
         """
         weight = self._record_loss("run.backward()", loss, weight)
+        self._weight = None  # the script may catch an error, such as running out of memory
         if weight and not getattr(loss, "requires_grad", False):
             raise UserError("run.backward(): the loss does not depend on any trainable parameter")
         assert self._out is not None
         self._parameters.backward(loss * weight if weight else None, self._out)
+        self._weight, self._positions = weight, self._switches.read()
 
     # The script's own calls of step()
 
@@ -145,12 +157,16 @@ class TorchRun(ScriptRun[Any]):
             )
         if self._weight is None:
             raise UserError("call run.backward(loss) before optimizer.step()")
+        if not self._optimizer_steps:
+            self._parameters.check_gradients()
         self._optimizer_steps += 1
         self._parameters.clear_gradients()
 
     def _step_scheduler(self, *arguments: object) -> None:
         if arguments:
             raise UserError("scheduler.step() with an argument is not supported")
+        if not (self._optimizer_steps or self._per_epoch or self._weight == 0):
+            raise UserError("call scheduler.step() after optimizer.step(), as PyTorch requires")
         self._scheduler_steps += 1
 
     def _replace_step(self, target: Any, function: Callable[..., None]) -> None:
@@ -162,6 +178,9 @@ class TorchRun(ScriptRun[Any]):
             raise UserError(
                 "the loop must call run.backward(loss) for every batch; to skip one, pass weight=0"
             )
+        if not self._weight:  # a skipped batch, as with `continue`
+            self._parameters.clear_gradients()
+            return
         if self._optimizer_steps != 1:
             raise UserError(
                 "the loop must call optimizer.step() once per batch. To accumulate gradients, give "
@@ -202,7 +221,12 @@ class TorchRun(ScriptRun[Any]):
         sizes = [tensors.groups.count(index) for index in sorted(set(tensors.groups))]
         settings["the number of parameters per group"] = str(sizes)[:500]
         self._description = description.model_copy(update={"settings": settings})
-        self._parameters = Parameters(tensors.parameters, description.parameters)
+        for parameter, name in tensors.names.items():
+            check_hooks(parameter, name)
+        self._surroundings = Surroundings(self._model, tensors.names)
+        self._switches = Switches(self._model, tensors.parameters)
+        aliased = self._surroundings.aliased
+        self._parameters = Parameters(tensors.parameters, description.parameters, aliased)
         self._buffers = Buffers(tensors.buffers, description.buffers)
         self._stops = [slot.stop for slot in description.parameters]
         self._accelerator = any(p.device.type != "cpu" for p in tensors.parameters)
@@ -238,17 +262,7 @@ class TorchRun(ScriptRun[Any]):
         assert weights is not None
         values, examples = self._schedule.seek(info.step), batch.stop - batch.start
         if examples:
-            loaded = self._loaders[0].load(sampler, batch, sampler.predict(info))
-            self._buffers.load(weights)
-            thorough = self._computed % CHECKSUM_PERIOD == 0
-            checksums = self._tensors.checksums() if thorough else None
-            self._out, self._optimizer_steps, self._scheduler_steps = out, 0, 0
-            seed_globally(batch.compute_seed, accelerator=self._accelerator)
-            yield loaded
-            self._out, self._computed = None, self._computed + 1
-            self._check_calls()
-            self._schedule.check_unchanged()
-            self._tensors.check_unchanged(checksums)
+            yield from self._compute(sampler, batch, info, out)
         else:
             parameters.backward(None, out)
             parameters.clear_gradients()
@@ -263,6 +277,58 @@ class TorchRun(ScriptRun[Any]):
             steps = (info.step + 1 - skipped_steps(weights[counts])).clip(1).tolist()
         groups = tuple(parameter_groups(values, self._tensors.groups, self._stops, steps))
         return StepResult(examples, {}, unused=parameters.unused_ranges(), groups=groups)
+
+    def _compute(
+        self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats
+    ) -> Iterator[Any]:
+        """Run the loop's body. Repeat it where that shows whether it depends on earlier iterations."""
+        loader, switches = self._loaders[0], self._switches
+        loaded = loader.load(sampler, batch, sampler.predict(info))
+        spare = None if self._computed else _duplicate(loaded)
+        thorough = self._computed in EARLY_CHECKSUMS or self._computed % CHECKSUM_PERIOD == 0
+        checksums = self._tensors.checksums() if thorough else None
+        left, is_later = switches.move(switches.initial), info.step >= self._last_step
+        yield from self._iterate(loaded, batch, out, checksums)
+        if thorough:
+            self._surroundings.check_unchanged()
+        fresh, loss, weight = self._positions, self._means["loss"], self._weight
+        if spare is not None:
+            switches.move(switches.initial)
+            yield from self._iterate(spare, batch, out)
+            if weight and self._weight:
+                self._check_same_loss(loss, self._means["loss"])
+        elif is_later and left not in (switches.initial, fresh) and (left, fresh) != self._harmless:
+            switches.move(left)
+            yield from self._iterate(loader.load(sampler, batch, sampler.predict(info)), batch, out)
+            switches.check_same(fresh, self._positions)
+            self._harmless = left, fresh
+        self._computed, self._last_step = self._computed + 1, info.step
+
+    def _iterate(
+        self, loaded: Any, batch: Batch, out: Floats, checksums: list[object] | None = None
+    ) -> Iterator[Any]:
+        """Run the loop's body once."""
+        assert self._weights is not None
+        self._buffers.load(self._weights)
+        self._out, self._optimizer_steps, self._scheduler_steps = out, 0, 0
+        self._weight, self._means = None, {}
+        seed_globally(batch.compute_seed, accelerator=self._accelerator)
+        yield loaded
+        self._out = None
+        self._check_calls()
+        self._schedule.check_unchanged()
+        self._tensors.check_unchanged(checksums)
+
+    def _check_same_loss(self, first: float, second: float) -> None:
+        tolerance = ACCELERATOR_TOLERANCE if self._accelerator else CPU_TOLERANCE
+        close = math.isclose(first, second, rel_tol=tolerance, abs_tol=tolerance / 100)
+        if math.isfinite(first + second) and not close:
+            raise UserError(
+                f"one microbatch had the loss {first:.7g}, and {second:.7g} when it was repeated, so "
+                "the loop has state that other workers lack: use run.step instead of a counter, the "
+                "global random generators instead of your own, one DataLoader, and the model's "
+                "buffers for tensors that carry over"
+            )
 
     def _validate(self, sampler: Sampler, batches: list[Batch]) -> Iterator[Any]:
         assert self._weights is not None
@@ -292,6 +358,15 @@ class TorchRun(ScriptRun[Any]):
         if weights is not None:
             self._buffers.load(weights)
             seed_globally(self._description.seed, accelerator=self._accelerator)
+            self._surroundings.check_unchanged()
+
+
+def _duplicate(batch: Any) -> Any:
+    """Return a deep copy of a batch, which the loop may modify; None if it cannot be copied."""
+    try:
+        return copy.deepcopy(batch)
+    except Exception:
+        return None
 
 
 class _Step:
