@@ -13,6 +13,7 @@ import numpy as np
 from nodes.frameworks.description import DataInfo, Description, Role, Slot, TensorInfo
 from nodes.frameworks.loop import ScriptRun
 from nodes.frameworks.probes import probe_dataset
+from nodes.frameworks.repetition import check_same_loss, duplicate
 from nodes.frameworks.sampling import Batch, Sampler, seed_python_and_numpy
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.extras import import_optional
@@ -125,7 +126,7 @@ class JaxRun(ScriptRun[Any]):
         self._validation_step, self._batching, self._options = validation_step, batching, options
         self._batch: Batch | None = None
         self._out: Floats | None = None
-        self._params_read = False
+        self._params_read = self._repeated = False
         names = Counter(info.names[0] for info in params.infos + state.infos)
         if duplicates := [name for name, count in names.items() if count > 1]:
             raise UserError(f"two leaves have the path {duplicates[0]}: rename one")
@@ -229,14 +230,32 @@ class JaxRun(ScriptRun[Any]):
         if batch.start == batch.stop:
             out.fill(0)
             return StepResult(0, {})
+        loaded = self._datasets[0].load(sampler.indices(batch), batch.seed)
+        spare, self._repeated = None if self._repeated else duplicate(loaded), True
+        yield from self._iterate(loaded, batch, out)
+        if spare is not None:
+            loss, weight = self._means["loss"], self._weight
+            yield from self._iterate(spare, batch, out)
+            if weight and self._weight:
+                check_same_loss(
+                    loss,
+                    self._means["loss"],
+                    accelerator=jax.default_backend() != "cpu",
+                    advice="run.key instead of your own key, and run.state for what carries over",
+                )
+        return StepResult(batch.stop - batch.start, {})
+
+    def _iterate(self, loaded: Any, batch: Batch, out: Floats) -> Iterator[Any]:
+        """Run the loop's body once."""
         self._batch, self._out, self._params_read = batch, out, False
-        yield self._datasets[0].load(sampler.indices(batch), batch.seed)
+        self._weight, self._means = None, {}
+        seed_python_and_numpy(batch.compute_seed)
+        yield loaded
         self._batch = self._out = None
         if self._weight is None:
             raise UserError(
                 "the loop must call run.push(loss, grads) for every batch; to skip one, pass weight=0"
             )
-        return StepResult(batch.stop - batch.start, {})
 
     def _validate(self, sampler: Sampler, batches: list[Batch]) -> Iterator[Any]:
         for batch in batches:

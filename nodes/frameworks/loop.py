@@ -18,7 +18,7 @@ from nodes.frameworks.compute import Request, ScriptBackend
 from nodes.frameworks.description import Description
 from nodes.frameworks.sampling import Batch, Sampler
 from nodes.frameworks.step_counts import set_skipped_steps
-from nodes.frameworks.worker import join_run
+from nodes.frameworks.worker import exit_if_spare, join_run
 from paramserver.base.arrays import Floats, aligned
 from paramserver.errors import NotReady, UserError
 from paramserver.spec.run import MAX_EPOCHS, MAX_METRICS, Sums
@@ -184,6 +184,7 @@ class ScriptRun(ABC, Generic[T]):
             files.close()
             backend.close()
             self._finish(weights)
+            exit_if_spare()
 
     def _initial_weights(self, description: Description) -> Floats:
         weights = aligned(description.size)

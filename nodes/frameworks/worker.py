@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import gc
+import io
 import logging
 import os
 import signal
@@ -29,6 +31,7 @@ from paramserver.launch.lifeline import die_with_parent
 from paramserver.wire.messages.scripts import MAX_TRACEBACK_CHARS, ScriptEnd
 
 MAX_ERROR_CHARS = 1000
+_BUFFERED_FILES = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
 _PACKAGES = tuple(
     str(Path(__file__).parents[2] / name) + os.sep for name in ("nodes", "paramserver")
 )
@@ -47,6 +50,16 @@ def join_run(description: Description, backend: ScriptBackend) -> None:
         train_standalone(description, backend)
     else:
         _process.enter_loop(description, backend)
+
+
+def exit_if_spare() -> None:
+    """Exit at once if the run is complete, and another copy has run the code after the loop.
+
+    A `SystemExit` would run the script's ``finally`` blocks. One that saves the model would then
+    overwrite the other copy's file with older weights.
+    """
+    if _process is not None:
+        _process.exit_if_spare()
 
 
 def run_script(membership: Membership, script: str, arguments: Sequence[str]) -> int:
@@ -108,6 +121,16 @@ class _Process:
                 if (handler := signal.getsignal(number)) not in (signal.SIG_IGN, None):
                     self._handlers[number] = handler
                     signal.signal(number, self._on_signal)
+
+    def exit_if_spare(self) -> None:
+        if os.getpid() != self._pid or self._copy.dismissal != ScriptEnd(0):
+            return
+        self._copy.end(None)
+        atexit._run_exitfuncs()
+        for file in [one for one in gc.get_objects() if type(one) in _BUFFERED_FILES]:
+            with contextlib.suppress(OSError, ValueError):
+                file.flush()
+        os._exit(0)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         """Drain inside the loop. After it, behave as the script would without this package."""

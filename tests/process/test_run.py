@@ -257,6 +257,7 @@ def test_a_copy_with_the_secret_joins_by_address(home: Path) -> None:
             assert running.finish()[0] == 0, running.stderr
             assert joiner.process.wait(60) == 0
     assert len(passed(home)) == 1
+    assert (home / "unwound").read_text() == (home / "passed").read_text()
     assert_trained(home)
 
 

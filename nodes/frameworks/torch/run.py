@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-import math
 from collections.abc import Callable, Generator, Iterator, Mapping
 from typing import Any, Literal
 
@@ -11,6 +9,7 @@ import torch
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.loop import ScriptRun
+from nodes.frameworks.repetition import check_same_loss, duplicate
 from nodes.frameworks.sampling import Batch, Sampler
 from nodes.frameworks.step_counts import count_changes, skipped_steps
 from nodes.frameworks.torch.buffers import Buffers, is_normalization
@@ -27,8 +26,10 @@ from paramserver.training.task import MicrobatchInfo, StepResult
 
 EARLY_CHECKSUMS, CHECKSUM_PERIOD = (10, 100), 1000
 """The tensors are hashed around these microbatches of a copy, and one in this many from the first."""
-CPU_TOLERANCE, ACCELERATOR_TOLERANCE = 1e-5, 1e-2
-"""The relative difference up to which two losses of one microbatch count as equal."""
+STATELESS = (
+    "the global random generators instead of your own, one DataLoader, and the model's buffers for "
+    "tensors that carry over"
+)
 
 
 def prepare(
@@ -284,7 +285,7 @@ class TorchRun(ScriptRun[Any]):
         """Run the loop's body. Repeat it where that shows whether it depends on earlier iterations."""
         loader, switches = self._loaders[0], self._switches
         loaded = loader.load(sampler, batch, sampler.predict(info))
-        spare = None if self._computed else _duplicate(loaded)
+        spare = None if self._computed else duplicate(loaded)
         thorough = self._computed in EARLY_CHECKSUMS or self._computed % CHECKSUM_PERIOD == 0
         checksums = self._tensors.checksums() if thorough else None
         left, is_later = switches.move(switches.initial), info.step >= self._last_step
@@ -296,7 +297,8 @@ class TorchRun(ScriptRun[Any]):
             switches.move(switches.initial)
             yield from self._iterate(spare, batch, out)
             if weight and self._weight:
-                self._check_same_loss(loss, self._means["loss"])
+                again = self._means["loss"]
+                check_same_loss(loss, again, accelerator=self._accelerator, advice=STATELESS)
         elif is_later and left not in (switches.initial, fresh) and (left, fresh) != self._harmless:
             switches.move(left)
             yield from self._iterate(loader.load(sampler, batch, sampler.predict(info)), batch, out)
@@ -318,17 +320,6 @@ class TorchRun(ScriptRun[Any]):
         self._check_calls()
         self._schedule.check_unchanged()
         self._tensors.check_unchanged(checksums)
-
-    def _check_same_loss(self, first: float, second: float) -> None:
-        tolerance = ACCELERATOR_TOLERANCE if self._accelerator else CPU_TOLERANCE
-        close = math.isclose(first, second, rel_tol=tolerance, abs_tol=tolerance / 100)
-        if math.isfinite(first + second) and not close:
-            raise UserError(
-                f"one microbatch had the loss {first:.7g}, and {second:.7g} when it was repeated, so "
-                "the loop has state that other workers lack: use run.step instead of a counter, the "
-                "global random generators instead of your own, one DataLoader, and the model's "
-                "buffers for tensors that carry over"
-            )
 
     def _validate(self, sampler: Sampler, batches: list[Batch]) -> Iterator[Any]:
         assert self._weights is not None
@@ -359,14 +350,6 @@ class TorchRun(ScriptRun[Any]):
             self._buffers.load(weights)
             seed_globally(self._description.seed, accelerator=self._accelerator)
             self._surroundings.check_unchanged()
-
-
-def _duplicate(batch: Any) -> Any:
-    """Return a deep copy of a batch, which the loop may modify; None if it cannot be copied."""
-    try:
-        return copy.deepcopy(batch)
-    except Exception:
-        return None
 
 
 class _Step:

@@ -45,9 +45,8 @@ class Surroundings:
         own = {id(one) for one in (*model.modules(), *model.parameters())}
         own |= {id(tensor) for module in model.modules() for _, tensor in _buffers(module)}
         modules, tensors = _live_objects(own)
-        originals: dict[object, list[Any]] = {}
-        for parameter in trained:
-            originals.setdefault((parameter.shape, parameter.device), []).append(parameter)
+        shapes = {parameter.shape for parameter in trained if parameter.numel()}
+        originals = {_key(parameter): parameter for parameter in trained if parameter.numel()}
         ordered = sorted(trained, key=torch.Tensor.data_ptr)
         starts = [parameter.data_ptr() for parameter in ordered]
         for tensor in tensors:
@@ -62,11 +61,9 @@ class Surroundings:
                 ):
                     name = f"a parameter of shape {list(tensor.shape)}"
                     self._watched.append((name, weakref.ref(tensor)))
-                else:
-                    alike = originals.get((tensor.shape, tensor.device), ())
-                    if (
-                        original := next((p for p in alike if _is_copy(tensor, p)), None)
-                    ) is not None:
+                elif tensor.shape in shapes:
+                    original = originals.get(_key(tensor))
+                    if original is not None and _is_copy(tensor, original):
                         self._copies.append((f"a copy of {trained[original]}", weakref.ref(tensor)))
         for module in modules:
             self._watched += [
@@ -113,11 +110,16 @@ def _buffer(module: Callable[[], Any], name: str) -> Any:
     return None if (owner := module()) is None else dict(_buffers(owner)).get(name)
 
 
+def _key(tensor: Any) -> object:
+    """Return what a copy shares with its original; a dataset may have millions of candidates."""
+    return tensor.shape, tensor.detach()[(0,) * tensor.dim()].item()
+
+
 def _is_copy(tensor: Any, parameter: Any) -> bool:
     """Return True if both are equal, unless that is a coincidence, as with zeros."""
-    if tensor.requires_grad or not tensor.is_floating_point() or not tensor.numel():
+    if tensor.requires_grad or not tensor.is_floating_point():
         return False
-    return bool(torch.equal(tensor, parameter) and tensor.min() != tensor.max())
+    return bool(torch.equal(tensor.to(parameter), parameter) and tensor.min() != tensor.max())
 
 
 def _checksum(tensor: Any) -> str | None:

@@ -1,7 +1,8 @@
 """A user's script that fits a linear model. Files in its directory make it slow or faulty.
 
 ``slow`` delays each microbatch from step 5 on. ``start`` and ``finish`` hold it before and after the
-loop. While ``bug`` exists, step 20 raises. Each copy that passes the loop adds its PID to ``passed``.
+loop. While ``bug`` exists, step 20 raises. Each copy that passes the loop adds its PID to ``passed``,
+and each that runs the loop's ``finally`` block to ``unwound``.
 """
 
 import argparse
@@ -54,18 +55,22 @@ def main() -> None:
     weights = np.zeros(options.width, np.float32)
     data = DataInfo(length=EXAMPLES, batch_size=BATCH_SIZE)
     run = NumpyRun(weights, data, Optimizer(name="sgd", learning_rate=RATE))
-    for rows in run.batches(options.epochs):
-        errors = x[rows] @ weights - y[rows]
-        run.backward(float(np.mean(errors**2)), errors @ x[rows] / len(rows))
-        print("in step", run.step)
-        if run.step >= 5 and Path("slow").exists():
-            time.sleep(0.3)
-        if run.step == 20 and Path("bug").exists():
-            raise ValueError(f"bad batch in process {os.getpid()}")
-        if run.step == 3 and options.mistake == "break":
-            break
-        if options.mistake == "log":
-            run.log(loss=0.0)
+    try:
+        for rows in run.batches(options.epochs):
+            errors = x[rows] @ weights - y[rows]
+            run.backward(float(np.mean(errors**2)), errors @ x[rows] / len(rows))
+            print("in step", run.step)
+            if run.step >= 5 and Path("slow").exists():
+                time.sleep(0.3)
+            if run.step == 20 and Path("bug").exists():
+                raise ValueError(f"bad batch in process {os.getpid()}")
+            if run.step == 3 and options.mistake == "break":
+                break
+            if options.mistake == "log":
+                run.log(loss=0.0)
+    finally:
+        with Path("unwound").open("a") as file:
+            print(os.getpid(), file=file)
     with Path("passed").open("a") as file:
         print(os.getpid(), file=file)
     hold("finish")

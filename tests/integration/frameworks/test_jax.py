@@ -3,6 +3,7 @@
 # ruff: noqa: E402
 import os
 from collections.abc import Callable, Iterator
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(900)]
 
 SCRIPT = Path(mlp.__file__)
 NAMES = ["layers.0.b", "layers.0.w", "layers.1.b", "layers.1.w", "scale"]
+COUNTER = count()
 ZEROS = jax.tree.map(np.zeros_like, mlp.initial_params())
 
 
@@ -237,6 +239,7 @@ def test_unsupported_arguments_are_refused(options: Any, message: str) -> None:
         (lambda run: None, r"must call run.push\(loss, grads\) for every batch"),
         (lambda run: run.push(0, ZEROS), "must compute each gradient at run.params"),
         (lambda run: [run.push(0, run.params) for _ in range(2)], "called twice"),
+        (lambda run: run.push(next(COUNTER), run.params), "when it was repeated"),
         (lambda run: run.push(np.ones(2), run.params), "the loss must be a scalar"),
         (
             lambda run: run.push(0, run.params | {"scale": np.ones(1)}),
