@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 def run(
     script: Annotated[
         list[str],
-        typer.Argument(metavar="SCRIPT [ARGS]...", help="A Python script, and its own arguments."),
+        typer.Argument(metavar="SCRIPT [ARGS]", help="A Python script, and its own arguments."),
     ],
     json_: options.Json = False,
     output: options.Output = None,

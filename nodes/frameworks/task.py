@@ -15,6 +15,7 @@ from nodes.frameworks.description import Description, Slot
 from nodes.frameworks.step_counts import set_skipped_steps, skipped_steps
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.files import content_hash
+from paramserver.base.wording import pluralize
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import ClusterConfig
 from paramserver.config.untrusted import parse_strict
@@ -95,6 +96,17 @@ class ScriptTask:
             timeout=cluster.timeout,
             recovery_timeout=cluster.recovery_timeout,
             recipe={"description": document},
+        )
+
+    def explain_worker_limit(self, workers: int) -> str | None:
+        """Say why only the first ``workers`` can compute, if the user has not chosen that limit."""
+        script = self.description
+        if not script.uses_batch_statistics or script.microbatches or self._microbatches:
+            return None
+        count = pluralize(min(workers, script.data.batch_size), "microbatch", "microbatches")
+        return (
+            f"BatchNorm or InstanceNorm keeps each step at {count}, so an added worker is only a "
+            "spare: to use up to N workers, start with --microbatches N"
         )
 
     def blobs(self) -> Mapping[str, Path]:

@@ -60,15 +60,22 @@ def explain_speed(
     return f"{use}: try {', or '.join(options)}" if options else use
 
 
-def explain_script_speed(time: TimeBreakdownDocument) -> str | None:
-    """Like `explain_speed`, for a run whose script decides the batch size."""
+def explain_script_speed(time: TimeBreakdownDocument, microbatches: int | None) -> str | None:
+    """Like `explain_speed`, for a run whose script decides the batch size.
+
+    Args:
+        time: How the workers spent their time.
+        microbatches: The fixed number per step, or None if it grows with the workers.
+    """
     if not _seconds(time["total"]):
         return None
     compute = shares(time["total"])["compute"]
-    advice = "a larger batch size would make that more"
-    if compute >= COMPUTE_BOUND:
-        advice = "workers on more machines or GPUs should help"
-    return f"{_percent(compute)} of the time went to the script's loop: {advice}"
+    use = f"{_percent(compute)} of the time went to the script's loop"
+    workers = len(time["workers"])
+    if compute < COMPUTE_BOUND:
+        return f"{use}, the rest to the network and waiting: try a larger batch size"
+    also = ", with more microbatches" if microbatches and microbatches <= workers else ""
+    return f"{use}: workers on more machines or GPUs should help{also}"
 
 
 def shares(time: TimeDocument) -> TimeDocument:

@@ -121,7 +121,7 @@ class Result:
             self.validation = {"last": validation["last"], "best": validation["best"]}
         devices = {worker["device"] for worker in run["workers"].values()}
         if devices:
-            self.device = ", ".join(sorted(devices))
+            self.device = "; ".join(sorted(devices))  # a name may contain commas
         self.staleness = {key: run["staleness"][key] for key in ("mean", "max", "versions_mean")}
         self.exit_code = 0 if self.status in ("done", "stopped") else run["exit_code"] or 1
 

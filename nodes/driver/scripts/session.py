@@ -70,6 +70,7 @@ class ScriptSession(Session[ScriptTask]):
         """
         self._config, self._script, self._options, self._show = config, script, options, show
         self._parent = parent
+        self._fixed_microbatches: int | None = None
         elsewhere = parent is not None or config.launch.on == "kubernetes"  # a notebook, an image
         if not elsewhere and not os.path.isfile(script[0]):
             raise UserError(f"{script[0]}: no such file: pass the path of a Python script")
@@ -174,7 +175,10 @@ class ScriptSession(Session[ScriptTask]):
         if checkpoint is not None and not checkpoint.spec.elastic_microbatches:
             microbatches = checkpoint.spec.table.microbatches
         task = ScriptTask(description, config.cluster, microbatches)
-        task.spec(run, 1, None)  # raises for microbatches that do not fit the script
+        assert self._launched is not None
+        workers = len(self._launched.peers.workers)
+        spec = task.spec(run, workers, None)  # raises for microbatches that do not fit the script
+        self._fixed_microbatches = None if spec.elastic_microbatches else spec.table.microbatches
         plan = Plan(
             task,
             run,
@@ -202,6 +206,8 @@ class ScriptSession(Session[ScriptTask]):
         when = "" if config.launch.on == "local" else ", once the workers have exited"
         echo(f"what the loop prints is in {self.directory / 'worker-*.log'}{when}")
         echo(f"add a worker {self._invitation(peer)}")
+        if (limit := task.explain_worker_limit(workers)) is not None:
+            echo(limit)
         return plan
 
     def _invitation(self, peer: Peer) -> str:
@@ -277,4 +283,4 @@ class ScriptSession(Session[ScriptTask]):
             super().linger(seconds)
 
     def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
-        return explain_script_speed(time)
+        return explain_script_speed(time, self._fixed_microbatches)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import warnings
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
@@ -94,7 +95,9 @@ class BatchLoader:
         )
         if loader.num_workers:
             # Now, so that they inherit neither a socket of the peer nor a file that a probe opens.
-            self._iterator = iter(self._prefetching_loader())
+            with warnings.catch_warnings():  # the script's own loader has given this warning
+                warnings.filterwarnings("ignore", "This DataLoader will create")
+                self._iterator = iter(self._prefetching_loader())
         if loader.worker_init_fn is None or not loader.num_workers:  # or it may open the data
             probes = probe_dataset(len(dataset), example, _to_array)
             self.info = self.info.model_copy(update={"probes": probes})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Generator, Iterator, Mapping
 from typing import Any, Literal
 
@@ -350,6 +351,17 @@ class TorchRun(ScriptRun[Any]):
             self._buffers.load(weights)
             seed_globally(self._description.seed, accelerator=self._accelerator)
             self._surroundings.check_unchanged()
+            if self._schedule.name != "sgd":
+                self._optimizer.register_state_dict_pre_hook(_warn_about_missing_state)
+
+
+def _warn_about_missing_state(optimizer: object) -> None:
+    # Not an error: that would fail a finished run before its script has saved the model.
+    warnings.warn(
+        "optimizer.state_dict() lacks the state from training, such as momentum, which is in the "
+        "run's checkpoint: continue training with `paramserver run --resume`",
+        stacklevel=5,  # past state_dict() and its two wrappers
+    )
 
 
 class _Step:

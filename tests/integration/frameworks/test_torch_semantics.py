@@ -3,10 +3,12 @@
 # ruff: noqa: E402
 import copy
 import random
+import warnings
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -21,6 +23,7 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 import paramserver.torch
 from nodes.frameworks.description import Description, Slot, TensorInfo
+from nodes.frameworks.torch.loading import BatchLoader
 from nodes.frameworks.torch.parameters import Parameters
 from paramserver.errors import UserError
 from tests.harness.scripts import LocalRun, in_process
@@ -351,6 +354,28 @@ def test_a_scheduler_that_the_loop_does_not_step_is_refused(local: LocalRun) -> 
 
     with pytest.raises(UserError, match='scheduler_interval="epoch"'):
         loop()
+
+
+@pytest.mark.parametrize("momentum", [0, 0.9])
+def test_saving_an_optimizer_without_its_state_warns(momentum: float, local: LocalRun) -> None:
+    model = network()
+    problem = Problem(model, optim.SGD(model.parameters(), 0.1, momentum), labeled(12))
+    problem.epochs = 1
+    train_elastic(problem)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        problem.optimizer.state_dict()
+    found = [(one.filename, "lacks the state" in str(one.message)) for one in caught]
+    assert found == [(__file__, True)] * bool(momentum)
+
+
+def test_the_warning_about_too_many_loader_processes_is_not_repeated() -> None:
+    loader = DataLoader(labeled(12).dataset, 32, num_workers=1)
+    with (
+        mock.patch("os.sched_getaffinity", return_value=set()),
+        warnings.catch_warnings(record=True, action="always") as caught,
+    ):
+        BatchLoader(loader, "the loader", training=True).close()
+    assert not [one for one in caught if "DataLoader" in str(one.message)]
 
 
 def _stepped(p: Problem) -> dict[str, Any]:

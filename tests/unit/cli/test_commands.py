@@ -42,6 +42,7 @@ def test_both_programs_have_every_command(capsys: pytest.CaptureFixture[str], na
     ours, theirs = (run(capsys, program, name, "--help") for program in ("paramserver", "node"))
     assert ours[0] == theirs[0] == 0
     assert f"Usage: paramserver {name} " in ours[1]
+    assert not set("{}") & set(ours[1].splitlines()[0])
     if name == "start":
         ours, theirs = (run(capsys, one, ALIASES[one]["start"], "--help") for one in ALIASES)
         assert ours[1] != theirs[1]

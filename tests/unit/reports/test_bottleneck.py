@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodes.recipe.loading import load_recipe
-from nodes.reports.bottleneck import explain_speed
+from nodes.reports.bottleneck import explain_script_speed, explain_speed
 
 USES = ("compute", "network", "waiting")
 COMPUTE, NETWORK, WAITING = [(8, 1, 1)] * 2, [(30, 62, 8)] * 2, [(4, 1, 5)] * 2
@@ -16,13 +16,16 @@ UNEQUAL = [(9, 1, 0), (1, 1, 8)]
 AVERAGE, SOLVER = "mode=average train.local_steps=10", "train.solver=lbfgs"
 
 
-def explain(workers: list[tuple[int, int, int]], sets: str = "", *, local: bool = True) -> Any:
-    time: Any = {
+def breakdown(workers: list[tuple[int, int, int]]) -> Any:
+    return {
         "total": {use: sum(worker[at] for worker in workers) for at, use in enumerate(USES)},
         "workers": {str(at): dict(zip(USES, one, strict=True)) for at, one in enumerate(workers)},
     }
+
+
+def explain(workers: list[tuple[int, int, int]], sets: str = "", *, local: bool = True) -> Any:
     recipe = load_recipe("digits", sets=sets.split(), environ={}).config
-    return explain_speed(time, recipe, parameters=10**7, local=local)
+    return explain_speed(breakdown(workers), recipe, parameters=10**7, local=local)
 
 
 def test_main_use_of_the_time_is_named() -> None:
@@ -95,3 +98,16 @@ def test_suggested_settings_are_accepted(sets: str) -> None:
             suggested = re.findall(r"--set (\S+)", option)
             suggested += [f"consistency={x}" for x in re.findall(r"--consistency (\w+)", option)]
             load_recipe("digits", sets=[*sets.split(), *suggested], environ={})
+
+
+@pytest.mark.parametrize(
+    ("workers", "microbatches", "advice"),
+    [
+        (COMPUTE, None, "should help"),
+        (COMPUTE, 3, "should help"),
+        (COMPUTE, 2, "should help, with more microbatches"),
+        (NETWORK, None, "try a larger batch size"),
+    ],
+)
+def test_advice_for_a_script(workers: Any, microbatches: int | None, advice: str) -> None:
+    assert str(explain_script_speed(breakdown(workers), microbatches)).endswith(advice)
