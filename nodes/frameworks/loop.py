@@ -115,7 +115,7 @@ class ScriptRun(ABC, Generic[T]):
 
     @abstractmethod
     def _describe(self, epochs: int, max_steps: int | None) -> Description:
-        """Inspect the script's objects, and start its data loaders. No other thread runs yet."""
+        """Inspect the script's objects, and start its data loaders."""
 
     @abstractmethod
     def _device(self) -> tuple[str, str]:
