@@ -403,7 +403,7 @@ def _pick_up(
                 yield peer
             finally:
                 if session.started:  # otherwise it stays paused
-                    await withdraw(peer, spec.name)
+                    await withdraw(peer, spec.name, spec.term + 1)
 
     def prepare() -> None:
         try:

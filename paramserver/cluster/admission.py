@@ -7,11 +7,11 @@ it, or that could not start even if it had the cluster to itself, so none starve
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from paramserver.base.wording import describe_shortfall
 from paramserver.cluster.allocation import Demand, allocate
-from paramserver.cluster.map import ClusterMap, Member, QueuedRun
+from paramserver.cluster.map import ClusterMap, Member, QueuedRun, RunEntry
 from paramserver.cluster.view import LeaderView, available_shards, is_registered, workers_for
 from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import ITEMSIZE
@@ -28,9 +28,12 @@ BSP_VERSIONS = 3
 def schedule_runs(view: LeaderView) -> ClusterMap:
     """Return the map with the next run started, or else with its queue and workers brought up to date.
 
-    Returns ``view.map`` itself if nothing changes. Every active run must be in ``view.runs``.
+    Returns ``view.map`` itself if nothing changes. Every active run must be submitted or lost.
     """
-    demands = {name: _demand(view, view.runs[name]) for name in view.map.runs}
+    demands = {
+        name: _demand(view, view.runs[name]) if name in view.runs else _current_demand(view, run)
+        for name, run in view.map.runs.items()
+    }
     shares = allocate(demands)
     queue: list[QueuedRun] = []
     reserved_by: dict[str, str] = {}  # by worker: the first queued run that waits for it
@@ -84,11 +87,24 @@ def _is_paused(view: LeaderView, spec: RunSpec) -> bool:
 def _demand(view: LeaderView, spec: RunSpec) -> Demand:
     if _is_paused(view, spec):
         return Demand((), spec.min_workers, spec.max_workers)
+    candidates, held = _candidates_and_held(view, spec)
+    return Demand(candidates, spec.min_workers, spec.max_workers, held)
+
+
+def _current_demand(view: LeaderView, run: RunEntry) -> Demand:
+    """Return the demand of a lost run. Its limits are unknown, so it keeps what it has."""
+    candidates, held = ((), ()) if run.paused else _candidates_and_held(view, run)
+    return Demand(candidates, len(held), None if run.workers is None else len(held), held)
+
+
+def _candidates_and_held(
+    view: LeaderView, spec: RunSpec | RunEntry
+) -> tuple[Sequence[str], Sequence[str]]:
     candidates, run = workers_for(view, spec), view.map.runs.get(spec.name)
     held = () if run is None else candidates if run.workers is None else run.workers
     if not view.quiesced:  # they are probably still at work, and about to register again
         candidates = [*candidates, *(name for name in held if name not in view.present)]
-    return Demand(candidates, spec.min_workers, spec.max_workers, held)
+    return candidates, held
 
 
 def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
@@ -167,7 +183,8 @@ def _with_shares(
     tasks = Counter(run.task for run in cluster_map.runs.values())
     runs = {}
     for name, run in cluster_map.runs.items():
-        paused = _is_paused(view, view.runs[name])
+        spec = view.runs.get(name)
+        paused = run.paused if spec is None else _is_paused(view, spec)
         takes_all = tasks[run.task] == 1 and demands[name].maximum is None and not paused
         starved = not shares[name] and bool(demands[name].candidates)
         workers = None if takes_all else shares[name]
@@ -176,7 +193,7 @@ def _with_shares(
                 "workers": workers,
                 "starved": starved,
                 "paused": paused,
-                "term": view.runs[name].term,
+                "term": (spec or run).term,
             }
         )
     return cluster_map.model_copy(update={"runs": runs})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
-from functools import reduce
 
 from paramserver.cluster.admission import schedule_runs
 from paramserver.cluster.failover import lost_chains, repair_chains
@@ -42,14 +41,13 @@ def decide(view: LeaderView) -> Decision:
         decision = _restore_map(view)
     else:
         decision = _end_run(view)
-        for step in (repair_chains, schedule_runs, rebalance):
+        for step in (_flag_lost_runs, repair_chains, schedule_runs, rebalance):
             if decision.map is None and (changed := step(view)) is not view.map:
                 decision.map = changed
         if decision.map is None and view.map_conflict:  # peers only accept a higher revision
             decision.map = view.map.model_copy(update={"revision": view.map.revision + 1})
-    decision.expired_outcomes = sorted(
-        view.outcomes - set(view.runs) - set(view.invalid_runs) | view.stale_outcomes
-    )
+    needed = {*view.runs, *view.invalid_runs, *view.runs_in_doubt}
+    decision.expired_outcomes = sorted(view.outcomes - needed | view.stale_outcomes)
     for name, reason in view.invalid_runs.items():
         if name not in view.outcomes:
             error = f"run {name} was rejected: invalid configuration: {reason}"
@@ -61,14 +59,26 @@ def decide(view: LeaderView) -> Decision:
 def _restore_map(view: LeaderView) -> Decision:
     """Rewrite the last known map after the coordinator lost it.
 
-    If a run is active, first wait for its driver to resubmit the configuration. Without the
-    configuration the run would look withdrawn, so it continues and nothing else is decided.
+    An active run without a configuration would then look withdrawn, so it is flagged. That takes a
+    new revision, and so waits for the members that may know a newer map to register again.
     """
-    if not view.lost_runs:
-        return Decision(map=view.map)
-    if not view.run_abandoned:
+    if view.lost_runs and not view.quiesced:
         return Decision()
-    return Decision(map=reduce(ClusterMap.without_run, view.lost_runs, view.map))
+    return Decision(map=_flag_lost_runs(view))
+
+
+def _flag_lost_runs(view: LeaderView) -> ClusterMap:
+    """Return the map with ``config_lost`` set for exactly the lost runs; ``view.map`` if it is."""
+    lost = view.lost_runs
+    changed = {
+        name: run.model_copy(update={"config_lost": name in lost})
+        for name, run in view.map.runs.items()
+        if run.config_lost != (name in lost)
+    }
+    if not changed:
+        return view.map
+    update = {"revision": view.map.revision + 1, "runs": view.map.runs | changed}
+    return view.map.model_copy(update=update)
 
 
 def add_table(
@@ -169,8 +179,11 @@ def _check_run(view: LeaderView, run: RunEntry) -> Decision:
     """End an active run if it was withdrawn, lost all replicas of a chain, or blocks another run.
 
     A finished run keeps its weights until its driver fetches them and withdraws the run or, if the
-    driver is gone, until another run waits for it.
+    driver is gone, until another run waits for it. A lost run continues while its driver may still
+    resubmit it.
     """
+    if run.name in view.lost_runs and run.name not in view.abandoned:
+        return Decision()
     spec = view.runs.get(run.name)
     if spec is None or run.name in view.outcomes:
         return Decision(map=view.map.without_run(run.name))

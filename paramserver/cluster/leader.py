@@ -27,7 +27,7 @@ from paramserver.cluster.decisions import add_table, decide, drop_table
 from paramserver.cluster.durable import with_durable_table
 from paramserver.cluster.failover import finish_catch_up, remove_unreachable, unreachable_replicas
 from paramserver.cluster.failure_detector import FailureDetector
-from paramserver.cluster.map import ClusterMap, Member, initial_map, parse_map
+from paramserver.cluster.map import ClusterMap, Member, RunEntry, initial_map, parse_map
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.moves import BrokenLinks
 from paramserver.cluster.recovery_timer import RecoveryTimer
@@ -313,7 +313,7 @@ class Leader:
         async with self._lock:
             try:
                 view, version = await self._read_view()
-                if view.lost_runs:
+                if view.map_lost and view.lost_runs:
                     raise NotReady(
                         "the coordinator was wiped, and the driver has not resubmitted the "
                         "active run yet: retry shortly"
@@ -342,8 +342,9 @@ class Leader:
         if document is None and not known.revision:
             cluster_map = initial_map(time.time())
         map_lost = cluster_map.revision < known.revision
+        current = known if map_lost else cluster_map
         runs = self._specs.parse(await self._coordinator.records.config_documents())
-        ended, stale_outcomes = await self._outcomes(runs)
+        ended, stale_outcomes = await self._outcomes({**current.runs, **runs})
         present = {
             info.name: Registration(
                 Member(name=info.name, incarnation=info.incarnation, address=info.address),
@@ -358,7 +359,7 @@ class Leader:
         }
         view = LeaderView(
             present,
-            known if map_lost else cluster_map,
+            current,
             runs,
             ended,
             replicas=self._replicas,
@@ -388,7 +389,7 @@ class Leader:
                     "%s is unresponsive: waiting for up to cluster.recovery_timeout", peer[0]
                 )
         self._awaited = awaited
-        view = replace(view, awaited=awaited, run_abandoned=self._timer.is_run_abandoned(view, now))
+        view = replace(view, awaited=awaited, abandoned=self._timer.abandoned_runs(view, now))
         preemptible = [run for run in view.map.runs if self._may_preempt(view, run)]
         finished = [run for run in preemptible if await self._has_finished(view.map, run)]
         view = replace(view, finished=frozenset(finished))
@@ -417,7 +418,9 @@ class Leader:
         maps = [(r.map_revision, r.map_conflict) for r in self._detector.replies.values()]
         return (revision, True) in (*maps, (self._view.map.revision, self._view.conflict))
 
-    async def _outcomes(self, runs: Mapping[str, RunSpec]) -> tuple[frozenset[str], frozenset[str]]:
+    async def _outcomes(
+        self, runs: Mapping[str, RunSpec | RunEntry]
+    ) -> tuple[frozenset[str], frozenset[str]]:
         """Return the runs that have ended, and the runs whose outcome is from an earlier attempt.
 
         Also reports invalid outcome and configuration documents.

@@ -222,6 +222,8 @@ class RunEntry(FrozenModel):
         starved: True if the run has no worker only because other runs have them all.
         paused: True if the run gets no worker because its driver is gone.
         term: The `RunSpec.term` of its driver, from which an earlier one learns that it was replaced.
+        config_lost: True from when the coordinator lost the run's configuration until its driver
+            has resubmitted it. Otherwise a missing configuration means that the run was withdrawn.
     """
 
     name: str
@@ -235,6 +237,7 @@ class RunEntry(FrozenModel):
     starved: bool = False
     paused: bool = False
     term: Attempt = 0
+    config_lost: bool = False
 
     @property
     def waits_for(self) -> str | None:

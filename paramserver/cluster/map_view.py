@@ -36,6 +36,7 @@ class MapView:
     Attributes:
         map: The cached map.
         lost: True if the coordinator has lost the map or rolled back to an older one.
+        invalid: True if the coordinator's map cannot be read.
         conflict: True if the coordinator has a different map with the same revision: after a
             rollback, a leader wrote it without knowing of this one.
         changes: Notified when ``map`` is replaced.
@@ -44,6 +45,7 @@ class MapView:
     def __init__(self) -> None:
         self.map = ClusterMap()
         self.lost = False
+        self.invalid = False
         self.conflict = False
         self.changes = Notifier()
 

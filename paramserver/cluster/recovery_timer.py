@@ -29,7 +29,7 @@ class RecoveryTimer:
 
     def __init__(self, now: float, recovery_timeout: float) -> None:
         self._recovery_timeout = recovery_timeout
-        self._config_lost_since: float | None = None
+        self._lost_since: dict[str, float] = {}  # by run
         self._awake = PauseAwareClock(now, MAX_POLL_GAP)
         self._missing_since: dict[tuple[str, tuple[str, int]], float] = {}  # by run and peer
 
@@ -50,12 +50,11 @@ class RecoveryTimer:
             if now - since <= _patience(view.runs[run], peer)
         )
 
-    def is_run_abandoned(self, view: LeaderView, now: float) -> bool:
-        """Return True if the wait for the driver to resubmit a lost run has timed out."""
+    def abandoned_runs(self, view: LeaderView, now: float) -> frozenset[str]:
+        """Update the timers, and return the lost runs that their drivers did not resubmit in time."""
         now = self._awake.read(now)
-        if not view.lost_runs or not view.quiesced:
-            self._config_lost_since = None
-            return False
-        if self._config_lost_since is None:
-            self._config_lost_since = now
-        return now - self._config_lost_since > self._recovery_timeout
+        lost = view.lost_runs if view.quiesced else ()
+        self._lost_since = {run: self._lost_since.get(run, now) for run in lost}
+        return frozenset(
+            run for run, since in self._lost_since.items() if now - since > self._recovery_timeout
+        )

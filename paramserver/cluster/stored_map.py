@@ -55,12 +55,14 @@ class StoredMap:
         try:
             cluster_map = self.read(document)
         except InvalidDocument as error:
+            self._view.invalid = True
             effect = f"Map {known} remains in effect. " if known else ""
             self._report(
                 f"{error}. {effect}No run can start. Unless a newer release wrote this node, "
                 "delete it: the leader will then restore the last valid map"
             )
             return None
+        self._view.invalid = False
         self._view.lost = cluster_map.revision < known
         self._view.conflict = (
             cluster_map.revision == known and cluster_map.dump() != self._view.map.dump()

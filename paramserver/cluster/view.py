@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.cluster.map import ClusterMap, Member, RunEntry
 from paramserver.spec.run import RunSpec, WorkerScope
 
 
@@ -38,8 +38,7 @@ class LeaderView:
         stale_outcomes: Names of the runs whose stored outcome is from an earlier attempt.
         map_lost: True if the coordinator's map is missing or older than the last known one.
         map_conflict: True if a member follows a different map with the revision of ``map``.
-        run_abandoned: True if the coordinator also lost an active run, and its driver did not
-            resubmit it in time.
+        abandoned: Names of the `lost_runs` that their drivers did not resubmit in time.
         finished: Names of the active runs whose scheduler reports that they have finished.
         quiesced: False while peers may still be registering again after a coordinator outage.
         removed: Peers confirmed dead, regardless of ``quiesced``.
@@ -61,7 +60,7 @@ class LeaderView:
     stale_outcomes: frozenset[str] = frozenset()
     map_lost: bool = False
     map_conflict: bool = False
-    run_abandoned: bool = False
+    abandoned: frozenset[str] = frozenset()
     finished: frozenset[str] = frozenset()
     quiesced: bool = True
     removed: frozenset[tuple[str, int]] = frozenset()
@@ -74,9 +73,14 @@ class LeaderView:
 
     @property
     def lost_runs(self) -> list[str]:
-        """The active runs that the coordinator lost and that their drivers have not resubmitted."""
-        known = {*self.runs, *self.invalid_runs}
-        return [name for name in self.map.runs if self.map_lost and name not in known]
+        """The active runs that the coordinator lost, and that are neither resubmitted nor over."""
+        known = {*self.runs, *self.invalid_runs, *self.outcomes}
+        return [name for name in self.runs_in_doubt if name not in known]
+
+    @property
+    def runs_in_doubt(self) -> list[str]:
+        """The active runs for which a missing configuration does not prove a withdrawal."""
+        return [name for name, run in self.map.runs.items() if self.map_lost or run.config_lost]
 
     @property
     def queued_runs(self) -> list[str]:
@@ -100,15 +104,15 @@ def available_shards(view: LeaderView) -> list[Member]:
     )
 
 
-def workers_for(view: LeaderView, spec: RunSpec) -> list[str]:
+def workers_for(view: LeaderView, run: RunSpec | RunEntry) -> list[str]:
     """Return the sorted names of the non-draining workers that can compute for a run."""
     return sorted(
         name
         for name, peer in view.present.items()
         if "worker" in peer.roles
         and not peer.leaving
-        and peer.scope.covers(spec.name, spec.task)
-        and (spec.name, spec.attempt) not in peer.declined
+        and peer.scope.covers(run.name, run.task)
+        and (run.name, run.attempt) not in peer.declined
     )
 
 

@@ -112,6 +112,15 @@ class Records:
         path = self._layout.outcome(run)
         return await self._documents.put(path, outcome, commit=self._election.fenced)
 
+    async def put_withdrawal(self, run: str, attempt: int) -> None:
+        """Write the outcome of a run that its driver withdraws.
+
+        Raises:
+            StoreError: See `Documents.put`.
+        """
+        outcome = {"status": "withdrawn", "attempt": attempt}
+        await self._documents.put(self._layout.outcome(run), outcome)
+
     async def get_outcome(self, run: str) -> dict[str, object] | None:
         """Return a run's outcome, or None if it is missing or invalid."""
         result = await self._documents.get(self._layout.outcome(run))

@@ -55,8 +55,8 @@ async def test_run_and_table_creation_survive_metadata_loss(
             table = await client.create_table("after-wipe", TWO)
             assert (await table.pull() == 2).all()
         await until(lambda: "after-wipe" in running.host.view.map.tables)
+        await until(lambda: running.host.view.map.runs == known.runs)  # no longer flagged as lost
         placed = running.host.view.map
-        assert placed.runs == known.runs
         assert placed.tables.keys() == {*known.tables, "after-wipe"}
         assert await value_of(store, f"config/{training.name}") is not None
         await training.wait_for_progress()

@@ -3,25 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import logging
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
 
 import pytest
 
+from paramserver.cluster.leader import Leader
 from paramserver.coordination.store.interface import ANY, Delete, Set
 from paramserver.peer.peer import Peer
-from paramserver.spec.table import TableSpec
+from paramserver.spec.run import RunSpec
+from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.training.driver.driver import Driver
 from paramserver.wire.messages.cluster import CreateTable, Probe
 from tests.harness.cluster import until
 from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
+from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
-SHARD = (True, False)
+SHARD_AND_WORKER = (True, True)
+RECOVERY_TIMEOUT = 30.0
 
 
 class Rollback:
@@ -31,11 +39,11 @@ class Rollback:
         self.loop = SimulatedLoop(1)
         self.cluster = Cluster(
             Fabric(self.loop, Trace()),
-            [SHARD] * 3,
+            [SHARD_AND_WORKER] * 3,
             timeout=10.0,
-            recovery_timeout=30.0,
-            work=0.0,
-            replicas=1,
+            recovery_timeout=RECOVERY_TIMEOUT,
+            work=0.1,
+            replicas=2,
         )
         self.peers: dict[str, Peer] = {}
         self._monkeypatch = monkeypatch
@@ -63,6 +71,32 @@ class Rollback:
             self.cluster.write(Set(self._path, self.cluster.first_map, ANY))
             await asyncio.sleep(0.1)  # for the reads in flight
 
+    def train(self, name: str, directory: Path, *, epochs: int) -> asyncio.Task[RunOutcome]:
+        """Drive a run that needs all workers, and gives up sooner than the leader does."""
+        spec = RunSpec(
+            name=name,
+            table=TableSpec(size=256, optimizer=Optimizer(name="sgd", learning_rate=1.0)),
+            batch_size=16,
+            examples=64,
+            epochs=epochs,
+            min_workers=3,
+            recovery_timeout=RECOVERY_TIMEOUT / 2,
+        )
+        (directory / name).mkdir()
+        run = SimulatedRun(self.peers["host"], spec, directory / name, 100.0)
+        return self.loop.create_task(run.run(), context=self.cluster.host.process.context.copy())
+
+    async def damage(self, fault: str) -> None:
+        """Roll the map back, make it invalid, or delete it with all runs; wait for the watches."""
+        cluster = self.cluster
+        if fault == "wipe":
+            configs = f"{cluster.base}/config"
+            for path in (self._path, *(f"{configs}/{n}" for n in cluster.tree.children(configs))):
+                cluster.write(Delete(path, ANY))
+        else:
+            cluster.write(Set(self._path, cluster.first_map if fault == "old map" else b"[]", ANY))
+        await until(lambda: bool(self.peers["host"].coordinator.faults))
+
     def depose(self) -> None:
         leader = self.cluster.leader()
         assert leader is not None
@@ -77,6 +111,14 @@ class Rollback:
             assert not peer.coordinator.faults
             assert peer.store.tables.keys() == peer.view.map.primary_slices(*peer.me).keys()
         return set(stored["tables"])
+
+
+@contextlib.contextmanager
+def slow_leader() -> Iterator[None]:
+    """Let everything in the block happen between two of the leader's reconciliations."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Leader, "_reconcile", lambda _: asyncio.sleep(0))
+        yield
 
 
 Simulate = Callable[[Callable[[Rollback], Awaitable[None]]], None]
@@ -144,5 +186,76 @@ def test_peers_agree_after_the_only_witness_returns(
             await rollback.create(meanwhile, "peer-1")
         handlers[Probe] = answer
         assert await rollback.agreed_tables() == {meanwhile or "first"}
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("fault", ["old map", "wipe", "invalid map"])
+def test_run_that_ends_while_the_map_is_lost_delays_no_other(
+    simulate: Simulate, fault: str, tmp_path: Path
+) -> None:
+    async def scenario(rollback: Rollback) -> None:
+        first = rollback.train("first", tmp_path, epochs=2)
+        await until(lambda: all("first" in peer.view.map.runs for peer in rollback.peers.values()))
+        with slow_leader():
+            await rollback.damage(fault)
+            await first
+            if fault == "invalid map":
+                await rollback.damage("wipe")
+        ended = rollback.loop.time()
+        check_final_state(await rollback.train("second", tmp_path, epochs=1), fault_free=False)
+        assert rollback.loop.time() - ended < RECOVERY_TIMEOUT / 4
+        assert await rollback.agreed_tables() == set()
+        assert not rollback.cluster.tree.children(f"{rollback.cluster.base}/outcomes")
+
+    simulate(scenario)
+
+
+def test_wait_for_a_lost_run_neither_blocks_failover_nor_fails_queued_runs(
+    simulate: Simulate, tmp_path: Path
+) -> None:
+    """The record of the withdrawal is lost too, so the leader cannot know that the run is over."""
+
+    async def scenario(rollback: Rollback) -> None:
+        view, cluster = rollback.peers["host"].view, rollback.cluster
+        await rollback.create("kept", "peer-0")
+        first = rollback.train("first", tmp_path, epochs=2)
+        await until(lambda: "first" in view.map.runs)
+        with slow_leader():
+            await first
+            await rollback.damage("wipe")
+        second = rollback.train("second", tmp_path, epochs=1)
+        (chain,) = view.map.chains_of("kept")
+        victim = next(member for member in chain.members if member.name != "peer-0")
+        cluster.member(victim.name).crash(silently=False)
+        cluster.member(victim.name).start()
+        await asyncio.sleep(RECOVERY_TIMEOUT / 3)
+        assert "first" in view.map.runs
+        (chain,) = view.map.chains_of("kept")
+        assert victim not in chain.members
+        assert len(chain.members) == 2
+        check_final_state(await second, fault_free=False)
+
+    simulate(scenario)
+
+
+def test_driver_resubmits_a_run_after_the_map_was_restored(
+    simulate: Simulate, tmp_path: Path
+) -> None:
+    async def scenario(rollback: Rollback) -> None:
+        view, cluster = rollback.peers["peer-0"].view, rollback.cluster
+        run = rollback.train("run", tmp_path, epochs=30)
+        await until(lambda: "run" in view.map.runs)
+        await asyncio.sleep(0.5)
+        with pytest.MonkeyPatch.context() as patch:  # the driver is busy
+            patch.setattr(Driver, "_resubmit_if_wiped", lambda _: asyncio.sleep(0))
+            await rollback.damage("wipe")
+            await until(lambda: view.map.runs["run"].config_lost)
+            await until(lambda: not rollback.peers["host"].view.lost)
+        await until(lambda: not view.map.runs["run"].config_lost)
+        assert cluster.tree.children(f"{cluster.base}/config") == ["run"]
+        outcome = await run
+        check_final_state(outcome, fault_free=False)
+        assert outcome.spec.attempt == 1
 
     simulate(scenario)

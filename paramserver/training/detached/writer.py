@@ -200,7 +200,8 @@ class StoredDriver:
             result.write(writer.directory)
             outcome = {"status": result.status, "error": result.error, "exit_code": code}
             await self._store({**outcome, "waits_for": None}, final=True)
-        await withdraw(self._peer, result.run)  # only now: until then, a successor could save it
+        # Only now: until then, a successor could save it.
+        await withdraw(self._peer, result.run, writer.state.term)
 
     async def _sync_until(self, training: asyncio.Future[object]) -> None:
         failing = False

@@ -403,14 +403,16 @@ class Driver:
     async def _resubmit_if_wiped(self) -> None:
         """Submit the run again if the coordinator has lost all its data.
 
-        A wiped coordinator has lost the cluster map too. If only the run's configuration is gone,
-        someone withdrew the run on purpose, unless it was never placed: the leader restores the
-        map without waiting for queued runs, and withdraws those whose driver was unreachable.
+        A wiped coordinator has lost the cluster map too, and the restored map flags the active runs.
+        If only the run's configuration is gone, someone withdrew the run on purpose, unless it was
+        never placed: the leader forgets lost queued runs, and withdraws those whose driver was
+        unreachable.
         """
         coordinator, view, spec = self._peer.coordinator, self._peer.view, self._spec
         placed = view.map.has_run(spec.name, spec.attempt)
         dropped = not self.started and not placed and view.map.queued(spec.name) is None
-        wiped = view.lost and (placed or not self.started)
+        flagged = placed and view.map.runs[spec.name].config_lost
+        wiped = flagged or (view.lost and (placed or not self.started))
         if not (wiped or dropped) or coordinator.state != "connected":
             return
         try:
@@ -508,4 +510,4 @@ class Driver:
         if self._unreachable and self._peer.coordinator.state != "connected":
             return  # the cluster is gone, or its leader will notice that this driver is
         if not self.plan.term:
-            await withdraw(self._peer, self._spec.name)
+            await withdraw(self._peer, self._spec.name, 0, self._spec.attempt)

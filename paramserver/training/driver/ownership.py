@@ -105,12 +105,25 @@ async def can_adopt(
     return False
 
 
-async def withdraw(peer: Peer, run: str) -> None:
-    """Remove a run from the cluster, unless another driver than ``peer`` has taken it over."""
-    records = peer.coordinator.records
+async def withdraw(peer: Peer, run: str, term: int, attempt: int | None = None) -> None:
+    """Remove a run from the cluster, unless another driver than ``peer`` has taken it over.
+
+    If the coordinator has lost the specification, ``term`` and ``attempt`` identify the driver. The
+    attempt is needed only in term 0, which successive drivers share.
+    """
+    records, view = peer.coordinator.records, peer.view
     try:
         document, spec = await read_submitted(records, run)
-        if spec is None or spec.driver == peer.me:
-            await records.replace_config(run, None, document)
+        if spec is not None and spec.driver != peer.me:
+            return
+        entry = view.map.runs.get(run)
+        # Without an outcome, the leader would take the run for lost and wait for its resubmission.
+        # An invalid map counts too, because the remedy is to delete it.
+        if entry is not None and (view.lost or view.invalid or entry.config_lost):
+            if spec is not None:
+                await records.put_withdrawal(run, spec.attempt)
+            elif entry.term == term and attempt in (None, entry.attempt):
+                await records.put_withdrawal(run, entry.attempt)
+        await records.replace_config(run, None, document)
     except (ParamserverError, TimeoutError) as error:
         log.warning("could not withdraw run %s: %s", run, error)

@@ -273,7 +273,6 @@ def _with_resizing(rng: Random, scenario: Scenario) -> Scenario:
             *_two_of(rng, ["host", *names]),
         )
         for kind in kinds
-        if kind != "old map"  # it could leave the driver as the only peer with the newest map
     ]
     table = scenario.spec.table.model_copy(update={"size": scenario.spec.examples * 64})
     more = {"table": table, "min_workers": 1, "min_shards": first, "epochs": 3}
@@ -319,9 +318,6 @@ def _draw_scenario(rng: Random) -> Scenario:
     steps = spec.epochs * examples / batch
     max_duration = 0.2 + steps * work / 2 / (1 if consistency == "bsp" else workers)
     faults = [fault._replace(at=fault.at * max_duration) for fault in faults]
-    if any(fault.kind == "crash" for fault in faults):
-        # Combined, these faults could leave the driver as the only peer with the newest map.
-        faults = [fault for fault in faults if fault.kind != "old map"]
     return Scenario(
         tuple(members),
         spec,

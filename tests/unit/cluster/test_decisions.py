@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -207,14 +208,32 @@ def test_lost_map_is_restored() -> None:
     cluster_map = tables.with_run(RUN, [member("a")])
     assert decide(LeaderView(here, cluster_map, {"r": RUN}, map_lost=True)).map == cluster_map
     assert decide(LeaderView(here, tables, {}, map_lost=True)).map == tables
+
+
+def test_lost_run_is_flagged_until_it_is_resubmitted_withdrawn_or_abandoned() -> None:
+    here = present(a="shard worker", b="worker")
+    cluster_map = ClusterMap().with_run(RUN, [member("a")])
     wiped = LeaderView(here, cluster_map, {}, map_lost=True)
-    wiped = replace(wiped, runs={"s": RUN.model_copy(update={"name": "s"})})
-    assert wiped.lost_runs
-    assert decide(wiped).map is None, "the queued run waits for the active run to be resubmitted"
-    without = decide(replace(wiped, run_abandoned=True)).map
-    assert without == tables.model_copy(
-        update={"revision": cluster_map.revision + 1, "members": cluster_map.members}
-    )
+    assert decide(replace(wiped, quiesced=False)).map is None, "a member may know a newer map"
+    flagged = decide(wiped).map
+    assert flagged is not None
+    assert (flagged.revision, flagged.runs["r"].config_lost) == (cluster_map.revision + 1, True)
+    waiting = LeaderView(here, flagged, {})
+    assert decide(waiting).map is None
+
+    def after(**changes: Any) -> ClusterMap:
+        changed = decide(replace(waiting, **changes)).map
+        assert changed is not None
+        return changed
+
+    queued = after(runs={"s": RUN.model_copy(update={"name": "s"})})
+    assert queued.runs == flagged.runs
+    assert [(run.name, run.behind_others) for run in queued.queue] == [("s", True)]
+    assert after(runs={"r": RUN}).runs == cluster_map.runs
+    assert not after(abandoned=frozenset("r")).runs
+    assert not after(outcomes=frozenset("r")).runs
+    withdrawn = decide(replace(wiped, outcomes=frozenset("r")))
+    assert (withdrawn.map, withdrawn.expired_outcomes) == (cluster_map, [])
 
 
 def test_outcome_of_an_earlier_attempt_is_deleted_and_ignored() -> None:

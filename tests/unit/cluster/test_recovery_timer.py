@@ -52,10 +52,10 @@ def test_leader_pause_does_not_count_toward_the_timeout() -> None:
 
 def test_lost_run_waits_for_its_driver_to_resubmit_it() -> None:
     timer, wiped = RecoveryTimer(0.0, 60.0), replace(HEALTHY, runs={}, map_lost=True)
-    assert not timer.is_run_abandoned(wiped, 0.0)
+    assert not timer.abandoned_runs(wiped, 0.0)
     for now in range(60):
-        assert not timer.is_run_abandoned(wiped, float(now))
-    assert not timer.is_run_abandoned(replace(HEALTHY, map_lost=True), 60.0), "it was resubmitted"
+        assert not timer.abandoned_runs(wiped, float(now))
+    assert not timer.abandoned_runs(replace(HEALTHY, map_lost=True), 60.0), "it was resubmitted"
     for now in range(61, 122):
-        assert not timer.is_run_abandoned(wiped, float(now))
-    assert timer.is_run_abandoned(wiped, 122.0)
+        assert not timer.abandoned_runs(wiped, float(now))
+    assert timer.abandoned_runs(wiped, 122.0) == {"r"}
