@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import socket
 import ssl
 import subprocess
@@ -17,10 +18,11 @@ import pytest
 from paramserver.config.sections import TlsConfig
 from paramserver.errors import AuthenticationFailed, ConfigurationError, ConnectionLost, Unreachable
 from paramserver.transport.requests import Request, Response
+from paramserver.transport.tcp.connection import MAX_IN_FLIGHT
 from paramserver.transport.tcp.dial import connect
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.tls.credentials import Credentials, load_credentials
-from paramserver.transport.tcp.tls.session import MAX_BURST
+from paramserver.transport.tcp.tls.session import CHUNK_SIZE, MAX_BURST
 from paramserver.wire.handshake import ClientHandshake, ServerHandshake
 from tests.harness.certificates import Authority, invalid_certificates
 from tests.harness.faults.interceptor import ATTACKS, Attack, Interceptor
@@ -261,6 +263,22 @@ async def test_renewed_certificate_is_used_without_a_restart(tmp_path: Path) -> 
             pass
 
 
+def test_renewed_certificate_is_loaded_after_a_shortage_of_files(tmp_path: Path) -> None:
+    """Anyone who can connect can cause one."""
+    site = Authority(tmp_path)
+    credentials = Credentials(b"", site.issue("shard"))
+    old, limits = credentials.contexts(), resource.getrlimit(resource.RLIMIT_NOFILE)
+    (tmp_path / "shard.key").unlink()
+    site.issue("shard")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        during = credentials.contexts()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert during is old
+    assert credentials.contexts().certificate != old.certificate
+
+
 def test_invalid_certificate_files_are_named(tmp_path: Path) -> None:
     site = Authority(tmp_path)
     valid, other = site.issue("a"), site.issue("b")
@@ -335,6 +353,42 @@ async def test_stalled_reader_costs_no_memory_and_is_detected() -> None:
         connection._start_liveness_checks(0.05, 1)
         await released.wait()
         assert "has stopped reading" in str(connection._close_reason)
+
+
+@both_loops
+async def test_requests_beyond_the_limit_stay_in_the_kernel() -> None:
+    """Each finished request resumes reading, but makes room for only one more."""
+    turns, started = asyncio.Semaphore(0), []
+
+    async def serve(request: Request) -> Response:
+        started.append(None)
+        await turns.acquire()
+        return reply_with_size(request)
+
+    async with serving(serve) as server, raw_client(server.address) as raw:
+        (connection,) = server.connections
+        raw.send(b"".join(frame(Query("x" * 1000), number) for number in range(1, 4000)))
+        for count in range(MAX_IN_FLIGHT, MAX_IN_FLIGHT + 20):
+            await until(lambda count=count: len(started) >= count)
+            turns.release()
+        assert connection._tls._incoming.pending < 2 * CHUNK_SIZE
+
+
+@both_loops
+async def test_close_sends_the_queued_plaintext(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The last chunk is small, so that the kernel accepts it within ``resume_writing``."""
+    monkeypatch.setattr("paramserver.transport.tcp.frame_stream.CLOSE_TIMEOUT", SECONDS)
+    body = os.urandom(CHUNK_SIZE + 10)
+    async with serving(never) as server, raw_client(server.address) as raw:
+        (connection,) = server.connections
+        sock = connection._transport.get_extra_info("socket")
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        connection._respond(1, Response(Reply("x"), [body]))
+        assert connection._tls._queue
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MIB)
+        _, (_, _, received) = await asyncio.gather(connection.close(), raw.read())
+        assert received == body
+        assert connection.ended.done()
 
 
 @both_loops

@@ -43,6 +43,7 @@ class Credentials:
         self._site = tls if tls is not None and tls.enabled else None
         self._contexts: Contexts | None = None
         self._loaded: object = None
+        self._reload_error = ""
         if self._site is not None:
             self._loaded = _file_versions(self._site)
             self._contexts = _site_contexts(self._site)
@@ -57,11 +58,14 @@ class Credentials:
     def contexts(self) -> Contexts:
         """Return the contexts for a new connection, after reloading renewed certificates."""
         if self._site is not None and (current := _file_versions(self._site)) != self._loaded:
-            self._loaded = current
             try:
                 self._contexts = _site_contexts(self._site)
+                self._loaded, self._reload_error = current, ""
             except ConfigurationError as error:  # such as a new certificate beside the old key
-                log.warning("keeping the previous TLS certificate: %s", error)
+                # The next connection tries again: the cause may pass, like too many open files.
+                if str(error) != self._reload_error:
+                    self._reload_error = str(error)
+                    log.warning("keeping the previous TLS certificate: %s", error)
         if self._contexts is None:
             self._contexts = _derived_contexts(self._secret)
         return self._contexts

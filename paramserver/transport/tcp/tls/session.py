@@ -111,9 +111,13 @@ class TlsSession:
     # Reading
 
     def get_buffer(self) -> memoryview:
-        """Return the buffer to read from the socket into."""
-        view = _read_buffer.view
-        return view if self.authenticated else view[:HANDSHAKE_SCRATCH_SIZE]
+        """Return the buffer to read from the socket into.
+
+        Bytes that are not decrypted yet count against its size. Under backpressure, the event loop
+        may read once for each frame that is consumed, so they would otherwise pile up.
+        """
+        size = CHUNK_SIZE if self.authenticated else HANDSHAKE_SCRATCH_SIZE
+        return _read_buffer.view[: max(size - self._incoming.pending, 1)]
 
     def buffer_updated(self, count: int) -> None:
         """Record that ``count`` bytes were written to the buffer from `get_buffer`."""
@@ -173,6 +177,9 @@ class TlsSession:
         """Continue sending, because the transport's buffer has drained or a burst is over."""
         self._burst, self._resuming = 0, None
         self._send_queued()
+        if self._closing and not self._queue:
+            # Closed from within resume_writing(), asyncio's transport would end twice.
+            asyncio.get_running_loop().call_soon(self._transport.close)
 
     def _send_queued(self) -> None:
         transport = self._transport
@@ -182,8 +189,6 @@ class TlsSession:
                     self._resuming = asyncio.get_running_loop().call_soon(self._on_writable)
                 return
             self._encrypt_chunk()
-        if self._closing and not self._queue and not transport.is_closing():
-            transport.close()
 
     def _encrypt_chunk(self) -> None:
         assert self._ssl is not None
@@ -217,7 +222,8 @@ class TlsSession:
         self._closing = True
         if self._queue:
             self._transport.pause_reading()
-        self._send_queued()
+        else:
+            self._transport.close()
 
     def discard(self) -> None:
         """Drop the queued bytes, and everything that is written from now on."""
