@@ -103,8 +103,7 @@ class DurableTables:
         self._writer.shutting_down = True
 
     async def save(self, tables: Iterable[str]) -> None:
-        """Pause durable tables and take their last checkpoints, before this peer exits."""
-        self.begin_shutdown()
+        """Pause durable tables and take their last checkpoints, after `begin_shutdown`."""
         await asyncio.gather(*map(self._save, tables))
 
     async def _save(self, name: str) -> None:
@@ -118,7 +117,7 @@ class DurableTables:
                 router,
                 name,
                 timeout=self._timeout,
-                retry_for=LEAVE_TIMEOUT,
+                retry_for=max(LEAVE_TIMEOUT, self._timeout),  # long enough for a failover
                 leaving=self._me,
                 is_done=lambda: self._writer.is_saved(name),
             )

@@ -10,12 +10,14 @@ from dataclasses import replace
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LEAVE_TIMEOUT, MIN_RETRY_DELAY, POLL_INTERVAL
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import pluralize
 from paramserver.cluster.map import Chain, RunEntry
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.durability.service import DurableTables
 from paramserver.errors import NotReady, ParamserverError
+from paramserver.peer.map_exchange import MapExchange
 from paramserver.peer.role import Role
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.transport.pool import ConnectionPool
@@ -36,6 +38,7 @@ class Drain:
         runs: Locates the run's scheduler.
         pool: Connections to other peers.
         coordinator: The cluster's membership.
+        maps: Exchanges the cluster map with other shards.
         recovery_timeout: Seconds allowed for the handoff, and for the run to stop and be saved. If
             a required peer is unreachable, the wait ends after `LEAVE_TIMEOUT` instead.
         hosts_coordinator: True if this peer hosts the embedded coordinator.
@@ -50,6 +53,7 @@ class Drain:
         runs: SchedulerHost,
         pool: ConnectionPool,
         coordinator: Coordinator,
+        maps: MapExchange,
         *,
         recovery_timeout: float,
         hosts_coordinator: bool,
@@ -61,6 +65,7 @@ class Drain:
         self._runs = runs
         self._pool = pool
         self._coordinator = coordinator
+        self._maps = maps
         self._durable = durable
         self._recovery_timeout = recovery_timeout
         self._hosts_coordinator = hosts_coordinator
@@ -107,7 +112,7 @@ class Drain:
         """Before a shutdown, hand this peer's slices off, and let its role finish its work.
 
         If this peer still holds a last replica of a run, stop the run and wait for the driver to
-        save it. Of a durable table, take a last checkpoint.
+        save it. Of a durable table that it could not hand off, take a last checkpoint.
         """
         if self._durable is not None:
             self._durable.begin_shutdown()
@@ -127,10 +132,27 @@ class Drain:
             await self._role.leave(self._recovery_timeout)
 
     async def save_tables(self) -> None:
-        """Checkpoint the durable tables in whose chains this peer is, and no peer stays."""
-        if self._durable is not None:
-            owners = {chain.owner for chain in self._own_chains() if self._is_deserted(chain)}
-            await self._durable.save(name for kind, name in sorted(owners) if kind == "table")
+        """Leave each durable table either saved, or to replicas that know that this peer is not one.
+
+        A replica that stays is no reason to skip the checkpoint: it cannot take one before a
+        failover, and the coordinator may exit before that.
+        """
+        if self._durable is None:
+            return
+        self._durable.begin_shutdown()
+        tried: set[str] = set()
+        while True:
+            await self._maps.exchange()
+            owners = {chain.owner for chain in self._own_chains()}
+            tables = {name for kind, name in owners if kind == "table"} - tried
+            if not tables:
+                return
+            tried |= tables
+            exchanging = asyncio.create_task(self._maps.repeat())
+            try:
+                await self._durable.save(sorted(tables))
+            finally:
+                await cancel_and_wait(exchanging)
 
     async def _hand_off_slices(self) -> None:
         """Mark this peer as leaving, and wait until other shards have taken over its replicas.

@@ -40,6 +40,7 @@ from paramserver.peer.dial_back import DialBackService
 from paramserver.peer.drain import Drain
 from paramserver.peer.health import HealthMonitor
 from paramserver.peer.joining import WILDCARDS, announced_address, register, verify_membership
+from paramserver.peer.map_exchange import MapExchange
 from paramserver.peer.memory_limit import default_shard_memory
 from paramserver.peer.open_files import raise_open_file_limit
 from paramserver.peer.requests import RequestRouter
@@ -256,7 +257,7 @@ class Peer:
         await self._drain.run()
 
     async def save_tables(self) -> None:
-        """Take the last checkpoint of each durable table that would not survive this peer's exit."""
+        """Take the last checkpoint of each durable table of which this peer is still a replica."""
         assert self._drain is not None
         await self._drain.save_tables()
 
@@ -372,6 +373,8 @@ class Peer:
             tasks.append(group.create_task(self.health.publish(coordinator, leader, detector)))
             tasks.append(group.create_task(self._status.log_summaries()))
         self.requests.attach(coordinator, leader, restorer)
+        adopt = partial(self._adopt_map, group)
+        maps = MapExchange(self.me, self.view, self.pool, coordinator, adopt, timeout=self._timeout)
         self._drain = Drain(
             self.me,
             self._role,
@@ -379,6 +382,7 @@ class Peer:
             self.runs,
             self.pool,
             coordinator,
+            maps,
             recovery_timeout=self.config.cluster.recovery_timeout,
             hosts_coordinator=self._hosts_coordinator,
             durable=self._durable,
@@ -390,6 +394,7 @@ class Peer:
         if self._replicator is not None:
             tasks.append(group.create_task(self._replicator.run()))
         if self._durable is not None:
+            self.requests.add(maps.handlers)
             tasks.append(group.create_task(self._durable.run()))
             self.health.sources.append(self._durable.problems)
         if self._role is not None:
@@ -423,7 +428,7 @@ class Peer:
                 self._apply_map(group, cluster_map)
 
     def _adopt_map(self, group: asyncio.TaskGroup, cluster_map: ClusterMap) -> None:
-        """Apply a map that the leader recovered, unless this peer has a newer one."""
+        """Apply a map that came from another peer, unless this peer has a newer one."""
         if cluster_map.revision > self.view.map.revision:
             self._apply_map(group, cluster_map)
 

@@ -18,7 +18,7 @@ import paramserver
 from paramserver.client.table import TableClient
 from paramserver.errors import ParamserverError, RolledBack, StorageFailed
 from tests.harness.disk import fill, small_disk
-from tests.harness.durable import GRADIENT, TIMEOUT, count_pushes, open_counter, shards
+from tests.harness.durable import GRADIENT, TIMEOUT, Shards, count_pushes, open_counter, shards
 from tests.harness.standalone import status
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -133,20 +133,33 @@ async def test_sigterm_of_all_shards_loses_no_acknowledged_push(tmp_path: Path) 
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("first", [0, 1], ids=["host", "other"])
+async def test_sigterm_of_one_shard_after_the_other_loses_no_acknowledged_push(
+    tmp_path: Path, first: int
+) -> None:
+    await check_shutdown(tmp_path, None, first)
+
+
+@pytest.mark.long
 async def test_sigterm_loses_no_acknowledged_push_with_zookeeper(
     tmp_path: Path, zookeeper: str
 ) -> None:
     await check_shutdown(tmp_path, f"{zookeeper}/durable-{secrets.token_hex(4)}")
 
 
-async def check_shutdown(tmp_path: Path, zookeeper: str | None) -> None:
+async def check_shutdown(tmp_path: Path, zookeeper: str | None, first: int | None = None) -> None:
+    """Stop two shards under load; the one numbered ``first`` exits before the other's signal."""
     storage = str(tmp_path / "storage")
     with shards(tmp_path, storage, 2, zookeeper=zookeeper) as cluster:
         async with paramserver.connect(cluster.address, timeout=TIMEOUT) as client:
             load = Load(await open_counter(client), 0)
             await load.push()
             pushing = asyncio.create_task(load.keep_pushing())
-            await asyncio.to_thread(cluster.stop, signal.SIGTERM)
+            groups = [cluster.processes]
+            if first is not None:
+                groups = [[cluster.processes[first]], [cluster.processes[1 - first]]]
+            for group in groups:
+                await asyncio.to_thread(Shards(group).stop, signal.SIGTERM)
             await cancel(pushing)
         logs = [running.stderr for running in cluster.processes]
     assert any("table team/counter is saved in" in log for log in logs), logs

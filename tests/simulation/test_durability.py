@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import numpy as np
 import pytest
 
+from paramserver.base.timing import REJOIN_GRACE
 from paramserver.client.table import TableClient
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.stored_map import StoredMap
+from paramserver.coordination.documents import Document
 from paramserver.errors import BadCheckpoint, NotReady, RolledBack, StorageFailed, UserError
+from paramserver.peer.map_exchange import MapExchange
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer
 from paramserver.wire.messages.durability import WriteSlices
+from tests.harness.simulation.cluster import Member
 from tests.harness.simulation.durability import (
     RECOVERY_TIMEOUT,
     DurableCluster,
@@ -55,16 +62,20 @@ def play(
     *,
     replicas: int = 1,
     interval: float = 600.0,
+    host_is_shard: bool = False,
 ) -> None:
-    """Run a script on a cluster of two shards."""
+    """Run a script on a cluster of two shards and the coordinator's host."""
     loop = SimulatedLoop(1)
     random.seed(1)
     world = DurableCluster(
         loop, Trace(), DurableScenario("asp", 2, replicas, 4, interval, 0.01, ())
     )
+    world.cluster.host.shard = host_is_shard
 
     async def run() -> None:
         await world.start()
+        if host_is_shard:
+            await asyncio.sleep(2 * REJOIN_GRACE)
         await script(world)
 
     try:
@@ -230,3 +241,145 @@ def test_push_during_a_checkpoint_uses_reserved_memory(monkeypatch: pytest.Monke
 
     monkeypatch.setattr("paramserver.durability.checkpointer.MIN_RESERVED_SIZE", 0)
     play(script)
+
+
+async def check_shutdown(
+    world: DurableCluster, table: TableClient, shut_down: Awaitable[None]
+) -> None:
+    """Push throughout a shutdown, and check that a new cluster has all acknowledged pushes."""
+    await save_pushes(table, 1)
+    await table.push(ONES, scale=-10)
+    acknowledged = 2
+
+    async def push() -> None:
+        nonlocal acknowledged
+        while True:
+            await table.push(ONES, scale=-10)
+            acknowledged += 1
+            await asyncio.sleep(0.2)
+
+    pushing = asyncio.create_task(push())
+    await shut_down
+    pushing.cancel()
+    await asyncio.gather(pushing, return_exceptions=True)
+    world.cluster.host.start()
+    await asyncio.sleep(0.1)
+    world.start_shards(1)
+    await asyncio.sleep(3 * REJOIN_GRACE)
+    restored = await (await world.client.open_table("t")).pull()
+    assert set(restored.round()) <= {acknowledged, acknowledged + 1}
+
+
+def withhold_maps(monkeypatch: pytest.MonkeyPatch, late: Sequence[Member], leaving: Member) -> None:
+    """Keep the coordinator from telling the ``late`` peers that ``leaving`` has handed off."""
+    views, read = [member.peer.view for member in late if member.peer], StoredMap.read_if_newer
+
+    def read_late(stored: StoredMap, document: Document | None) -> ClusterMap | None:
+        new = read(stored, document)
+        if new is None or stored._view not in views:
+            return new
+        replicas = {member.name for chain in new.chains for member in chain.all_members}
+        return new if leaving.name in replicas else None
+
+    monkeypatch.setattr(StoredMap, "read_if_newer", read_late)
+
+
+@pytest.mark.parametrize(
+    ("order", "gap", "replicas", "host_is_shard"),
+    [
+        pytest.param(
+            order, gap, *rest, marks=[] if gap < 0.1 and order[1] < order[2] else [pytest.mark.long]
+        )
+        for order in itertools.permutations(range(3))
+        for gap in (0.002, 0.25, 5.0)
+        for rest in itertools.product((1, 2), (False, True))
+    ],
+    ids=str,
+)
+def test_shutdown_in_any_order_loses_no_acknowledged_push(
+    order: tuple[int, ...],
+    gap: float,
+    replicas: int,
+    host_is_shard: bool,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def script(world: DurableCluster) -> None:
+        peers = [world.cluster.host, *world.up]
+        delays = {peer: turn * gap for peer, turn in zip(peers, order, strict=True)}
+        await check_shutdown(world, await create(world), world.terminate(delays))
+
+    play(script, replicas=replicas, host_is_shard=host_is_shard)
+    assert "loses the pushes" not in caplog.text
+
+
+@pytest.mark.parametrize("replicas", [2, 3])
+@pytest.mark.parametrize("late", [[0], [1], [0, 1]], ids=str)
+def test_shutdown_loses_nothing_if_the_host_exits_before_its_handoff_is_known(
+    late: list[int],
+    replicas: int,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def script(world: DurableCluster) -> None:
+        async def shut_down() -> None:
+            host = world.cluster.host
+            withhold_maps(monkeypatch, [world.up[index] for index in late], host)
+            for peer in (host, *world.up):
+                await world.terminate({peer: 0.0})
+
+        await check_shutdown(world, await create(world), shut_down())
+
+    play(script, replicas=replicas, host_is_shard=True)
+    assert "loses the pushes" not in caplog.text
+
+
+@pytest.mark.parametrize("late", [0, 1], ids=["leaving", "staying"])
+def test_shutdown_loses_nothing_if_a_host_without_slices_exits_during_a_handoff(
+    late: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def script(world: DurableCluster) -> None:
+        async def shut_down() -> None:
+            withhold_maps(monkeypatch, [world.up[late]], world.up[0])
+            await world.terminate({world.up[0]: 0.0, world.cluster.host: 0.2, world.up[1]: 10.0})
+
+        await check_shutdown(world, await create(world), shut_down())
+
+    play(script, replicas=2)
+    assert "loses the pushes" not in caplog.text
+
+
+def test_last_checkpoint_follows_a_map_that_only_another_shard_got(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    exchange, calls = MapExchange.exchange, itertools.count()
+
+    async def miss_first(maps: MapExchange) -> None:
+        """Act as if the other shard got its map just after the first exchange."""
+        if next(calls):
+            await exchange(maps)
+
+    async def script(world: DurableCluster) -> None:
+        async def shut_down() -> None:
+            withhold_maps(monkeypatch, [world.up[0]], world.up[0])
+            await world.terminate({world.up[0]: 0.0, world.cluster.host: 0.2, world.up[1]: 10.0})
+
+        await check_shutdown(world, await create(world), shut_down())
+
+    monkeypatch.setattr(MapExchange, "exchange", miss_first)
+    play(script, replicas=2)
+    assert "loses the pushes" not in caplog.text
+
+
+def test_host_that_cannot_hand_off_saves_although_other_replicas_stay(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def script(world: DurableCluster) -> None:
+        async def shut_down() -> None:
+            with monkeypatch.context() as patch:
+                patch.setattr("paramserver.cluster.decisions.repair_chains", lambda view: view.map)
+                for peer in (world.cluster.host, *world.up):
+                    await world.terminate({peer: 0.0})
+
+        await check_shutdown(world, await create(world), shut_down())
+
+    play(script, replicas=2, host_is_shard=True)

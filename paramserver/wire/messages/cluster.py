@@ -25,6 +25,18 @@ class GetMap(RequestMessage[GetMapReply]):
     wait: float
 
 
+@message(139)
+class OfferMapReply:
+    """Reply to `OfferMap`, once the peer has that map or a newer one."""
+
+
+@message(138)
+class OfferMap(RequestMessage[OfferMapReply]):
+    """Give a shard a serialized `ClusterMap` that the coordinator may no longer deliver."""
+
+    document: dict[str, object]
+
+
 @message(131)
 class TablesChanged:
     """Reply to `CreateTable` and `DropTable`: the revision of a map that includes the change."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 from unittest import mock
@@ -175,16 +175,17 @@ class DurableCluster:
             member.crash(silently=silently)
             self.up.remove(member)
 
-    async def terminate(self, members: Sequence[Member]) -> None:
-        """Shut shards down as SIGTERM does, each within a few milliseconds."""
+    async def terminate(self, delays: Mapping[Member, float]) -> None:
+        """Shut peers down as SIGTERM does, each after its delay in seconds."""
 
         async def run(member: Member) -> None:
-            await asyncio.sleep(self.loop.random.uniform(0, 0.05))
+            await asyncio.sleep(delays[member])
             await (await member.running()).drain()
             await member.leave()
-            self.up.remove(member)
+            if member is not self.cluster.host:
+                self.up.remove(member)
 
-        contexts = [(member, member.process.context.copy()) for member in members]
+        contexts = [(member, member.process.context.copy()) for member in delays]
         await asyncio.gather(*(self.loop.create_task(run(m), context=c) for m, c in contexts))
 
     async def close(self) -> None:
@@ -364,16 +365,21 @@ class _Faults:
         await self._start_some()
 
     async def shutdown(self) -> None:
-        """Shut a working cluster down, which must lose no acknowledged push."""
+        """Shut the shards and mostly the coordinator down, which must lose no acknowledged push."""
         self._world.storage.full = False
         await asyncio.sleep(TIMEOUT)
         self._clients.healthy.clear()
         await asyncio.wait_for(self._clients.healthy.wait(), SETTLE_TIMEOUT)
         await self._pause(0.05)
         self._clients.may_roll_back = True
-        await self._world.terminate(self._world.up)
+        host, spread = self._world.cluster.host, self._random.choice((0.01, 0.05, 0.5, 5.0))
+        peers = [*self._world.up, *([host] if self._random.random() < 0.7 else [])]
+        await self._world.terminate({peer: self._random.uniform(0, spread) for peer in peers})
         await asyncio.sleep(0.1)
         self._clients.floor = self._clients.acked.copy()
+        if host in peers:
+            host.start()
+            await asyncio.sleep(0.1)
         await self._start_some()
 
     async def kill_some(self) -> None:

@@ -34,5 +34,7 @@ def test_any_slice_is_handed_off_if_another_shard_stays(
     members = SimpleNamespace(current={info.name: info for info in infos})
     coordinator: Any = SimpleNamespace(state="connected", members=members)
     no: Any = None
-    drain = Drain(ME.id, no, view, no, no, coordinator, recovery_timeout=1, hosts_coordinator=False)
+    drain = Drain(
+        ME.id, no, view, no, no, coordinator, no, recovery_timeout=1, hosts_coordinator=False
+    )
     assert drain._can_hand_off() is (bool(copies) and not other_leaves)

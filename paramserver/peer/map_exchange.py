@@ -1,0 +1,138 @@
+"""Passes the cluster map directly between shards that shut down.
+
+A checkpoint needs all replicas to agree on their chains. The coordinator may exit after it has
+delivered a map to only some of them, and the others would wait forever for a replica that has left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY, POLL_INTERVAL
+from paramserver.cluster.map import ClusterMap, parse_map
+from paramserver.cluster.map_view import MapView
+from paramserver.coordination.coordinator import Coordinator
+from paramserver.errors import ParamserverError
+from paramserver.transport.pool import ConnectionPool
+from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.wire.messages.cluster import GetMap, OfferMap, OfferMapReply, Probe
+
+log = logging.getLogger(__name__)
+
+MAX_ROUNDS = 5
+"""Rounds of one exchange. The map keeps changing only while the coordinator also delivers it."""
+MAX_TRIES = 3
+"""Tries per shard and round: a new map may close the connection to it."""
+
+
+class MapExchange:
+    """Brings the shards with a storage to the newest map that any of them has.
+
+    Args:
+        me: This peer.
+        view: The cluster map.
+        pool: Connections to other peers.
+        coordinator: The cluster's membership, as last known.
+        adopt: Applies a map, unless this peer has a newer one.
+        timeout: Seconds after which a silent shard is left out of all further exchanges.
+    """
+
+    def __init__(
+        self,
+        me: PeerId,
+        view: MapView,
+        pool: ConnectionPool,
+        coordinator: Coordinator,
+        adopt: Callable[[ClusterMap], None],
+        *,
+        timeout: float,
+    ) -> None:
+        self._me = me
+        self._view = view
+        self._pool = pool
+        self._coordinator = coordinator
+        self._adopt = adopt
+        self._timeout = timeout
+        self._silent: set[PeerId] = set()
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """This service's request handlers by message type."""
+        return collect_handlers(self)
+
+    async def exchange(self) -> None:
+        """Return once the shards that respond have this peer's map, and none has a newer one."""
+        for _ in range(MAX_ROUNDS):
+            before = self._view.map
+            await asyncio.gather(*(self._reach(*shard) for shard in self._shards().items()))
+            if self._view.map is before:
+                return
+
+    async def repeat(self) -> None:
+        """Exchange maps periodically, until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            await self.exchange()
+
+    def _shards(self) -> dict[PeerId, str]:
+        """Return the other shards' addresses; none if the cluster has no durable table."""
+        cluster_map = self._view.map
+        shards = {
+            member.id: member.address
+            for name, entry in cluster_map.tables.items()
+            if entry.storage is not None
+            for chain in cluster_map.chains_of(name)
+            for member in chain.all_members
+        }
+        if shards:  # the others may have an older map, in which they are still replicas
+            registered = self._coordinator.members.current.values()
+            shards |= {member.id: member.address for member in registered if member.storage}
+        return {
+            id_: at for id_, at in shards.items() if id_ != self._me and id_ not in self._silent
+        }
+
+    async def _reach(self, shard: PeerId, address: str) -> None:
+        now = asyncio.get_running_loop().time
+        deadline = now() + self._timeout
+        for _ in range(MAX_TRIES):
+            try:
+                await self._exchange_with(shard, address)
+                return
+            except ParamserverError as error:
+                log.debug("cannot exchange cluster maps with %s: %s", shard.name, error)
+                if isinstance(error.__cause__, ConnectionRefusedError):
+                    return
+            if now() >= deadline:
+                self._silent.add(shard)
+                return
+            await asyncio.sleep(MIN_RETRY_DELAY)
+
+    async def _exchange_with(self, shard: PeerId, address: str) -> None:
+        probe = await self._pool.request(address, Probe(), timeout=self._timeout)
+        mine = self._view.map
+        if (probe.name, probe.incarnation) != shard:
+            return  # its successor may belong to a new cluster
+        if probe.map_revision < mine.revision:
+            await self._pool.request(address, OfferMap(mine.dump()), timeout=self._timeout)
+        elif probe.map_revision > mine.revision:
+            request = GetMap(after=mine.revision, wait=0.0)
+            reply = await self._pool.request(address, request, timeout=self._timeout)
+            if reply.document is not None:
+                await self._accept(parse_map(reply.document))
+
+    @handles(OfferMap)
+    async def _receive(self, request: Request[OfferMap]) -> Response:
+        await self._accept(parse_map(request.message.document))
+        return Response(OfferMapReply())
+
+    async def _accept(self, cluster_map: ClusterMap) -> None:
+        """Adopt a map. The coordinator goes first: a map that it sent later would look rolled back."""
+        if self._coordinator.state == "connected":
+            await self._view.changes.until(
+                lambda: self._view.map.revision >= cluster_map.revision,
+                min(POLL_INTERVAL, LONG_POLL_FRACTION * self._timeout),
+            )
+        self._adopt(cluster_map)
