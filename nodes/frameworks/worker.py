@@ -80,8 +80,7 @@ def run_script(membership: Membership, script: str, arguments: Sequence[str]) ->
         )
         return process.fail(ScriptEnd(NotReady.exit_code, error))
     sys.argv = [script, *arguments]
-    # This replaces the current directory, which ``python -m`` puts there.
-    sys.path[: 1 if sys.path[0] in ("", os.getcwd()) else 0] = [str(Path(script).resolve().parent)]
+    _add_to_path(Path(script).resolve().parent)
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     copy.output.install()
@@ -96,6 +95,13 @@ def run_script(membership: Membership, script: str, arguments: Sequence[str]) ->
     except BaseException as error:
         return process.conclude(error)
     return process.conclude(None)
+
+
+def _add_to_path(directory: Path) -> None:
+    """Put a script's directory first on ``sys.path``, where ``python -m`` puts the current one."""
+    # With -P or PYTHONSAFEPATH it puts nothing there, so the first entry is from PYTHONPATH.
+    implicit = not sys.flags.safe_path and sys.path[0] in ("", os.getcwd())
+    sys.path[: int(implicit)] = [str(directory)]
 
 
 class _Process:
