@@ -28,6 +28,7 @@
     │   ├── Moved
     │   ├── NonFinite
     │   ├── Quarantined
+    │   ├── ShardFull                  exit 3
     │   ├── StaleSequence
     │   ├── StepNotOpen
     │   ├── WrongAttempt
@@ -199,6 +200,15 @@ class NonFinite(Rejected):
 
 class Quarantined(Rejected):
     """The table is read-only because an update failed unexpectedly."""
+
+
+class ShardFull(Rejected):
+    """A shard has no memory for new rows. It still serves pulls, and updates the rows that it has.
+
+    After `SparseTableClient.push`, ``detail["ids"]`` has the ids whose gradients were not applied.
+    """
+
+    exit_code = 3
 
 
 class StaleSequence(Rejected):

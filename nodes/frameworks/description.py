@@ -11,8 +11,9 @@ from typing import Annotated, Literal, NamedTuple, Self
 from pydantic import Field, model_validator
 
 from paramserver.config.sections import MAX_MICROBATCHES
+from paramserver.spec.models import FrozenModel
 from paramserver.spec.run import MAX_EPOCHS, MAX_EXAMPLES, Count, EarlyStoppingSpec
-from paramserver.spec.table import FrozenModel, Optimizer
+from paramserver.spec.table import Optimizer
 
 ALIGNMENT = 16
 """Parameters start at multiples of this many elements: 64 bytes, like PyTorch's own allocations."""

@@ -38,8 +38,9 @@ from paramserver.base.histogram import Count
 from paramserver.client.capture import TableState
 from paramserver.errors import BadCheckpoint, NotReady
 from paramserver.scheduler.progress import Progress
+from paramserver.spec.models import FrozenModel
 from paramserver.spec.run import MAX_ATTEMPTS, RunSpec
-from paramserver.spec.table import FrozenModel, TableSpec
+from paramserver.spec.table import TableSpec
 from paramserver_kernels.optimizer import state_count
 
 FORMAT = "paramserver-checkpoint/3"

@@ -28,9 +28,10 @@ from paramserver.cluster.balance import balanced
 from paramserver.cluster.placement import place
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, VersionMismatch
+from paramserver.spec.models import FrozenModel
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import RECIPE_TASK, Attempt, RunSpec, TaskKind, WorkerScope
-from paramserver.spec.table import FOLDER_PATTERN, FrozenModel, TableSpec
+from paramserver.spec.table import FOLDER_PATTERN, TableSpec
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
 """A non-negative integer that fits in a signed 64-bit message field."""

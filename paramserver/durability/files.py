@@ -14,7 +14,8 @@ from paramserver.base.files import content_hash
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, InvalidDocument
 from paramserver.shard.images import SliceImage
-from paramserver.spec.table import FrozenModel, TableSpec
+from paramserver.spec.models import FrozenModel
+from paramserver.spec.table import TableSpec
 from paramserver.storage.directory import Content
 from paramserver.wire.messages.durability import Folder, SliceFile
 from paramserver.wire.messages.shard import Count, Seconds

@@ -13,8 +13,9 @@ from typing import Annotated, Literal, NamedTuple, Self
 from pydantic import AfterValidator, Field, model_validator
 
 from paramserver.base.timing import HEARTBEATS_PER_TIMEOUT, MIN_TIMEOUT
+from paramserver.spec.models import FrozenModel
 from paramserver.spec.rates import MAX_SAFE_INTEGER
-from paramserver.spec.table import RUN_TABLE_SUFFIX, FrozenModel, Optimizer, TableSpec
+from paramserver.spec.table import RUN_TABLE_SUFFIX, Optimizer, TableSpec
 
 Mode = Literal["gradient", "delta", "average", "downpour"]
 
@@ -206,6 +207,14 @@ class RunSpec(FrozenModel):
             self.table.consistency != "bsp" or self.uses_solver or self.pretraining
         ):
             raise ValueError("max_steps requires BSP, without a solver or pretraining")
+        return self
+
+    @model_validator(mode="after")
+    def _check_rows(self) -> Self:
+        if self.table.rows and (self.mode != "gradient" or self.pretraining or not self.table.size):
+            raise ValueError(
+                'row tables require mode "gradient", a dense weight, and no pretraining'
+            )
         return self
 
     @property

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 ITEMSIZE = 4
 """Bytes per element (float32)."""
 ALIGNMENT = 128
@@ -13,6 +15,8 @@ SLICE_OVERHEAD_BYTES = 250_000
 MAX_SLICE_BYTES = 4 * 1024 * 1024
 TARGET_SLICES = 16
 MAX_SLICES = 4096
+MAX_MIXED_SLICE_BYTES = 16 * 1024 * 1024
+"""The most dense weights in a slice that also has rows, whose cost grows with the slices."""
 
 
 def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ...]:
@@ -43,3 +47,12 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
     )
     elements = -(-slice_bytes // ALIGNMENT) * ALIGNMENT // ITEMSIZE
     return (*range(0, size, elements), size)
+
+
+@lru_cache(maxsize=64)
+def even_bounds(size: int, slices: int) -> tuple[int, ...]:
+    """Like `slice_bounds`, for a table with rows: ``slices`` or more; some may be empty."""
+    slices = min(max(slices, -(-size * ITEMSIZE // MAX_MIXED_SLICE_BYTES)), MAX_SLICES)
+    slice_bytes = max(-(-size * ITEMSIZE // slices), MIN_SLICE_BYTES)
+    elements = -(-slice_bytes // ALIGNMENT) * ALIGNMENT // ITEMSIZE
+    return tuple(min(index * elements, size) for index in range(slices + 1))

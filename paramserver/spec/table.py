@@ -10,11 +10,11 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
+from pydantic import BaseModel, BeforeValidator, Field, ValidationError, model_validator
 
 from paramserver.base.identity import Consistency
-from paramserver.base.wording import did_you_mean
 from paramserver.errors import UserError
+from paramserver.spec.models import FrozenModel, format_first_error
 from paramserver.spec.rates import (
     MAX_SAFE_INTEGER,
     Momentum,
@@ -23,8 +23,15 @@ from paramserver.spec.rates import (
     piecewise_value_at,
     rate_at,
 )
+from paramserver.spec.rows import DEFAULT_ROW_SLICES, MAX_ROW_TABLES, RowsSpec, RowTableName
 from paramserver.spec.shapes import Shape, check_shapes, shapes_by_path
-from paramserver.spec.slicing import MAX_SLICE_BYTES, MIN_SLICE_BYTES, slice_bounds
+from paramserver.spec.slicing import (
+    MAX_SLICE_BYTES,
+    MAX_SLICES,
+    MIN_SLICE_BYTES,
+    even_bounds,
+    slice_bounds,
+)
 from paramserver_kernels.optimizer import OptimizerName, OptimizerSpec
 
 Combine = Literal["update", "mean", "solver"]
@@ -41,12 +48,6 @@ FOLDER_PATTERN = r"^[A-Za-z0-9_-]{1,200}$"
 MOMENTUM_OPTIMIZERS: tuple[OptimizerName, ...] = ("momentum", "nesterov")
 """The optimizers that use ``momentum``; the others ignore it."""
 _NAME = re.compile(r"[A-Za-z0-9._:/-]{1,200}")
-
-
-class FrozenModel(BaseModel):
-    """An immutable pydantic model that rejects unknown keys, NaN and infinity."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
 
 class Schedule(BaseModel):
@@ -209,10 +210,10 @@ class Optimizer(Hyperparameters, FrozenModel):
 
 
 class TableSpec(FrozenModel):
-    """The specification of a dense table: a flat float32 vector, and how it is updated.
+    """The specification of a table: a flat float32 vector, any row tables, and how they are updated.
 
     Attributes:
-        size: The number of elements.
+        size: The number of dense elements; 0 only if the table has ``rows``.
         optimizer: Applied to pushed gradients if ``combine`` is "update".
         consistency: The consistency model: "bsp", "ssp" or "asp".
         microbatches: The number of microbatches per BSP step; 1 in SSP and ASP.
@@ -226,9 +227,12 @@ class TableSpec(FrozenModel):
         shapes: The shapes of the arrays that clients see; see `paramserver.spec.shapes`.
         min_slice_bytes: The minimum size of a slice, from 4 KiB to 4 MiB; None means 500 kB or more.
             Smaller slices spread a small table over more shards.
+        rows: The row tables, by name. Each slice holds a range of their keys beside its dense
+            elements, and updates both together. Clipping applies only to the dense elements.
+        row_slices: With ``rows``, the number of slices, unless the dense elements need more.
     """
 
-    size: Annotated[int, Field(gt=0, le=1 << 40)]
+    size: Annotated[int, Field(ge=0, le=1 << 40)]
     optimizer: Optimizer = Optimizer()
     consistency: Consistency = "asp"
     microbatches: Annotated[int, Field(gt=0, le=MAX_TABLE_MICROBATCHES)] = 1
@@ -236,11 +240,20 @@ class TableSpec(FrozenModel):
     state: Annotated[int, Field(ge=0)] = 0
     shapes: Any = None
     min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
+    rows: dict[RowTableName, RowsSpec] = Field(default_factory=dict, max_length=MAX_ROW_TABLES)
+    row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = DEFAULT_ROW_SLICES
 
     @property
     def bounds(self) -> tuple[int, ...]:
         """The slice boundaries in elements: slice ``i`` is ``[bounds[i], bounds[i + 1])``."""
+        if self.rows:
+            return even_bounds(self.size, self.row_slices)
         return slice_bounds(self.size, self.min_slice_bytes)
+
+    @property
+    def row_tables(self) -> list[tuple[str, RowsSpec]]:
+        """The row tables with their names, in the order in which messages and shards list them."""
+        return sorted(self.rows.items())
 
     @property
     def slices(self) -> int:
@@ -254,6 +267,10 @@ class TableSpec(FrozenModel):
 
     @model_validator(mode="after")
     def _check(self) -> TableSpec:
+        if not self.size and not self.rows:
+            raise ValueError("size: a table needs at least one element")
+        if self.rows and self.combine != "update":
+            raise ValueError(f"combine={self.combine!r} cannot update row tables")
         check_shapes(self.shapes, self.size)
         if self.state > self.size:
             raise ValueError(f"state ({self.state}) must not exceed size ({self.size})")
@@ -290,15 +307,10 @@ def parse_table_spec(name: str, spec: Mapping[str, object]) -> TableSpec:
 
 def _format_first_error(error: ValidationError, model: type[BaseModel]) -> str:
     """Format the first validation error as one line: the key and the problem."""
-    first = error.errors(include_url=False)[0]
-    key = ".".join(map(str, first["loc"]))
-    if first["loc"][-3:-2] == ("phases",):
-        model = OptimizerPhase
-    if first["type"] == "extra_forbidden" and (len(first["loc"]) == 1 or model is OptimizerPhase):
-        hint = did_you_mean(str(first["loc"][-1]), list(model.model_fields))
-        return f"{key}: unknown key" + (hint or f" (known: {', '.join(model.model_fields)})")
-    problem = first["msg"].removeprefix("Value error, ")
-    return f"{key}: {problem}" if key else problem
+    location = error.errors(include_url=False)[0]["loc"]
+    if location[-3:-2] == ("phases",):
+        return format_first_error(error, OptimizerPhase, len(location))
+    return format_first_error(error, model)
 
 
 def check_table_name(name: object) -> None:

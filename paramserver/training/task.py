@@ -5,7 +5,8 @@ examples. A kind of model plugs in by implementing three protocols:
 
 - `Task`, on the driver: describes the run, and saves and loads model files.
 - `Backend`, on each worker: owns the device, and builds a `Compute` for each run.
-- `Compute`, on each worker: computes gradients and evaluates.
+- `Compute`, on each worker: computes gradients and evaluates. If the run has row tables, it is also a
+  `SparseCompute`.
 
 Data travels as blobs, immutable files named by content hash: `Task.blobs` offers them, and each
 worker downloads those that it needs with a `BlobFetcher`.
@@ -17,14 +18,15 @@ and `nodes.worker.compute.ModelCompute`.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
 from paramserver.spec.groups import ParameterGroup
+from paramserver.spec.rows import Ids
 from paramserver.spec.run import RunSpec
 
 if TYPE_CHECKING:  # slow to import, and models import this module
@@ -61,6 +63,13 @@ FULL_BATCH = MicrobatchInfo()
 """The `MicrobatchInfo` of a minibatch that is not split, as in SSP and ASP."""
 
 
+class RowGradient(NamedTuple):
+    """The gradient of some rows: ``ids``, int64 [n], which may repeat; ``values``, float32 [n, dim]."""
+
+    ids: Ids
+    values: Floats
+
+
 @dataclass(frozen=True, slots=True)
 class StepResult:
     """The result of one minibatch, or of the minibatches of several local steps.
@@ -78,6 +87,7 @@ class StepResult:
             zero in the output. The optimizer skips those that no microbatch of the step used.
         groups: The step's hyperparameters, the same in all its microbatches. Empty means the table's
             optimizer and schedule.
+        rows: The gradient of each row table that has one, by name, summed like the dense gradient.
 
     In training, ``weight``, ``unused`` and ``groups`` require BSP with an optimizer on the shards.
     """
@@ -89,6 +99,7 @@ class StepResult:
     weight: float | None = None
     unused: tuple[tuple[int, int], ...] = ()
     groups: tuple[ParameterGroup, ...] = ()
+    rows: Mapping[str, RowGradient] = field(default_factory=dict)
 
     def __add__(self, other: StepResult) -> StepResult:
         """Return the combined result of both minibatches: examples, sums and weight."""
@@ -190,6 +201,47 @@ class Compute(Protocol):
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
         """Return the metrics summed over examples ``[start, stop)`` of the validation or test split."""
+
+
+class RowReader(Protocol):
+    """A worker's access to the row tables, during `Compute.gradient` or `Compute.evaluate`."""
+
+    def read(self, table: str, ids: Ids) -> Floats:
+        """Return rows as of the weights of the current call. Blocks; for one thread at a time.
+
+        In training, an id without a row reads as its initial value, or as zeros until it is admitted.
+        In evaluation it reads as zeros. If the pull fails, all rows are zeros, and the worker discards
+        the call's result.
+
+        Args:
+            table: The name of a row table.
+            ids: int64 [n]; they may repeat. The very array that `SparseCompute.row_ids` returned needs
+                no pull.
+
+        Returns:
+            float32 [n, dim].
+        """
+
+
+class SparseCompute(Compute, Protocol):
+    """The numerical work of a run with row tables. `gradient` returns `StepResult.rows`."""
+
+    def use_rows(self, reader: RowReader) -> None:
+        """Keep the reader for later calls. Called before the first one, and after a rejoin."""
+
+    def row_ids(
+        self,
+        split: Split | Literal["train"],
+        epoch: int,
+        start: int,
+        stop: int,
+        info: MicrobatchInfo,
+    ) -> Mapping[str, Ids]:
+        """Return the ids that the following `gradient` or `evaluate` will read, by row table.
+
+        The worker pulls them all in one request per shard. Tables whose ids are not known in advance
+        are left out. In evaluation, ``epoch`` is 0 and ``info`` is `FULL_BATCH`.
+        """
 
 
 class BlobFetcher(Protocol):

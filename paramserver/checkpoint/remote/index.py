@@ -17,7 +17,7 @@ from pydantic import Field, ValidationError
 
 from paramserver.base.wording import echo
 from paramserver.errors import BadCheckpoint, LockLost, UserError
-from paramserver.spec.table import FrozenModel
+from paramserver.spec.models import FrozenModel
 from paramserver.storage.bucket import Bucket
 from paramserver.storage.urls import ObjectUrl
 

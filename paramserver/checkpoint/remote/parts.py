@@ -26,7 +26,7 @@ from paramserver.base.wording import echo
 from paramserver.checkpoint.files import CHECKPOINTS_DIR, MANIFEST, Checkpoint, load
 from paramserver.checkpoint.remote.index import Name
 from paramserver.errors import BadCheckpoint, NotReady
-from paramserver.spec.table import FrozenModel
+from paramserver.spec.models import FrozenModel
 from paramserver.storage.bucket import Bucket
 from paramserver.storage.urls import ObjectUrl
 

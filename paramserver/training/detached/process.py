@@ -12,7 +12,7 @@ from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.children import POLL_INTERVAL, Child, stop_children
 from paramserver.launch.launcher import Command
 from paramserver.peer.peer import Peer
-from paramserver.spec.table import FrozenModel
+from paramserver.spec.models import FrozenModel
 from paramserver.training.detached.stored import RunState
 
 DRIVER_MODULE = "nodes.driver.detached"

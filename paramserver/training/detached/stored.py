@@ -23,7 +23,7 @@ from pydantic import AfterValidator, BaseModel, Field, ValidationError
 from paramserver.base.files import content_hash
 from paramserver.checkpoint.files import CHECKPOINTS_DIR
 from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, UserError
-from paramserver.spec.table import FrozenModel
+from paramserver.spec.models import FrozenModel
 from paramserver.storage.directory import Directory
 from paramserver.wire.messages.detached import MAX_LISTED_RUNS, Part, RunName, Term
 
