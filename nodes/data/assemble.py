@@ -156,11 +156,12 @@ def from_arrays(name: str, schema: Schema, **splits: tuple[Any, Any]) -> Dataset
         name: The dataset's name, for messages.
         schema: The description of the examples.
         **splits: ``train``, and optionally ``validation`` and ``test``, each with features [rows,
-            features] and labels or unscaled targets.
+            features] or `Encoded` rows, and labels or unscaled targets.
     """
     config = DataConfig(source="digits", standardize_target=False)
     with BlockWriter(name, config, schema) as writer:
         for split in SPLITS:
             if split in splits:
-                writer.add(split, Encoded(splits[split][0]), splits[split][1])
+                x, y = splits[split]
+                writer.add(split, x if isinstance(x, Encoded) else Encoded(x), y)
         return writer.finish()

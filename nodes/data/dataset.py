@@ -17,6 +17,7 @@ from nodes.data.blocks.order import EpochOrder
 from nodes.data.blocks.split import Split
 from nodes.data.blocks.store import BlockStore, Fetch
 from nodes.data.config import Task
+from nodes.data.encoded import IdBatch
 from nodes.data.schema import Schema
 from nodes.data.transforms.scaling import Transform
 from nodes.data.types import Features, Labels
@@ -41,7 +42,8 @@ class Dataset:
     All values are finite and all labels in range. Labels are int32 class indices [rows], or [rows,
     positions] for sequences. Regression targets are float32 [rows, outputs], standardized if
     `schema.target` is set. In a text, there is a training row for every offset, and the label at
-    each position is the next character.
+    each position is the next character. If `schema.ids` is set, the methods that copy examples also
+    return their ids; otherwise they return None.
 
     `train_x`, `train_y` and their like read a whole split into memory. The features are then
     [rows, features]: either float32 and preprocessed, or integers that still need `transform`.
@@ -89,9 +91,15 @@ class Dataset:
             )
         nouns = ("class", "classes") if self.task == "classification" else ("target",)
         middle = f", {validation:,} validation" if validation else ""
+        inputs = pluralize(self.features, "feature")
+        if (ids := self.schema.ids) is not None:
+            sparse = pluralize(ids.fields, "id field") if ids.fields else "sparse features"
+            inputs = sparse + (
+                f" and {pluralize(self.features, 'dense feature')}" * (self.features > 0)
+            )
         return (
             f"<Dataset {self.name}: {train:,} training{middle} and {test:,} test rows, "
-            f"{pluralize(self.features, 'feature')}, {pluralize(self.outputs, *nouns)}>"
+            f"{inputs}, {pluralize(self.outputs, *nouns)}>"
         )
 
     @property
@@ -209,7 +217,7 @@ class Dataset:
 
     def minibatch(
         self, seed: int, epoch: int, start: int, stop: int, x: Floats, y: npt.NDArray[Any]
-    ) -> None:
+    ) -> IdBatch | None:
         """Copy the training rows at positions ``[start, stop)`` of an epoch into ``x`` and ``y``.
 
         The result depends only on the arguments and the manifest, and takes the same time at any
@@ -223,27 +231,32 @@ class Dataset:
         rows, blocks = order.rows(start, stop), self.train.blocks
         if len(blocks) > 1 and (ahead := order.take_blocks_ahead()):
             self.store.prefetch(blocks[number] for number in ahead)
-        self.train.gather(rows, x, y)
+        ids = self.train.gather(rows, x, y)
         if self.augment is not None:
             self.augment(x, seed, epoch, rows)
             if self.manifest.reconstruct:
                 y[...] = x
+        return ids
 
-    def batch(self, indices: npt.NDArray[np.int64], x: Floats, y: npt.NDArray[Any]) -> None:
+    def batch(
+        self, indices: npt.NDArray[np.int64], x: Floats, y: npt.NDArray[Any]
+    ) -> IdBatch | None:
         """Copy the training rows ``indices``, preprocessed but not augmented, into ``x`` and ``y``.
 
         Raises:
             IndexError: An index is out of range.
         """
-        self.train.gather(indices, x, y)
+        return self.train.gather(indices, x, y)
 
-    def validation_batch(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> None:
+    def validation_batch(
+        self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]
+    ) -> IdBatch | None:
         """Copy the preprocessed validation rows ``[start, stop)`` into ``x`` and ``y``."""
-        self.validation.read(start, stop, x, y)
+        return self.validation.read(start, stop, x, y)
 
-    def test_batch(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> None:
+    def test_batch(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> IdBatch | None:
         """Copy the preprocessed test rows ``[start, stop)`` into ``x`` and ``y``."""
-        self.test.read(start, stop, x, y)
+        return self.test.read(start, stop, x, y)
 
     def fingerprint(self) -> str:
         """Return the manifest's content hash, which covers the schema and every row."""

@@ -1,4 +1,4 @@
-"""Model inputs in their stored form: dense features, followed by sparse ones. NumPy only."""
+"""Model inputs: dense features, followed by sparse ones or by ids. NumPy only."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ class Sparse:
         indptr: Integers [rows + 1], from 0: row ``i`` has the entries ``indptr[i]:indptr[i + 1]``.
         indices: Integers [entries]: the column of each entry.
         values: float32 [entries].
-        width: The number of columns.
+        width: The number of columns; None if ``indices`` are ids, which may be any int64.
     """
 
     indptr: npt.NDArray[np.integer]
     indices: npt.NDArray[np.integer]
     values: Floats
-    width: int
+    width: int | None
 
     def __len__(self) -> int:
         return len(self.indptr) - 1
@@ -44,8 +44,11 @@ class Sparse:
         if isinstance(rows, slice) and rows.step in (None, 1):
             entries = slice(starts[0], stops[-1]) if len(starts) else slice(0)
         else:
-            entries = np.repeat(starts - indptr[:-1], lengths) + np.arange(indptr[-1])
-        return Sparse(indptr, self.indices[entries], self.values[entries], self.width)
+            entries = np.repeat(starts - indptr[:-1], lengths)
+            entries += np.arange(indptr[-1])
+        constant = self.values.strides == (0,)  # as in a block whose values are all 1
+        values = self.values[:1].repeat(indptr[-1]) if constant else take(self.values, entries)
+        return Sparse(indptr, take(self.indices, entries), values, self.width)
 
     @staticmethod
     def concatenate(parts: Sequence[Sparse]) -> Sparse:
@@ -59,13 +62,84 @@ class Sparse:
 
 
 @dataclass(frozen=True, eq=False)
+class IdBatch:
+    """The (id, value) entries of some examples, as a CSR matrix with a column per distinct id.
+
+    A model looks up one row of weights per element of `ids`, and `indices` address those rows. An
+    example may have no entry, or several of one id. ``batch[rows]`` selects examples.
+
+    Attributes:
+        ids: int64 [distinct], ascending. Each occurs in an entry.
+        indptr: int32 [rows + 1], from 0: example ``i`` has the entries ``indptr[i]:indptr[i + 1]``.
+        indices: int32 [entries]: the position of each entry's id in `ids`.
+        values: float32 [entries].
+    """
+
+    ids: npt.NDArray[np.int64]
+    indptr: npt.NDArray[np.int32]
+    indices: npt.NDArray[np.int32]
+    values: Floats
+
+    def __len__(self) -> int:
+        return len(self.indptr) - 1
+
+    def __getitem__(self, rows: Rows) -> IdBatch:
+        matrix = Sparse(self.indptr, self.indices, self.values, len(self.ids))
+        return IdBatch.compact(self.ids, matrix[rows])
+
+    @staticmethod
+    def of(
+        indptr: npt.NDArray[np.integer],
+        ids: npt.NDArray[np.integer],
+        values: npt.NDArray[np.floating],
+    ) -> IdBatch:
+        """Build a batch from the id of each entry, by sorting them."""
+        distinct, indices = np.unique(ids.astype(np.int64, copy=False), return_inverse=True)
+        floats = np.ascontiguousarray(values, np.float32)
+        return IdBatch(distinct, indptr.astype(np.int32), indices.astype(np.int32), floats)
+
+    @staticmethod
+    def compact(ids: npt.NDArray[np.int64], matrix: Sparse) -> IdBatch:
+        """Build a batch from a matrix whose columns stand for ascending ``ids``, without sorting."""
+        columns = matrix.indices.astype(np.intp, copy=False)
+        used = np.zeros(len(ids), np.bool_)
+        used[columns] = True
+        kept = np.flatnonzero(used)
+        position = np.empty(len(ids), np.int32)
+        position[kept] = np.arange(len(kept), dtype=np.int32)
+        values = np.ascontiguousarray(matrix.values, np.float32)
+        return IdBatch(ids[kept], matrix.indptr.astype(np.int32), position.take(columns), values)
+
+    @staticmethod
+    def concatenate(parts: Sequence[IdBatch]) -> IdBatch:
+        """Stack the examples of any number of batches."""
+        if not parts:
+            return IdBatch.of(np.zeros(1, np.int32), np.zeros(0, np.int64), np.zeros(0))
+        if len(parts) == 1:
+            return parts[0]
+        ids = np.concatenate([part.ids for part in parts])
+        order = np.argsort(ids, kind="stable")  # which merges the sorted runs
+        ids, first = ids[order], np.ones(len(ids), np.bool_)
+        np.not_equal(ids[1:], ids[:-1], out=first[1:])
+        position = np.empty(len(ids), np.int32)
+        position[order] = np.cumsum(first, dtype=np.int32) - 1
+        maps = np.split(position, np.cumsum([len(part.ids) for part in parts[:-1]]))
+        return IdBatch(
+            ids[first],
+            offsets(np.concatenate([np.diff(part.indptr) for part in parts])).astype(np.int32),
+            np.concatenate([m.take(part.indices) for m, part in zip(maps, parts, strict=True)]),
+            np.concatenate([part.values for part in parts]),
+        )
+
+
+@dataclass(frozen=True, eq=False)
 class Encoded:
     """Rows of model inputs. ``encoded[rows]`` selects rows.
 
     Attributes:
         dense: The first features [rows, dense features], possibly none. float32 values are final.
             Unsigned integers (pixels, tokens) are multiplied by a scale for each minibatch.
-        sparse: The remaining features, if there are any.
+        sparse: The remaining features, or the ids, if there are any.
     """
 
     dense: npt.NDArray[Any]
@@ -79,8 +153,14 @@ class Encoded:
 
     @property
     def width(self) -> int:
-        """The number of features per row."""
-        return int(self.dense.shape[1]) + (0 if self.sparse is None else self.sparse.width)
+        """The number of features per row, not counting ids."""
+        return int(self.dense.shape[1]) + (0 if self.sparse is None else self.sparse.width or 0)
+
+    def id_batch(self) -> IdBatch | None:
+        """Return the ids; None if these are not the inputs of a sparse model."""
+        if self.sparse is None or self.sparse.width is not None:
+            return None
+        return IdBatch.of(self.sparse.indptr, self.sparse.indices, self.sparse.values)
 
     @staticmethod
     def concatenate(parts: Sequence[Encoded]) -> Encoded:
@@ -92,7 +172,7 @@ class Encoded:
         return Encoded(dense, Sparse.concatenate(sparse) if sparse else None)
 
     def to_dense(self, out: Floats | None = None, scale: float = 1.0) -> Floats:
-        """Return all features as one array.
+        """Return all features, but no ids, as one array.
 
         Args:
             out: An optional C-contiguous float32 [rows, width] array for the result.
@@ -104,11 +184,11 @@ class Encoded:
         if out is None:
             out = np.empty((len(self), self.width), np.float32)
         first = self.dense.shape[1]
-        dense = out if self.sparse is None else out[:, :first]
+        dense = out if first == self.width else out[:, :first]
         dense[...] = self.dense
         if scale != 1:
             dense *= np.float32(scale)  # twice as fast as converting within the multiplication
-        if self.sparse is not None:
+        if self.sparse is not None and self.sparse.width:
             assert out.flags.c_contiguous  # or `reshape` would copy
             out[:, first:] = 0
             starts = np.arange(len(self)) * self.width + first

@@ -62,6 +62,22 @@ class TableSchema:
 
 
 @dataclass(frozen=True)
+class IdSchema:
+    """The ids that a sparse model reads; see `IdBatch`.
+
+    Attributes:
+        fields: The number of ids of every example, if each has one per column, in a fixed order.
+            None if examples have lists of any length.
+    """
+
+    fields: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.fields is not None and self.fields < 1:
+            raise ValueError("fields must be positive")
+
+
+@dataclass(frozen=True)
 class Schema:
     """The shape and preprocessing of a model's inputs, and the meaning of its outputs.
 
@@ -79,6 +95,7 @@ class Schema:
         text_labels: True if the labels were an array of strings, so that "1" is predicted as a
             string.
         image: How files become features, if the data was a directory of images or videos.
+        ids: Set if each example also has ids. `shape` does not count them, and may be (0,).
     """
 
     task: Task
@@ -91,6 +108,7 @@ class Schema:
     positions: int = 1
     text_labels: bool = field(default=False, compare=False)
     image: ImageFormat | None = None
+    ids: IdSchema | None = None
 
     @property
     def features(self) -> int:

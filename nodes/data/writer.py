@@ -89,8 +89,9 @@ class BlockWriter:
                 f"{name}: data.shift_augmentation requires images, but examples have shape "
                 f"{list(schema.shape)}"
             )
-        if config.reconstruct and config.kind == "text":
-            raise DataError(f"{name}: data.reconstruct is not supported for text")
+        if config.reconstruct and (config.kind == "text" or schema.ids is not None):
+            kind = "text" if schema.ids is None else "sparse features"
+            raise DataError(f"{name}: data.reconstruct is not supported for {kind}")
         self._name, self._config, self._schema = name, config, schema
         self._cache = Cache.default()
         self._classes = schema.outputs if schema.task == "classification" else 0
@@ -184,12 +185,18 @@ class BlockWriter:
     def _check_layout(self, rows: Block) -> None:
         """Raise ValueError if rows do not match the schema or the earlier rows."""
         x = rows.x
-        layout = x.dense.dtype.name, 0 if x.sparse is None else x.sparse.width
+        layout = x.dense.dtype.name, x.width - x.dense.shape[1]
         self._layout = self._layout or layout
         if layout != self._layout or x.width != self._schema.features or len(x) != len(rows):
             raise ValueError(
                 f"{self._name}: {len(x)} rows of {x.width} features {layout} do not fit"
             )
+        ids = x.sparse if x.sparse is not None and x.sparse.width is None else None
+        expected = self._schema.ids
+        if (ids is None) != (expected is None) or (
+            ids and expected and expected.fields and (np.diff(ids.indptr) != expected.fields).any()
+        ):
+            raise ValueError(f"{self._name}: the rows' ids do not fit {expected}")
 
     def _wait(self, backlog: int = 0) -> None:
         """Wait until less than ``backlog`` bytes remain to be added, and raise any failure."""
@@ -309,8 +316,10 @@ class BlockWriter:
 
 def _stored(x: Encoded) -> Encoded:
     """Convert sparse features to their stored types, and drop them if there are none."""
-    if x.sparse is None or not x.sparse.width:
+    if x.sparse is None or x.sparse.width == 0:
         return Encoded(x.dense)
-    indices = x.sparse.indices.astype(np.int32, copy=False)
+    indices: npt.NDArray[Any] = x.sparse.indices.astype(
+        "i4" if x.sparse.width else "i8", copy=False
+    )
     values = x.sparse.values.astype(np.float32, copy=False)
     return Encoded(x.dense, Sparse(x.sparse.indptr, indices, values, x.sparse.width))

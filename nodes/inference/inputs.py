@@ -7,11 +7,12 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from nodes.data.config import DataConfig
+from nodes.data.encoded import Encoded, IdBatch
 from nodes.data.images.load import list_inputs, list_labeled, read_for_model
 from nodes.data.readers.arrays import ARRAYS_FILE, infer_objects, is_frame, write_arrays
 from nodes.data.readers.npz import match_channel_order
@@ -21,7 +22,7 @@ from nodes.data.schema import Schema
 from nodes.data.types import Labels, RawFeatures
 from nodes.errors import DataError
 from nodes.models.forward import MAX_BATCH_ROWS
-from paramserver.base.arrays import Floats
+from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import suppress_echo
 from paramserver.config.sections import expand_path
 
@@ -44,18 +45,32 @@ class InputOptions:
     sql: str | None = None
 
 
+class InputBatch(NamedTuple):
+    """Some preprocessed rows.
+
+    Attributes:
+        x: float32 features [rows, features].
+        y: Their labels, if those were asked for.
+        ids: Their ids, if the model reads any.
+    """
+
+    x: Floats
+    y: Labels | Doubles | None
+    ids: IdBatch | None = None
+
+
 @dataclass(frozen=True)
 class InputBatches:
     """Preprocessed rows in their original order.
 
     Attributes:
         rows: Their number, including any that the options leave out of an evaluation.
-        batches: float32 features [rows, features], each with its labels if those were asked for.
+        batches: The rows.
         files: The file of each row, if they are images or videos.
     """
 
     rows: int
-    batches: Iterator[tuple[Floats, Labels | None]]
+    batches: Iterator[InputBatch]
     files: Sequence[str] = ()
 
 
@@ -139,30 +154,28 @@ def _open_table(
                     sql=options.sql,
                 )
             )
-        step = min(max(MAX_BATCH_VALUES // schema.features, 1), MAX_BATCH_ROWS)
-        yield InputBatches(
-            inputs.rows,
-            (
-                (x[start : start + step].to_dense(), None if y is None else y[start : start + step])
-                for x, y in inputs
-                for start in range(0, len(x), step)
-            ),
-        )
+        yield InputBatches(inputs.rows, (part for x, y in inputs for part in _split(x, y)))
+
+
+def _split(x: Encoded, y: Labels | None) -> Iterator[InputBatch]:
+    step = min(max(MAX_BATCH_VALUES // max(x.width, 1), 1), MAX_BATCH_ROWS)
+    for start in range(0, len(x), step):
+        rows = slice(start, start + step)
+        part = x[rows]
+        yield InputBatch(part.to_dense(), None if y is None else y[rows], part.id_batch())
 
 
 def _open_images(path: Path, schema: Schema, config: DataConfig, *, labeled: bool) -> InputBatches:
     files, y = list_labeled(path, schema) if labeled else (list_inputs(path, schema), None)
     skip = config.on_error == "skip" if labeled else None  # each file needs its prediction
     batches = (
-        (schema.transform.apply(x), None if y is None else y[rows])
+        InputBatch(schema.transform.apply(x), None if y is None else y[rows])
         for rows, x in read_for_model(path, files, schema, skip=skip)
     )
     return InputBatches(len(files), batches, files)
 
 
-def _array_batches(
-    x: RawFeatures, y: Labels | None, schema: Schema
-) -> Iterator[tuple[Floats, Labels | None]]:
+def _array_batches(x: RawFeatures, y: Labels | None, schema: Schema) -> Iterator[InputBatch]:
     for start in range(0, len(x), MAX_BATCH_ROWS):
         rows = slice(start, start + MAX_BATCH_ROWS)
         batch = np.asarray(x[rows])
@@ -173,7 +186,7 @@ def _array_batches(
             raise DataError(
                 f"row {start + row}, feature {column}: {batch[row, column]!s} is not a finite float32"
             )
-        yield prepared, None if y is None else y[rows]
+        yield InputBatch(prepared, None if y is None else y[rows])
 
 
 def _read_labeled(data: Any, schema: Schema, config: DataConfig) -> tuple[RawFeatures, Labels]:

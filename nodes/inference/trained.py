@@ -246,10 +246,10 @@ class TrainedModel:
 
     def run_batches(
         self, inputs: InputBatches, forward: Forward | None = None
-    ) -> Iterator[tuple[Doubles, Labels | None]]:
+    ) -> Iterator[tuple[Doubles, Labels | Doubles | None]]:
         """Yield the result of `run_preprocessed` for each batch, with the batch's labels."""
         start = 0
-        for features, labels in inputs.batches:
+        for features, labels, _ in inputs.batches:
             yield self.run_preprocessed(features, forward, start), labels
             start += len(features)
 

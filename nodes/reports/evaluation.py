@@ -18,12 +18,11 @@ from nodes.data.config import PATH_KEYS
 from nodes.data.readers.arrays import ARRAYS_FILE, SAVED_DATA_FILES, DataFrame, is_frame
 from nodes.errors import DataError
 from nodes.inference.baseline import find_warnings
-from nodes.inference.inputs import InputBatches, open_inputs
+from nodes.inference.inputs import InputBatch, InputBatches, open_inputs
 from nodes.inference.metric_state import MetricState, compute_state, merge_states
 from nodes.inference.metrics import compute_metrics
 from nodes.inference.trained import TrainedModel
 from nodes.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
-from paramserver.base.arrays import Floats
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.documents import MAX_DOCUMENT_BYTES
@@ -108,14 +107,14 @@ def evaluate_model(
     }
 
 
-def _test_batches(data: Dataset) -> Iterator[tuple[Floats, Any]]:
+def _test_batches(data: Dataset) -> Iterator[InputBatch]:
     """Yield the test split's features, with its labels or its targets in their original units."""
     target = data.schema.target
     for start in range(0, len(data.test), MAX_BATCH_ROWS):
         stop = min(start + MAX_BATCH_ROWS, len(data.test))
         x, y = data.buffers(stop - start)
-        data.test_batch(start, stop, x, y)
-        yield x, y if target is None else target.inverse(y)
+        ids = data.test_batch(start, stop, x, y)
+        yield InputBatch(x, y if target is None else target.inverse(y), ids)
 
 
 @contextlib.contextmanager

@@ -43,7 +43,7 @@ def read_inputs(
     """Return the preprocessed features that a model would get, and the labels if ``labeled``."""
     options = InputOptions(DataConfig.model_validate({"source": "digits", **keys}), label)
     with open_inputs(data, schema, options, labeled=labeled) as inputs:
-        xs, ys = zip(*inputs.batches, strict=True)
+        xs, ys, _ = zip(*inputs.batches, strict=True)
     return np.concatenate(xs), np.concatenate(ys) if labeled else np.empty(0)
 
 

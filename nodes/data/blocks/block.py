@@ -1,9 +1,10 @@
 """A block of examples, and its file format.
 
 A block is a safetensors file (https://github.com/huggingface/safetensors#format) with the tensors
-``dense`` and ``labels``, and ``indptr``, ``indices`` and ``values`` if it has sparse features. A
-block of training text has only ``text``. The library is not used here, because it copies tensors
-instead of mapping them.
+``dense`` and ``labels``, and ``indptr``, ``indices`` and ``values`` if it has sparse features.
+Ids are dictionary-encoded: ``ids`` lists the block's distinct ones, so that those of a minibatch are
+found without sorting or hashing, and ``values`` is absent if all are 1. A block of training text has
+only ``text``. The library is not used here, because it copies tensors instead of mapping them.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.data.blocks.manifest import Manifest
-from nodes.data.encoded import Encoded, Rows, Sparse, take
+from nodes.data.encoded import Encoded, IdBatch, Rows, Sparse, take
 from nodes.data.transforms.scaling import Transform
 from paramserver.base.arrays import Floats
 
@@ -37,16 +38,18 @@ class Block:
     Attributes:
         x: The features.
         y: Class indices [rows] or [rows, positions], or unscaled float32 targets [rows, targets].
+        ids: In a block that was read from its file, the id of each column of ``x.sparse``.
     """
 
     x: Encoded
     y: npt.NDArray[Any]
+    ids: npt.NDArray[np.int64] | None = None
 
     def __len__(self) -> int:
         return len(self.y)
 
     def __getitem__(self, rows: Rows) -> Block:
-        return Block(self.x[rows], take(self.y, rows))
+        return Block(self.x[rows], take(self.y, rows), self.ids)
 
     @property
     def nbytes(self) -> int:
@@ -57,25 +60,37 @@ class Block:
 
     @staticmethod
     def concatenate(parts: Sequence[Block]) -> Block:
-        """Stack the rows of one or more blocks."""
+        """Stack the rows of one or more blocks, which have no dictionary of `ids`."""
         x = Encoded.concatenate([part.x for part in parts])
         return Block(x, np.concatenate([part.y for part in parts]))
 
     def features(self, transform: Transform, out: Floats | None = None) -> Floats:
         """Return the model's inputs [rows, features]; ``transform`` applies only to integers."""
+        if self.ids is not None:
+            return Encoded(self.x.dense).to_dense(out)
         if self.x.dense.dtype == np.float32:
             return self.x.to_dense(out)
         if transform.mean is not None:
             return transform.apply(self.x.dense, out)
         return self.x.to_dense(out, transform.scale)
 
+    def id_batch(self) -> IdBatch | None:
+        """Return the ids of rows that were read from a file, if they have any."""
+        if self.ids is None or self.x.sparse is None:
+            return None
+        return IdBatch.compact(self.ids, self.x.sparse)
+
     def tensors(self) -> Tensors:
         """Return the tensors of the block's file."""
         tensors = {"dense": self.x.dense, "labels": self.y}
         if (sparse := self.x.sparse) is not None:
             tensors["indptr"] = sparse.indptr.astype(np.int64, copy=False)
-            tensors["indices"] = sparse.indices.astype(np.int32, copy=False)
-            tensors["values"] = sparse.values
+            if sparse.width is None:
+                tensors["ids"], tensors["indices"] = _dictionary_encode(sparse.indices)
+            else:
+                tensors["indices"] = sparse.indices.astype(np.int32, copy=False)
+            if sparse.width is not None or (sparse.values != 1).any():
+                tensors["values"] = sparse.values
         return tensors
 
     @staticmethod
@@ -85,11 +100,24 @@ class Block:
             views, context = np.lib.stride_tricks.sliding_window_view, manifest.data_schema.features
             text = tensors["text"]
             return Block(Encoded(views(text[:-1], context)), views(text[1:], context))
-        sparse = None
-        if manifest.sparse_width:
-            indptr, indices, values = (tensors[name] for name in ("indptr", "indices", "values"))
-            sparse = Sparse(indptr, indices, values, manifest.sparse_width)
-        return Block(Encoded(tensors["dense"], sparse), tensors["labels"])
+        sparse, ids = None, tensors.get("ids")
+        if "indptr" in tensors:
+            indices, width = tensors["indices"], manifest.sparse_width if ids is None else len(ids)
+            values = tensors.get("values", np.broadcast_to(np.float32(1), indices.shape))
+            sparse = Sparse(tensors["indptr"], indices, values, width)
+        return Block(Encoded(tensors["dense"], sparse), tensors["labels"], ids)
+
+
+def _dictionary_encode(ids: npt.NDArray[Any]) -> tuple[npt.NDArray[np.int64], npt.NDArray[Any]]:
+    """Return the distinct ids in ascending order, and the position of each id among them."""
+    import pyarrow as pa  # slow to import, and workers only read blocks
+
+    encoded = pa.array(ids, pa.int64()).dictionary_encode()  # hashing is faster than `np.unique`
+    distinct = encoded.dictionary.to_numpy()
+    order = np.argsort(distinct)
+    position = np.empty(len(order), np.uint16 if len(order) <= 1 << 16 else np.int32)
+    position[order] = np.arange(len(order))
+    return distinct[order], position.take(encoded.indices.to_numpy())
 
 
 def serialize(tensors: Tensors) -> bytes:

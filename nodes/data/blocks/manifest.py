@@ -9,7 +9,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from nodes.data.schema import Schema
 from nodes.errors import DataError
 
-FORMAT = "paramserver-data/1"
+FORMAT = "paramserver-data/2"
 HASH_PATTERN = r"^[0-9a-f]{64}$"
 
 SplitName = Literal["train", "validation", "test"]
@@ -75,14 +75,14 @@ class Manifest(_Record):
         data_schema: The shapes, class names and fitted preprocessing.
         splits: The blocks of each split.
         dtype: The type of the stored dense features.
-        sparse_width: The number of sparse features, which follow the dense ones.
+        sparse_width: The number of sparse features, which follow the dense ones. Ids do not count.
         feature_range: The least and the greatest preprocessed feature value in the training split.
         targets: Statistics of the regression targets.
         reconstruct: The targets are the preprocessed features, instead of the stored labels.
         windows: For a text, the number of training windows that are sampled per epoch.
     """
 
-    format: Literal["paramserver-data/1"] = "paramserver-data/1"
+    format: Literal["paramserver-data/2"] = "paramserver-data/2"
     data_schema: Schema
     splits: dict[SplitName, SplitInfo] = Field(min_length=len(SPLITS))
     dtype: Literal["float32", "uint8", "uint16"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bisect
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -13,6 +13,7 @@ import numpy.typing as npt
 from nodes.data.blocks.block import Block
 from nodes.data.blocks.manifest import SplitName
 from nodes.data.blocks.store import BlockStore
+from nodes.data.encoded import IdBatch
 from nodes.data.types import Features, Labels
 from paramserver.base.arrays import Floats
 
@@ -50,48 +51,60 @@ class Split:
         """Allocate zeroed arrays for ``rows`` examples; see `Dataset.buffers`."""
         return np.zeros((rows, self._schema.features), np.float32), self._label_buffer(rows)
 
-    def read(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> None:
-        """Copy the preprocessed rows ``[start, stop)`` into ``x``, and their labels into ``y``."""
+    def read(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> IdBatch | None:
+        """Copy the preprocessed rows ``[start, stop)`` into ``x``, and their labels into ``y``.
+
+        Returns:
+            Their ids, if the data has any.
+        """
         if not 0 <= start <= stop <= len(self):
             raise IndexError(f"rows {start} to {stop} are not in a split of {len(self)}")
-        done = 0
-        for rows in self._range(start, stop):
-            self._decode(rows, x[done : done + len(rows)], y[done : done + len(rows)])
-            done += len(rows)
+        return self._decode_all(self._range(start, stop), x, y)
 
-    def gather(self, indices: npt.NDArray[np.int64], x: Floats, y: npt.NDArray[Any]) -> None:
+    def gather(
+        self, indices: npt.NDArray[np.int64], x: Floats, y: npt.NDArray[Any]
+    ) -> IdBatch | None:
         """Copy the preprocessed rows ``indices`` into ``x``, and their labels into ``y``.
+
+        Returns:
+            Their ids, if the data has any.
 
         Raises:
             IndexError: An index is out of range.
         """
         if not len(indices):
-            return
+            return self._decode_all([], x, y)
         first, block = self._recent
         if block is not None:  # consecutive minibatches mostly come from one block
             local = np.subtract(indices, first, dtype=np.int64)
             unsigned = local.view(np.uint64)  # negative indices become huge
             if unsigned[unsigned.argmax()] < len(block):
-                self._decode(block[local], x, y)
-                return
+                return self._decode(block[local], x, y)
         low, high = int(indices.min()), int(indices.max())
         if low < 0 or high >= len(self):
             raise IndexError(f"row {low if low < 0 else high} is not in a split of {len(self)}")
         number = bisect.bisect_right(self._starts, low) - 1
         if high < self._starts[number + 1]:
             first, block = self._recent = self._starts[number], self._block(number)
-            self._decode(block[indices - first], x, y)
-            return
+            return self._decode(block[indices - first], x, y)
         numbers = np.searchsorted(self._starts, indices, side="right") - 1
+        if self._schema.ids is not None and len(cuts := np.flatnonzero(np.diff(numbers)) + 1) == 1:
+            # The end of one block and the start of the next need no reordering, which costs more.
+            halves = zip(numbers[[0, -1]].tolist(), np.split(indices, cuts), strict=True)
+            return self._decode_all((self._block(n)[i - self._starts[n]] for n, i in halves), x, y)
         order = np.argsort(numbers, kind="stable")
         parts = []
         for positions in np.split(order, np.flatnonzero(np.diff(numbers[order])) + 1):
             number = int(numbers[positions[0]])
             parts.append(self._block(number)[indices[positions] - self._starts[number]])
-        self._decode(Block.concatenate(parts)[np.argsort(order)], x, y)
+        inverse = np.argsort(order)
+        if (ids := self._decode_all(parts, x, y) if self._schema.ids else None) is None:
+            return self._decode(Block.concatenate(parts)[inverse], x, y)
+        x[...], y[...] = x[inverse], y[inverse]
+        return ids[inverse]
 
     def features(self, stop: int | None = None) -> Features:
-        """Read the first ``stop`` rows, or all, into memory, with sparse features made dense.
+        """Read the first ``stop`` rows, or all, into memory as dense features, without ids.
 
         Returns:
             [rows, features], either float32 and preprocessed, or integers that are not yet
@@ -132,8 +145,17 @@ class Split:
             yield self._block(number)[start - first : end - first]
             start = end
 
-    def _decode(self, rows: Block, x: Floats, y: npt.NDArray[Any]) -> None:
+    def _decode(self, rows: Block, x: Floats, y: npt.NDArray[Any]) -> IdBatch | None:
         self._decode_labels(rows, rows.features(self._schema.transform, x), y)
+        return rows.id_batch()
+
+    def _decode_all(self, parts: Iterable[Block], x: Floats, y: npt.NDArray[Any]) -> IdBatch | None:
+        done, batches = 0, []
+        for rows in parts:
+            span = slice(done, done := done + len(rows))
+            if (ids := self._decode(rows, x[span], y[span])) is not None:
+                batches.append(ids)
+        return None if self._schema.ids is None else IdBatch.concatenate(batches)
 
     def _decode_labels(self, rows: Block, x: Floats | None, y: npt.NDArray[Any]) -> None:
         if self._manifest.reconstruct:

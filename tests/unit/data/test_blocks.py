@@ -1,5 +1,6 @@
 """Writing examples to blocks and reading them back, with blocks and runs of a few kilobytes."""
 
+import itertools
 import os
 import threading
 import tracemalloc
@@ -11,7 +12,16 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from nodes.data import DataConfig, Dataset, Schema, load_dataset, prepared, writer
+from nodes.data import (
+    DataConfig,
+    Dataset,
+    IdBatch,
+    IdSchema,
+    Schema,
+    load_dataset,
+    prepared,
+    writer,
+)
 from nodes.data.assemble import from_arrays
 from nodes.data.blocks import order, store
 from nodes.data.encoded import Encoded, Sparse, offsets
@@ -130,6 +140,53 @@ def test_sparse_rows_stay_sparse_whatever_the_batches(rng: np.random.Generator) 
     assert data.manifest.targets.variance == pytest.approx((1,))
     assert data.manifest.targets.maximum == (y.max(),)
     assert data.manifest.feature_range == (0, 1999)
+
+
+def entries(batch: IdBatch | None) -> list[list[tuple[int, float]]]:
+    """Return each example's (id, value) pairs, after checking the batch's invariants."""
+    assert batch is not None
+    np.testing.assert_array_equal(np.unique(batch.ids[batch.indices]), batch.ids)
+    arrays = batch.ids, batch.indptr, batch.indices, batch.values
+    assert [array.dtype.name for array in arrays] == ["int64", "int32", "int32", "float32"]
+    assert all(array.flags.c_contiguous for array in arrays)
+    pairs = list(zip(batch.ids[batch.indices].tolist(), batch.values.tolist(), strict=True))
+    return [pairs[start:stop] for start, stop in itertools.pairwise(batch.indptr)]
+
+
+@pytest.mark.parametrize(("window_rows", "features", "ones"), [(1, 0, True), (500, 1, False)])
+def test_ids_stay_with_their_examples(
+    monkeypatch: pytest.MonkeyPatch,
+    rng: np.random.Generator,
+    window_rows: int,
+    features: int,
+    ones: bool,
+) -> None:
+    monkeypatch.setattr(order, "MIN_WINDOW_ROWS", window_rows)
+    lengths, limits = rng.integers(0, 6, 2000), np.iinfo(np.int64)
+    pool = np.array([limits.min, -1, 0, limits.max, *rng.integers(limits.min, limits.max, 900)])
+    ids = rng.choice(pool, lengths.sum())
+    values = np.ones(len(ids), np.float32) if ones else rng.random(len(ids), np.float32)
+    numbers = np.arange(len(lengths), dtype=np.float32)[:, None]
+    rows = Encoded(numbers[:, :features], Sparse(offsets(lengths), ids, values, None))
+    schema = Schema("regression", (features,), 1, ids=IdSchema())
+    written = from_arrays("rows", schema, train=(rows, numbers), test=(rows, numbers))
+    data, expected = Dataset.open(written.fingerprint()), entries(rows.id_batch())
+    assert data.schema == schema
+    assert len(data.train.blocks) > 12
+    seen = []
+    for start, stop in itertools.pairwise([0, 0, 1, *range(70, 1500, 70), 2000]):
+        x, y = data.buffers(stop - start)
+        found = entries(data.minibatch(1, 0, start, stop, x, y))
+        assert found == [expected[int(number)] for number in y[:, 0]]
+        np.testing.assert_array_equal(x, y[:, :features])
+        seen += y[:, 0].tolist()
+    assert sorted(seen) == list(range(2000)) != seen
+    batch = data.test_batch(3, 1900, *data.buffers(1897))
+    assert entries(batch) == expected[3:1900]
+    assert batch is not None
+    assert entries(batch[10:20]) == expected[13:23]
+    with pytest.raises(ValueError, match="ids do not fit"):
+        from_arrays("rows", replace(schema, ids=IdSchema(3)), train=(rows, numbers))
 
 
 def test_reconstruction_targets_are_the_standardized_pixels(rng: np.random.Generator) -> None:

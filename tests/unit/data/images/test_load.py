@@ -281,7 +281,7 @@ def test_corrupt_image_error_names_the_file(
 def read_inputs(path: Path, schema: Schema, *, labeled: bool = False, **keys: Any) -> list[Any]:
     options = InputOptions(DataConfig(source="digits", **keys))
     with open_inputs(path, schema, options, labeled=labeled) as inputs:
-        return list(inputs.batches)
+        return [(x, y) for x, y, _ in inputs.batches]
 
 
 def test_prediction_images_match_the_training_format(pillow: Any, photos: Path) -> None:
