@@ -1,0 +1,161 @@
+"""The rows of sparse tables in a model file, which is a plain safetensors file.
+
+Beside its dense tensors, the file has two for each row table:
+
+    rows.<name>.keys      uint64 [rows], ascending: `paramserver.spec.rows.keys_of` the ids
+    rows.<name>.weights   float32 [rows, dim]
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.checkpoint.tensors import MappedTensors, TensorInfo, extend_safetensors
+from paramserver.errors import BadCheckpoint
+from paramserver.spec.rows import Ids, Keys, RowBlock, keys_of
+
+ROWS_PREFIX = "rows."
+"""The start of the names of all row tensors. Readers of dense weights skip those."""
+BLOCK_BYTES = 4 << 20
+CHECKED_KEYS = 256
+"""How many keys, evenly spread, are checked for their order when a file is opened."""
+SMALL_TABLE = 1 << 16
+"""Up to this many rows, all keys are checked."""
+
+
+def keys_tensor(table: str) -> str:
+    """Return the name of the tensor with a row table's keys."""
+    return f"{ROWS_PREFIX}{table}.keys"
+
+
+def weights_tensor(table: str) -> str:
+    """Return the name of the tensor with a row table's weights."""
+    return f"{ROWS_PREFIX}{table}.weights"
+
+
+def row_tensors(table: str, rows: int, dim: int) -> dict[str, TensorInfo]:
+    """Return the two tensors that store a row table."""
+    return {
+        keys_tensor(table): TensorInfo("U64", (rows,)),
+        weights_tensor(table): TensorInfo("F32", (rows, dim)),
+    }
+
+
+class MappedRows:
+    """A row table in a model file. It is memory-mapped, so only the rows that are used are read.
+
+    Thread-safe. `open` creates it.
+
+    Attributes:
+        name: The row table's name.
+        dim: The number of weights in a row.
+    """
+
+    def __init__(self, file: MappedTensors, name: str) -> None:
+        keys, weights = (file.tensors.get(t(name)) for t in (keys_tensor, weights_tensor))
+        self._file, self.name = file, name
+        if weights is None or len(weights.shape) != 2 or not weights.shape[1]:
+            raise self._corrupt("its weights are missing, or are not a matrix")
+        rows, self.dim = weights.shape
+        if (keys, weights) != tuple(row_tensors(name, rows, self.dim).values()):
+            raise self._corrupt(f"it needs U64 keys [{rows}] and F32 weights")
+        self._keys, self._weights = file.view(keys_tensor(name)), file.view(weights_tensor(name))
+        self._check_order(self._keys[:: 1 if rows <= SMALL_TABLE else rows // CHECKED_KEYS])
+
+    @classmethod
+    def open(cls, path: Path) -> dict[str, MappedRows]:
+        """Map the row tables of a model file.
+
+        Args:
+            path: A safetensors file.
+
+        Returns:
+            The row tables by name; empty if the model is dense.
+
+        Raises:
+            BadCheckpoint: The file cannot be read, or its row tensors are malformed.
+        """
+        file = MappedTensors(path)
+        names = {
+            tensor.removeprefix(ROWS_PREFIX).rpartition(".")[0]
+            for tensor in file.tensors
+            if tensor.startswith(ROWS_PREFIX) and tensor.endswith((".keys", ".weights"))
+        }
+        return {name: cls(file, name) for name in sorted(names)}
+
+    def __len__(self) -> int:
+        """Return the number of stored rows."""
+        return len(self._keys)
+
+    def lookup(self, ids: Ids) -> Floats:
+        """Return the rows of ``ids``, shape [n], as float32 [n, dim]; zeros for ids without a row.
+
+        Raises:
+            BadCheckpoint: One of these rows contains NaN or infinity.
+        """
+        rows = np.zeros((len(ids), self.dim), np.float32)
+        if len(self):
+            keys = keys_of(ids.astype(np.int64, casting="same_kind", copy=False))
+            order = np.argsort(keys)  # searches in ascending order share most of their pages
+            keys = keys[order]
+            positions = np.minimum(np.searchsorted(self._keys, keys), len(self) - 1)
+            found = self._keys[positions] == keys
+            rows[order[found]] = self._weights[positions[found]]
+        return self._check_finite(rows)
+
+    def read(self, start: int, stop: int) -> RowBlock:
+        """Return a copy of the rows at positions ``[start, stop)`` in the order of their keys.
+
+        Raises:
+            BadCheckpoint: The keys do not ascend, or a row contains NaN or infinity.
+        """
+        before = min(start, 1)  # the order must hold between blocks too
+        keys = self._file.read(keys_tensor(self.name), start - before, stop)
+        self._check_order(keys)
+        weights = self._file.read(weights_tensor(self.name), start, stop)
+        return RowBlock(keys[before:], self._check_finite(weights))
+
+    def blocks(self) -> Iterator[RowBlock]:
+        """Yield all rows in the order of their keys, a few megabytes at a time; raises as `read`."""
+        count = max(BLOCK_BYTES // (8 + 4 * self.dim), 1)
+        for start in range(0, len(self), count):
+            yield self.read(start, min(start + count, len(self)))
+
+    def _check_order(self, keys: Keys) -> None:
+        if not (keys[1:] > keys[:-1]).all():
+            raise self._corrupt("its keys do not ascend")
+
+    def _check_finite(self, rows: Floats) -> Floats:
+        if not np.isfinite(rows).all():
+            raise self._corrupt("it contains NaN or infinity")
+        return rows
+
+    def _corrupt(self, reason: str) -> BadCheckpoint:
+        return BadCheckpoint(f"{self._file.path}: row table {self.name!r} is corrupt: {reason}")
+
+
+def add_rows(path: Path, tables: Mapping[str, RowBlock | MappedRows]) -> None:
+    """Atomically add row tables to a model file, replacing those of the same names.
+
+    Args:
+        path: A safetensors file, such as one that `paramserver.training.task.Task.save` wrote.
+        tables: The rows by table name: in memory, from `paramserver.spec.rows.coalesce`, or those
+            of another model file, which are copied a few megabytes at a time.
+
+    Raises:
+        BadCheckpoint: One of the files is corrupt.
+        NotReady: The file cannot be written; it is unchanged.
+    """
+    added: dict[str, TensorInfo] = {}
+    for name, rows in tables.items():
+        shape = (len(rows), rows.dim) if isinstance(rows, MappedRows) else rows.values.shape
+        added |= row_tensors(name, *shape)
+    with extend_safetensors(path, path, added) as writer:
+        for name, rows in tables.items():
+            for block in rows.blocks() if isinstance(rows, MappedRows) else (rows,):
+                writer.append(keys_tensor(name), block.keys)
+                writer.append(weights_tensor(name), block.values)
