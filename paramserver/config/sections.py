@@ -68,7 +68,8 @@ def expand_path(path: str | Path) -> Path:
 
 
 def _expand(value: object) -> object:
-    return expand_path(value) if isinstance(value, str) and value else value
+    # A string again: when it validates JSON, pydantic rejects a `Path`.
+    return str(expand_path(value)) if isinstance(value, str) and value else value
 
 
 def parse_size(value: object) -> object:
