@@ -344,6 +344,9 @@ class Leader:
         map_lost = cluster_map.revision < known.revision
         current = known if map_lost else cluster_map
         runs = self._specs.parse(await self._coordinator.records.config_documents())
+        for name, run in current.runs.items():
+            if (map_lost or run.config_lost) and name in runs and run.supersedes(runs[name]):
+                del runs[name]  # from a backup: the current configuration is lost
         ended, stale_outcomes = await self._outcomes({**current.runs, **runs})
         present = {
             info.name: Registration(

@@ -245,6 +245,10 @@ class RunEntry(FrozenModel):
         """Why the leader allots no worker to the run, if it does not."""
         return PAUSED if self.paused else STARVED if self.starved else None
 
+    def supersedes(self, spec: RunSpec) -> bool:
+        """Return True if ``spec`` is from before this attempt, or from an earlier driver of it."""
+        return (spec.attempt, spec.term) < (self.attempt, self.term)
+
 
 class QueuedRun(FrozenModel):
     """A submitted run that cannot start yet.

@@ -112,13 +112,14 @@ class Records:
         path = self._layout.outcome(run)
         return await self._documents.put(path, outcome, commit=self._election.fenced)
 
-    async def put_withdrawal(self, run: str, attempt: int) -> None:
-        """Write the outcome of a run that its driver withdraws.
+    async def put_withdrawal(self, run: str, attempt: int, reason: str | None = None) -> None:
+        """Write the outcome of a withdrawn run; ``reason`` is for its driver, if that did not do it.
 
         Raises:
             StoreError: See `Documents.put`.
         """
         outcome = {"status": "withdrawn", "attempt": attempt}
+        outcome |= {"error": reason} if reason is not None else {}
         await self._documents.put(self._layout.outcome(run), outcome)
 
     async def get_outcome(self, run: str) -> dict[str, object] | None:

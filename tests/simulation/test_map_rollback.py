@@ -12,12 +12,15 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.cluster.leader import Leader
 from paramserver.coordination.store.interface import ANY, Delete, Set
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.training.driver.driver import Driver
+from paramserver.training.driver.ownership import discard, read_submitted
+from paramserver.training.driver.plan import Plan
 from paramserver.wire.messages.cluster import CreateTable, Probe
 from tests.harness.cluster import until
 from tests.harness.simulation.cluster import Cluster
@@ -257,5 +260,61 @@ def test_driver_resubmits_a_run_after_the_map_was_restored(
         outcome = await run
         check_final_state(outcome, fault_free=False)
         assert outcome.spec.attempt == 1
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("older", [{"attempt": 1}, {"term": 1}])
+def test_configuration_from_a_backup_does_not_replace_the_current_one(
+    simulate: Simulate, tmp_path: Path, older: dict[str, int]
+) -> None:
+    async def scenario(rollback: Rollback) -> None:
+        view, cluster = rollback.peers["peer-0"].view, rollback.cluster
+        records = rollback.peers["host"].coordinator.records
+        with pytest.MonkeyPatch.context() as patch:
+            spec, current = Plan.spec, {"attempt": 2, "term": 2}
+            patch.setattr(Plan, "spec", lambda *a, **k: spec(*a, **k).model_copy(update=current))
+            run = rollback.train("run", tmp_path, epochs=30)
+            await until(lambda: "run" in view.map.runs)
+        await asyncio.sleep(0.5)
+        config = await records.get_config("run")
+        assert config is not None
+        with pytest.MonkeyPatch.context() as patch:  # the driver is busy
+            patch.setattr(Driver, "_resubmit_if_wiped", lambda _: asyncio.sleep(0))
+            with slow_leader():
+                await records.put_config("run", {**config, **older, "driver": ["gone", 1]})
+                await rollback.damage("old map")
+            await until(lambda: view.map.runs["run"].config_lost)
+            await until(lambda: not rollback.peers["host"].view.lost)
+            assert (view.map.runs["run"].attempt, view.map.runs["run"].term) == (2, 2)
+        await until(lambda: not view.map.runs["run"].config_lost)
+        assert await records.get_config("run") == config
+        outcome = await run
+        check_final_state(outcome, fault_free=False)
+        assert outcome.spec.attempt == 2
+        assert not cluster.tree.children(f"{cluster.base}/config")
+
+    simulate(scenario)
+
+
+def test_run_that_is_discarded_while_the_map_is_lost_ends_at_once(
+    simulate: Simulate, tmp_path: Path
+) -> None:
+    async def scenario(rollback: Rollback) -> None:
+        view, records = rollback.peers["peer-0"].view, rollback.peers["host"].coordinator.records
+        run = rollback.train("run", tmp_path, epochs=30)
+        await until(lambda: "run" in view.map.runs)
+        with pytest.MonkeyPatch.context() as patch:  # the driver vanishes
+            patch.setattr(Driver, "_withdraw", lambda _: asyncio.sleep(0))
+            await cancel_and_wait(run)
+        document, spec = await read_submitted(records, "run")
+        assert document is not None
+        assert spec is not None
+        with slow_leader():
+            await rollback.damage("old map")
+            await discard(records, document, spec, "stopped")
+        await asyncio.sleep(RECOVERY_TIMEOUT / 3)
+        assert not view.map.runs
+        assert not await records.outcomes()
 
     simulate(scenario)

@@ -401,7 +401,7 @@ class Driver:
             raise
 
     async def _resubmit_if_wiped(self) -> None:
-        """Submit the run again if the coordinator has lost all its data.
+        """Submit the run again if the coordinator has lost its data, or was restored from a backup.
 
         A wiped coordinator has lost the cluster map too, and the restored map flags the active runs.
         If only the run's configuration is gone, someone withdrew the run on purpose, unless it was
@@ -416,8 +416,15 @@ class Driver:
         if not (wiped or dropped) or coordinator.state != "connected":
             return
         try:
-            if await coordinator.records.get_config(spec.name) is None:
-                await coordinator.records.put_config(spec.name, spec.model_dump(mode="json"))
+            document, stored = await read_submitted(coordinator.records, spec.name)
+            from_backup = (
+                stored is not None
+                and (stored.attempt, stored.term) < (spec.attempt, spec.term)
+                and (wiped or stored.driver == spec.driver)
+            )
+            if document is None or from_backup:
+                config = spec.model_dump(mode="json")
+                await coordinator.records.replace_config(spec.name, config, document)
                 log.warning("the coordinator lost run %s: submitted it again", spec.name)
         except ParamserverError as error:
             log.info("could not resubmit run %s yet: %s", spec.name, error)

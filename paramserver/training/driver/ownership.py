@@ -105,6 +105,17 @@ async def can_adopt(
     return False
 
 
+async def discard(records: Records, document: Document, spec: RunSpec, reason: str) -> None:
+    """Remove a run that has no driver, given what `read_submitted` returned.
+
+    Raises:
+        BadVersion: A driver has taken it over meanwhile.
+    """
+    await records.replace_config(spec.name, None, document)
+    # For a leader that has lost the map, and for a driver that was only frozen.
+    await records.put_withdrawal(spec.name, spec.attempt, reason)
+
+
 async def withdraw(peer: Peer, run: str, term: int, attempt: int | None = None) -> None:
     """Remove a run from the cluster, unless another driver than ``peer`` has taken it over.
 
@@ -114,12 +125,16 @@ async def withdraw(peer: Peer, run: str, term: int, attempt: int | None = None) 
     records, view = peer.coordinator.records, peer.view
     try:
         document, spec = await read_submitted(records, run)
+        entry = view.map.runs.get(run)
+        # An invalid map counts too, because the remedy is to delete it.
+        if entry is not None and not (view.lost or view.invalid or entry.config_lost):
+            entry = None
+        if spec is not None and entry is not None and entry.supersedes(spec):
+            spec = None  # from a backup
         if spec is not None and spec.driver != peer.me:
             return
-        entry = view.map.runs.get(run)
         # Without an outcome, the leader would take the run for lost and wait for its resubmission.
-        # An invalid map counts too, because the remedy is to delete it.
-        if entry is not None and (view.lost or view.invalid or entry.config_lost):
+        if entry is not None:
             if spec is not None:
                 await records.put_withdrawal(run, spec.attempt)
             elif entry.term == term and attempt in (None, entry.attempt):
