@@ -1,10 +1,10 @@
-"""The commands that list, follow, download and stop the runs of a standing cluster."""
+"""The commands that list, follow, download, stop and delete the runs of a standing cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import glob
+import inspect
 import json
 import re
 import shlex
@@ -12,20 +12,18 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
 from nodes.cli import options
 from nodes.cli.train import Foreground, foreground
+from nodes.driver.detached.downloading import belongs_to, check_directory, download_run, read_result
 from nodes.recipe.config import Recipe
-from nodes.recipe.loading import RECIPE_FILE, RECIPE_HEADER
-from paramserver.base.files import write_atomic
 from paramserver.base.identity import new_identity
 from paramserver.base.loop import run_loop
 from paramserver.base.timing import POLL_INTERVAL
 from paramserver.base.wording import echo, escape_controls, format_columns, pluralize
-from paramserver.checkpoint.files import CHECKPOINTS_DIR, MODEL_FILE
 from paramserver.cli.operate import ClusterTarget, connect_operator
 from paramserver.cli.options import (
     ConfigFile,
@@ -37,21 +35,24 @@ from paramserver.cli.options import (
     load_listener,
 )
 from paramserver.cli.signals import interruptible
+from paramserver.cluster.map import read_map
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import PeerConfig
 from paramserver.config.untrusted import parse_strict
+from paramserver.coordination.documents import Document
 from paramserver.coordination.layout import is_name
-from paramserver.errors import UserError, error_class
+from paramserver.coordination.records import Records
+from paramserver.errors import BadVersion, InvalidDocument, TryAgain, UserError, error_class
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
 from paramserver.training.detached.client import StoredRuns, connect_stored_runs
 from paramserver.training.detached.stored import RunState
 from paramserver.training.detached.writer import LOG_FILE
-from paramserver.training.driver.directory import RUNS, RunDirectory
-from paramserver.training.driver.ownership import read_submitted, withdraw
+from paramserver.training.driver.directory import RUNS
+from paramserver.training.driver.ownership import discard, read_submitted, withdraw
 from paramserver.training.events.progress_lines import ProgressMode
 from paramserver.training.events.run_page import RunPage
-from paramserver.training.result import RESULT_FILE, Result
+from paramserver.training.result import Result
 from paramserver.wire.messages.detached import Part
 
 Run = Annotated[str, typer.Argument(metavar="NAME", help="The run; `runs --join` lists them.")]
@@ -62,11 +63,11 @@ LOG_NAME = re.compile(LOG_FILE.format(r"(\d+)"))
 
 
 def standing_cluster(
-    join: str | None,
-    zookeeper: str | None,
-    secret_file: Path | None,
-    config: Path | None,
-    sets: list[str] | None,
+    join: Join = None,
+    zookeeper: ZooKeeper = None,
+    secret_file: Secret = None,
+    config: ConfigFile = None,
+    set_: Sets = None,
     run: str | None = None,
 ) -> ClusterTarget:
     """Return the cluster that the options select; raise `UserError` if they select none."""
@@ -74,28 +75,63 @@ def standing_cluster(
     if run is not None and (not is_name(run) or run.startswith(".")):
         raise UserError(f"{run!r:.200} is not the name of a run")
     flags = {"cluster.secret_file": secret_file, "cluster.zookeeper.address": zookeeper}
-    loaded = load_listener(config, sets, {**flags}).config
+    loaded = load_listener(config, set_, {**flags}).config
     if join is None and loaded.cluster.zookeeper.address is None:
         raise UserError("name the cluster: add --join or --zookeeper")
     return ClusterTarget(loaded.cluster, read_secret(loaded, join), join, run)
+
+
+def _on_cluster(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options of `standing_cluster`, whose result is its first argument."""
+    own = inspect.signature(command, eval_str=True)
+    shared = dict(inspect.signature(standing_cluster, eval_str=True).parameters)
+    del shared["run"]
+
+    def wrapper(run: str, **arguments: Any) -> None:
+        selection = {name: arguments.pop(name) for name in shared}
+        command(standing_cluster(**selection, run=run), run, **arguments)
+
+    _, *parameters = *own.parameters.values(), *shared.values()
+    wrapper.__doc__ = command.__doc__
+    wrapper.__annotations__ = {one.name: one.annotation for one in parameters}
+    wrapper.__signature__ = own.replace(parameters=parameters)  # type: ignore[attr-defined]
+    return wrapper
 
 
 def _connect(target: ClusterTarget) -> contextlib.AbstractAsyncContextManager[StoredRuns]:
     return connect_stored_runs(target.cluster, target.join, target.secret)
 
 
-async def _find(runs: StoredRuns, name: str) -> tuple[RunState | None, RunSpec | None, bool]:
-    """Return a run's stored state, its specification, and whether that one's driver is a member.
+class Found(NamedTuple):
+    """What a cluster knows about a run.
 
-    Raises:
-        UserError: The cluster has neither.
+    Attributes:
+        state: Its state in the storage.
+        document: Its document in the coordinator.
+        spec: The specification in that document.
+        driven: True if the driver that it names is a member of the cluster.
     """
-    state = await runs.state(name) if await runs.hosts() else None
-    _, spec = await read_submitted(runs.coordinator.records, name)
-    if state is None and spec is None:
-        raise UserError(f"the cluster has no run {name}: `paramserver runs` with --join lists them")
+
+    state: RunState | None
+    document: Document | None
+    spec: RunSpec | None
+    driven: bool
+
+
+async def _look_up(runs: StoredRuns, name: str, *, stored: bool = True) -> Found:
+    state = await runs.state(name) if stored else None
+    document, spec = await read_submitted(runs.coordinator.records, name)
     members = await runs.coordinator.members.read()
-    return state, spec, spec is not None and any(one.id == spec.driver for one in members)
+    driven = spec is not None and any(one.id == spec.driver for one in members)
+    return Found(state, document, spec, driven)
+
+
+async def _find(runs: StoredRuns, name: str) -> Found:
+    """Look a run up; raise `UserError` if the cluster does not know it."""
+    found = await _look_up(runs, name, stored=bool(await runs.hosts()))
+    if found.state is None and found.spec is None:
+        raise UserError(f"the cluster has no run {name}: `paramserver runs` with --join lists them")
+    return found
 
 
 def list_runs(target: ClusterTarget, *, json_: bool) -> None:
@@ -162,17 +198,13 @@ def _cells(row: Mapping[str, object]) -> tuple[str, ...]:
     )
 
 
+@_on_cluster
 def logs(
+    target: ClusterTarget,
     run: Run,
     follow: Annotated[bool, typer.Option("--follow", help="Continue until the run ends.")] = False,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
 ) -> None:
     """Print what the drivers of a detached run have printed."""
-    target = standing_cluster(join, zookeeper, secret_file, config, set_, run)
 
     async def show() -> None:
         async with _connect(target) as runs:
@@ -181,11 +213,12 @@ def logs(
                 runs, run, lambda line: print(escape_controls(line), flush=True), follow=follow
             )
 
-    run_loop(show())
+    with interruptible():
+        run_loop(show())
 
 
 async def _require_stored(runs: StoredRuns, run: str) -> None:
-    state, _, _ = await _find(runs, run)
+    state = (await _find(runs, run)).state
     if state is None or state.attached:
         raise UserError(
             f"run {run} is not detached: its files are on the machine that submitted it"
@@ -218,99 +251,50 @@ async def _show_logs(
         await asyncio.sleep(POLL_INTERVAL)
 
 
+@_on_cluster
 def download(
+    target: ClusterTarget,
     run: Run,
     output: Directory = None,
     json_: options.Json = False,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
 ) -> None:
     """Copy a detached run's directory from the cluster, and print its path.
 
     A run that has not ended has no model yet, but its last checkpoint has one.
     """
-    target = standing_cluster(join, zookeeper, secret_file, config, set_, run)
     directory = output or RUNS / run
 
     async def copy() -> RunState:
         async with _connect(target) as runs:
             await _require_stored(runs, run)
-            return await _download(runs, run, directory)
+            return await download_run(runs, run, directory)
 
-    state = run_loop(copy())
+    with interruptible():
+        state = run_loop(copy())
     if state.status != "done":
         kept = f"checkpoint {state.checkpoint}" if state.checkpoint else "no checkpoint"
         echo(f"run {run} is {state.status}, and has {kept}".replace("is failed", "failed"))
     print(json.dumps({**_stored_row(state), "output": str(directory)}) if json_ else directory)
 
 
-def _belongs_to(directory: Path, run: str) -> bool:
-    """Return True if a directory has the generated recipe file of this run."""
-    header = f"{RECIPE_HEADER}{run}.\n".encode()
-    with contextlib.suppress(OSError), (directory / RECIPE_FILE).open("rb") as file:
-        return file.read(len(header)) == header
-    return False
-
-
-async def _download(runs: StoredRuns, run: str, directory: Path) -> RunState:
-    """Copy a run's files, and make its result name them instead of the driver's copies."""
-    own = _belongs_to(directory, run)
-    if not own and glob.glob("*", root_dir=directory):
-        raise UserError(
-            f"{directory} is not empty, and is not run {run}'s: choose another --output"
-        )
-    with RunDirectory(directory, resuming=own) as locked:
-        if own:
-            (directory / RESULT_FILE).unlink(missing_ok=True)
-        state = await runs.download(run, directory)
-        locked.keep()
-        if state.ended:
-            result = _read_result(state, directory)
-            write_atomic(directory / RESULT_FILE, result.to_json().encode() + b"\n")
-    return state
-
-
-def _read_result(state: RunState, directory: Path) -> Result:
-    """Return the result of a downloaded run that has ended. Without a driver, it has no file."""
-    result = Result(state.run, "", epochs=state.epochs, steps=state.steps, loss=state.loss)
-    with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
-        result = Result(**json.loads((directory / RESULT_FILE).read_bytes()))
-    result.status, result.error = state.status, result.error or state.error
-    result.output, result.exit_code = str(directory), state.exit_code
-    result.model_file = result.model_file and str(directory / MODEL_FILE)
-    result.checkpoint = state.checkpoint and str(directory / CHECKPOINTS_DIR / state.checkpoint)
-    resumes = state.checkpoint is not None and state.status != "done"
-    result.resume = (
-        shlex.join(["paramserver", "train", "--resume", str(directory)]) if resumes else None
-    )
-    return result
-
-
+@_on_cluster
 def attach(
+    target: ClusterTarget,
     run: Run,
     output: Directory = None,
     json_: options.Json = False,
     progress: options.ShowProgress = ProgressMode.AUTO,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
 ) -> None:
     """Follow a detached run to its end and download it, or drive a paused run from here.
 
     Ctrl-C leaves a detached run running. A paused run needs its directory and its prepared data, so
     attach on the machine that submitted it.
     """
-    target = standing_cluster(join, zookeeper, secret_file, config, set_, run)
     directory = output or RUNS / run
 
     async def follow() -> RunState | RunSpec:
         async with _connect(target) as runs:
-            state, spec, driven = await _find(runs, run)
+            state, _, spec, driven = await _find(runs, run)
             stored = state is not None and not (state.ended and spec is not None and not spec.term)
             if driven and (state is None or state.attached or not stored):
                 raise UserError(
@@ -318,8 +302,9 @@ def attach(
                 )
             if spec is not None and not stored:
                 return spec
+            check_directory(directory, run)  # now, not after hours of training
             await _show_logs(runs, run, echo, follow=True)
-            return await _download(runs, run, directory)
+            return await download_run(runs, run, directory)
 
     result = Result(run, "")
     with foreground(result, json_=json_, progress=progress) as command:
@@ -328,49 +313,96 @@ def attach(
         if isinstance(found, RunSpec):
             _pick_up(command, result, found, target, directory)
             return
-        ended = _read_result(found, directory)
+        ended = read_result(found, directory)
         for field in fields(result):
             setattr(result, field.name, getattr(ended, field.name))
         if result.status == "failed":
             raise error_class(result.exit_code)(result.error or "the run failed")
 
 
-def stop(
-    run: Run,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
-) -> None:
+@_on_cluster
+def stop(target: ClusterTarget, run: Run) -> None:
     """Stop a run gracefully, so that its driver saves its model. A paused run is discarded."""
-    target = standing_cluster(join, zookeeper, secret_file, config, set_, run)
 
     async def request() -> None:
         async with _connect(target) as runs:
-            state, spec, driven = await _find(runs, run)
-            stored = state is not None and not state.ended
-            if stored:
+            found = await _find(runs, run)
+            if found.state is not None and not found.state.ended:
                 await runs.stop(run)
-            if state is not None and stored and not (state.attached and driven):
-                echo(f"stopping run {run}; it stops even if you interrupt this command")
-                while state is not None and not state.ended:
-                    await asyncio.sleep(POLL_INTERVAL)
-                    state = await runs.state(run)
-                echo(f"run {run} has ended: `paramserver download` copies it")
-            elif spec is None:
-                echo(f"run {run} has already ended")
-            elif driven:
-                addresses = [one.address for one in await runs.coordinator.members.read()]
-                async with connect_operator(target, addresses) as operator:
-                    await operator.stop("`paramserver stop`")
-                echo(f"run {run} is stopping: the process that submitted it saves its model")
-            else:
-                await runs.coordinator.records.delete_config(run)
-                echo(f"run {run} had no driver: discarded its state in the cluster")
+                found = await _wait_for_stop(runs, run, found)
+                if found.state is None or found.state.ended:
+                    kept = ": `paramserver download` copies it" if found.state is not None else ""
+                    echo(f"run {run} has ended{kept}")
+                    return
+            await _stop_attached(runs, target, run, found)
 
     with interruptible():
         run_loop(request())
+
+
+async def _wait_for_stop(runs: StoredRuns, run: str, found: Found) -> Found:
+    """Wait until a stored run has ended, or its submitter drives it: that reads no storage."""
+    said = None
+    while (state := found.state) and not state.ended and not (state.attached and found.driven):
+        if state.attached:
+            notice = f"stopping run {run}: waiting for a driver"
+        elif state.waits_for == "a driver":
+            notice = f"stopping run {run}: waiting for a shard to start its driver"
+        else:
+            notice = f"stopping run {run}; it stops even if you interrupt this command"
+        if notice != said:
+            echo(said := notice)
+        await asyncio.sleep(POLL_INTERVAL)
+        found = await _look_up(runs, run)
+    return found
+
+
+async def _stop_attached(runs: StoredRuns, target: ClusterTarget, run: str, found: Found) -> None:
+    """Stop a run that no shard drives."""
+    records, reason = runs.coordinator.records, "`paramserver stop`"
+    if found.document is None or found.spec is None:
+        echo(f"run {run} has already ended")
+    elif not found.driven:
+        try:
+            await discard(
+                records, found.document, found.spec, f"run {run} was discarded by {reason}"
+            )
+        except BadVersion:
+            raise TryAgain(f"run {run} has just been picked up: repeat this command") from None
+        echo(f"run {run} had no driver: discarded its state in the cluster")
+    elif await _is_queued(records, run):
+        text = f"run {run} was taken out of the queue"
+        await records.put_withdrawal(run, found.spec.attempt, f"{text} by {reason}")
+        echo(text)
+    elif found.state is not None and found.state.ended and found.state.term == found.spec.term:
+        echo(f"run {run} has already ended")  # its driver is about to withdraw it
+    else:
+        addresses = [one.address for one in await runs.coordinator.members.read()]
+        async with connect_operator(target, addresses) as operator:
+            await operator.stop(reason)
+        echo(f"run {run} is stopping: the process that submitted it saves its model")
+
+
+async def _is_queued(records: Records, run: str) -> bool:
+    with contextlib.suppress(InvalidDocument):
+        document = await records.map_document()
+        return document is not None and read_map(document.value).queued(run) is not None
+    return False
+
+
+@_on_cluster
+def delete(target: ClusterTarget, run: Run) -> None:
+    """Delete a run's model, checkpoint and logs from the cluster's storage. It must have ended."""
+
+    async def request() -> None:
+        async with _connect(target) as runs:
+            if not await runs.hosts():
+                raise UserError(f"no shard of cluster {target.cluster.name} has cluster.storage")
+            await runs.delete(run)
+
+    with interruptible():
+        run_loop(request())
+    echo(f"deleted run {run}")
 
 
 def _pick_up(
@@ -383,7 +415,7 @@ def _pick_up(
 
     if spec.pause_timeout is None:
         raise UserError(f"run {spec.name} cannot be picked up: resume it from its last checkpoint")
-    if not _belongs_to(directory, spec.name):
+    if not belongs_to(directory, spec.name):
         raise UserError(
             f"{directory} is not the directory of the paused run {spec.name}: attach on the machine "
             "that submitted it, and name its directory with --output"

@@ -142,6 +142,11 @@ COMMANDS = {
             "Stop a run on a cluster.",
             "{0} stop NAME --join 127.0.0.1:7000",
         ),
+        "delete": LazyCommand(
+            "nodes.cli.detached:delete",
+            "Delete a run from a cluster's storage.",
+            "{0} delete NAME --join 127.0.0.1:7000",
+        ),
         "checkpoint": LazyCommand("paramserver.cli.operate:checkpoint", "Save a checkpoint now."),
         "set": LazyCommand(
             "paramserver.cli.operate:set_value",

@@ -350,6 +350,20 @@ def _attempt_and_step(directory: Path) -> tuple[int, int]:
     return int(match[1]), int(match[2])
 
 
+def is_ahead(checkpoint: str | None, other: str | None) -> bool:
+    """Return True if a checkpoint has training that ``other`` lacks, judging by their names.
+
+    None, like an invalid name, stands for no checkpoint.
+    """
+
+    def position(name: str | None) -> tuple[int, int]:
+        with contextlib.suppress(ValueError):
+            return _attempt_and_step(Path(name or ""))
+        return 0, 0
+
+    return any(a > b for a, b in zip(position(checkpoint), position(other), strict=True))
+
+
 def list_checkpoints(parent: Path, since: int = 0) -> list[Path]:
     """Return the checkpoint directories in ``parent``, newest first by attempt and step.
 

@@ -6,9 +6,11 @@ import asyncio
 import hashlib
 import json
 import os
+import re
 import signal
+import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from subprocess import CompletedProcess
@@ -20,10 +22,12 @@ from nodes.data import load_dataset
 from nodes.data.blocks.serving import BlockFiles
 from nodes.driver.detached.submitting import DATA_PREFIX, FINGERPRINT_INPUT, MANIFEST_INPUT
 from nodes.recipe.loading import load_recipe
+from paramserver.config.secrets import create_secret_file
 from paramserver.config.sections import ClusterConfig
-from paramserver.storage.directory import LocalDirectory
+from paramserver.storage.directory import LocalDirectory, open_storage
 from paramserver.training.detached.client import connect_stored_runs
 from paramserver.training.detached.stored import RunState, StoredRun
+from tests.harness.machines import NEAR_ADDRESS, two_machines
 from tests.harness.process import (
     SLOW_WORKERS,
     Hold,
@@ -34,6 +38,7 @@ from tests.harness.process import (
     wait_for_exit,
 )
 from tests.harness.standalone import NUMPY, SHORT_TIMEOUTS, peers, status
+from tests.harness.zookeeper.server import TICK, ZooKeeperServer, free_ports
 
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(400)]
 
@@ -45,9 +50,14 @@ PATIENCE = 120.0
 class Standing:
     """A standing cluster, and users who each have their own directory and data cache."""
 
-    def __init__(self, directory: Path, address: str, started: dict[str, Running]) -> None:
+    def __init__(
+        self, directory: Path, address: str, started: dict[str, Running], storage: str
+    ) -> None:
         self.directory, self.address, self.peers = directory, address, started
         self.worker = started["worker-1"]
+        opened = open_storage(ClusterConfig(storage=storage))
+        assert opened is not None
+        self.storage = opened
 
     def _place(self, user: str) -> tuple[Path, dict[str, str]]:
         (home := self.directory / user).mkdir(exist_ok=True)
@@ -66,7 +76,7 @@ class Standing:
         return Running("paramserver", *arguments, *where, cwd=home, **env)
 
     def state(self, name: str) -> RunState:
-        state = StoredRun(LocalDirectory(self.directory / "storage/local"), name).state()
+        state = StoredRun(self.storage, name).state()
         assert state is not None
         return state
 
@@ -82,14 +92,15 @@ class Standing:
 
 @contextmanager
 def standing(
-    directory: Path, zookeeper: str, hold: Hold, shards: int, *, storage: bool = True
+    directory: Path, zookeeper: str, hold: Hold, shards: int, *, storage: bool | str = True
 ) -> Iterator[Standing]:
     address = f"{zookeeper}/{directory.name}"
     env = {**SLOW_WORKERS, **hold.env, "PARAMSERVER_CACHE_DIR": str(directory / "cache")}
-    env |= {"PARAMSERVER_CLUSTER__STORAGE": str(directory / "storage")} if storage else {}
+    location = storage if isinstance(storage, str) else str(directory / "storage")
+    env |= {"PARAMSERVER_CLUSTER__STORAGE": location} if storage else {}
     names = [*(f"shard-{index}" for index in range(shards)), "worker-1"]
     with peers(directory, address, *names, TMPDIR=str(directory), **env) as started:
-        yield Standing(directory, address, started)
+        yield Standing(directory, address, started, location)
 
 
 def sha256(path: Path) -> str:
@@ -217,6 +228,152 @@ def test_a_bad_submission_ends_its_run_and_reads_no_file(tmp_path: Path, zookeep
             error = cluster.command("user", "attach", name, code=2).stderr.splitlines()[-1]
             assert "the submission cannot be trained" in error
             assert reason in error
+            cluster.command("user", "download", name)  # again, although it has no recipe
         result = json.loads(cluster.command("user", "attach", "prying", "--json").stdout)
         assert result["examples"] == dataset.examples
         assert not (tmp_path / "written").exists()
+
+
+@pytest.mark.long
+def test_no_command_overwrites_later_training(tmp_path: Path, zookeeper: str) -> None:
+    hold = Hold(tmp_path, gradients=30)
+    with standing(tmp_path, zookeeper, hold, shards=1) as cluster:
+        name = cluster.command("user", "train", *RECIPE, OFTEN, "--detach").stdout.strip()
+        with cluster.start("user", "logs", name, "--follow") as following:
+            cluster.worker.wait_until(lambda: cluster.state(name).checkpoint is not None, PATIENCE)
+            cluster.command("user", "download", name, "--output", "early")
+            for arguments, reason in (
+                (("train", "--resume", "early"), "already training"),
+                (("delete", name), "has not ended"),
+                (("attach", name, "--output", "."), "is not empty"),
+            ):
+                assert reason in cluster.command("user", *arguments, code=2).stderr
+            hold.release()
+            followed = following.process.communicate(timeout=PATIENCE)[0].decode()
+            assert following.process.returncode == 0
+        assert followed == cluster.command("user", "logs", name).stdout
+        assert "epoch 12/12" in followed
+        done = cluster.state(name)
+        for how in ((), ("--detach",)):
+            refused = cluster.command("user", "train", "--resume", "early", *how, code=2)
+            assert f"further, to checkpoint {done.checkpoint}" in refused.stderr
+        assert cluster.state(name) == done
+        cluster.command("user", "download", name, "--output", "early")
+        model = tmp_path / "user/early/model.safetensors"
+        (model.parent / f"checkpoints/{name}-2-{done.steps + 1:09d}").mkdir()
+        model.write_bytes(b"trained further")
+        refused = cluster.command("user", "download", name, "--output", "early", code=2)
+        assert "ahead of the cluster's copy" in refused.stderr
+        assert model.read_bytes() == b"trained further"
+        cluster.command("user", "delete", name)
+        assert [*cluster.storage.list("detached")] == [f"detached/terms/{name}/{done.term + 1}"]
+
+
+@pytest.mark.long
+def test_a_detached_warm_start_begins_with_the_submitters_weights(
+    tmp_path: Path, zookeeper: str
+) -> None:
+    hold = Hold(tmp_path, gradients=0)
+    hold.release()
+    short = ("iris", "--epochs", "1", "--set=train.microbatches=2")
+    with standing(tmp_path, zookeeper, hold, shards=1) as cluster:
+        cluster.command("user", "train", *short, "--output", "cold")
+        warm = (*short, "--set=model.weights=cold/model.safetensors")
+        cluster.command("user", "train", *warm, "--output", "attached")
+        name = cluster.command("user", "train", *warm, "--detach").stdout.strip()
+        cluster.command("user", "attach", name, "--output", "detached")
+    cold, attached, detached = (
+        sha256(tmp_path / "user" / one / "model.safetensors")
+        for one in ("cold", "attached", "detached")
+    )
+    assert detached == attached != cold
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("storage", [True, False])
+def test_stop_ends_a_queued_an_attached_and_a_paused_run(
+    tmp_path: Path, zookeeper: str, storage: bool
+) -> None:
+    with standing(tmp_path, zookeeper, Hold(tmp_path, 30), shards=1, storage=storage) as cluster:
+        with cluster.start("user", "train", *RECIPE, "--json") as first:
+            first.wait_until(lambda: "training on" in first.stderr, PATIENCE)
+            with cluster.start("other", "train", "iris") as second:
+                second.wait_until(lambda: "is queued" in second.stderr, PATIENCE)
+                cluster.command("admin", "stop", name_of(second))
+                assert second.process.wait(PATIENCE) == 1
+                assert "taken out of the queue by `paramserver stop`" in second.stderr
+            first.wait_until(lambda: "  step " in first.stderr, PATIENCE)
+            cluster.command("admin", "stop", name_of(first))
+            _, result = first.finish()
+            assert result["status"] == "stopped"
+            assert (tmp_path / "user" / result["model_file"]).exists()
+        with cluster.start("user", "train", *RECIPE) as third:
+            third.wait_until(lambda: "  step " in third.stderr, PATIENCE)
+        name, shard = name_of(third), cluster.peers["shard-0"]
+        shard.wait_until(lambda: f"run {name} is paused" in shard.stderr, PATIENCE)
+        cluster.command("admin", "stop", name)
+        shard.wait_until(lambda: not cluster.runs(), PATIENCE)
+        listed = json.loads(cluster.command("admin", "runs", "--json").stdout)
+        assert [(one["run"], one["status"]) for one in listed] == [(name, "stopped")] * storage
+        if storage:  # a shard has saved what the run had trained
+            assert cluster.state(name).steps > 0
+            assert cluster.state(name).checkpoint is not None
+
+
+def name_of(training: Running) -> str:
+    return str(re.findall(r"^run (\S+): ", training.stderr, re.MULTILINE)[0])
+
+
+@pytest.mark.long
+def test_another_machine_downloads_the_model_of_a_run_that_failed_over(tmp_path: Path) -> None:
+    """That machine has the secret, but sees neither the storage nor any other file of the run."""
+    for folder in (inside := tmp_path / "near", outside := tmp_path / "far"):
+        folder.mkdir()
+    create_secret_file(secret := tmp_path / "secret")
+    hold, (port,) = Hold(inside, gradients=30), free_ports(1)
+    server = ZooKeeperServer(inside / "zk", port, tick=TICK, more=["clientPortAddress=0.0.0.0"])
+    where = (f"--zookeeper={NEAR_ADDRESS}:{port}", f"--secret-file={secret}", *SHORT_TIMEOUTS)
+    env = {**NUMPY, **SLOW_WORKERS, **hold.env, "TMPDIR": str(inside)}
+    with two_machines(inside) as (near, far), ExitStack() as stack:
+
+        def start(home: Path, *arguments: str) -> Running:
+            home.mkdir(exist_ok=True)
+            prefix = far if home == outside else near
+            own = {**env, "PARAMSERVER_CACHE_DIR": str(home / "cache")}
+            command = Running("paramserver", *arguments, *where, cwd=home, prefix=prefix, **own)
+            return stack.enter_context(command)
+
+        def finish(home: Path, *arguments: str) -> dict[str, Any]:
+            code, result = (command := start(home, *arguments, "--json")).finish(PATIENCE)
+            assert code == 0, command.stderr
+            return result
+
+        stack.callback(server.kill)
+        server.start(near)
+        serving = f"exec 3<>/dev/tcp/127.0.0.1/{port} && echo srvr >&3 && grep -q Mode: <&3"
+        probe = f"until ({serving}) 2>/dev/null; do sleep 0.1; done"
+        subprocess.run([*near, "timeout", str(PATIENCE), "bash", "-c", probe], check=True)
+        serve = ("serve", f"--listen={NEAR_ADDRESS}:0", f"--set=cluster.storage={inside}/storage")
+        shards = {one: start(inside / one, *serve, "--name", one) for one in ("a", "b")}
+        worker = start(inside / "worker", "worker")
+        for one in (*shards.values(), worker):
+            one.wait_until(lambda one=one: "listening on" in one.stderr, PATIENCE)  # type: ignore[misc]
+        name = finish(inside / "submitter", "train", *RECIPE, OFTEN, "--detach")["run"]
+        stored = StoredRun(LocalDirectory(inside / "storage/local"), name)
+        worker.wait_until(lambda: bool((now := stored.state()) and now.checkpoint), PATIENCE)
+        first = stored.state()
+        assert first is not None
+        drivers = [*children_of((host := shards.pop(str(first.host))).process.pid)]
+        host.signal(signal.SIGKILL)
+        assert drivers
+        assert not wait_for_exit(drivers, PATIENCE)
+        hold.release()
+        worker.wait_until(lambda: bool((now := stored.state()) and now.ended), PATIENCE)
+        downloaded = finish(outside, "download", name)
+        last = stored.state()
+        assert last is not None
+        assert (downloaded["status"], [last.host]) == ("done", [*shards])
+        reference = finish(inside / "reference", "train", *RECIPE)
+    assert sha256(outside / downloaded["output"] / "model.safetensors") == sha256(
+        inside / "reference" / reference["model_file"]
+    )

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.training.detached.host import MAX_FAILURES
-from paramserver.training.detached.stored import RunState, open_runs, part_of
+from paramserver.training.detached.stored import Claim, RunState, open_runs, part_of
 from tests.harness.simulation.cluster import Member
 from tests.harness.simulation.detached import DetachedCluster, DetachedScenario
 from tests.harness.simulation.loop import SimulatedLoop
@@ -57,3 +57,26 @@ def test_a_run_that_crashes_every_driver_fails(tmp_path: Path) -> None:
     assert state is not None
     assert (state.status, len(terms)) == ("failed", MAX_FAILURES)
     assert "killed by signal 9" in str(state.error)
+
+
+def test_no_shard_takes_over_a_run_that_is_being_released(tmp_path: Path) -> None:
+    spec, loop = DetachedScenario.generate(0).spec, SimulatedLoop(0)
+
+    async def scenario() -> None:
+        world = DetachedCluster(spec, loop, Trace(), tmp_path)
+        world.cluster.host.start()
+        await world.cluster.host.running()
+        world.cluster.members[0].start()
+        await asyncio.sleep(30.0)
+        state = world.stored.submit(part_of(b"submission", 0), ("submitter", 1), 0.0)
+        world.stored.claim(state.term + 1, Claim(owner=None))  # the first write of a release
+        world.cluster.members[1].start()  # makes the shards look
+        await world.cluster.members[1].running()
+        await asyncio.sleep(0.5)
+        assert world.stored.latest_term()[0] == state.term + 1
+
+    try:
+        loop.run_until_complete(scenario())
+    finally:
+        unwind(loop)
+        loop.close()

@@ -16,12 +16,12 @@ from nodes.driver.task import RecipeTask
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import RECIPE_FILE, recipe_file
 from paramserver.base.wording import echo
-from paramserver.checkpoint.files import CHECKPOINTS_DIR
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, is_ahead
 from paramserver.config.secrets import read_secret
-from paramserver.errors import LockLost, NotReady, ParamserverError, UserError
+from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
 from paramserver.peer.peer import Peer
 from paramserver.training.detached.client import StoredRuns, connect_stored_runs
-from paramserver.training.detached.stored import RunState
+from paramserver.training.detached.stored import RunState, already_training
 from paramserver.training.driver.directory import owning_directory
 from paramserver.training.driver.plan import Plan
 from paramserver.training.events.event_log import EVENTS_FILE
@@ -64,7 +64,7 @@ async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]
     """Let a cluster with storage take a run over if ``peer``, which drives it, vanishes.
 
     Raises:
-        UserError: The cluster is already training a run of this name.
+        UserError: The cluster is already training a run of this name, or has trained it further.
     """
     cluster, state = plan.task.recipe.cluster, None
     # The run does not depend on the storage, so it does not wait long for it.
@@ -73,7 +73,7 @@ async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]
     if plan.pause_timeout is not None and await runs.hosts():
         try:
             state = await _submit(runs, plan, peer.me)
-        except NotReady as error:
+        except (NotReady, TryAgain) as error:
             echo(f"the run will pause, not go on, if this process vanishes: {error}")
     try:
         yield
@@ -87,6 +87,19 @@ async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]
                     await runs.release(state)
             except (ParamserverError, TimeoutError):
                 echo(f"the cluster will continue run {plan.run}: see `paramserver runs`")
+
+
+async def _check_replaceable(runs: StoredRuns, run: str, checkpoint: str) -> None:
+    """Raise `UserError` if resuming from ``checkpoint`` would lose what the cluster has trained."""
+    if (state := await runs.state(run)) is None:
+        return
+    if not state.ended:
+        raise already_training(run)
+    if is_ahead(state.checkpoint, checkpoint):
+        raise UserError(
+            f"the cluster has trained run {run} further, to checkpoint {state.checkpoint}: "
+            "`paramserver download` copies that, and `paramserver delete` discards it"
+        )
 
 
 async def _submit(
@@ -104,7 +117,9 @@ async def _submit(
         files[WEIGHTS_INPUT] = plan.weights.tobytes
     if plan.resume is not None:
         checkpoint = plan.resume.checkpoint
-        folder = f"{CHECKPOINTS_DIR}/{plan.run}-{checkpoint.spec.attempt}-{checkpoint.step:09d}"
+        name = f"{plan.run}-{checkpoint.spec.attempt}-{checkpoint.step:09d}"
+        await _check_replaceable(runs, plan.run, name)
+        folder = f"{CHECKPOINTS_DIR}/{name}"
         paths = (path for path in checkpoint.directory.iterdir() if path.name[0] != ".")
         files |= {f"{folder}/{path.name}": path for path in paths if path.is_file()}
         if (home := owning_directory(checkpoint)) is not None and (home / EVENTS_FILE).is_file():

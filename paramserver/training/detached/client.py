@@ -1,4 +1,4 @@
-"""Submits, lists, stops and downloads stored runs through any shard that has the storage."""
+"""Submits, lists, stops, downloads and deletes stored runs through any shard that has the storage."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.detached import (
     MAX_PART_BYTES,
+    DeleteStoredRun,
     Part,
     PutInput,
     ReadPart,
@@ -119,6 +120,7 @@ class StoredRuns:
 
         Raises:
             UserError: Another run of this name has not ended.
+            TryAgain: The inputs have vanished from the storage.
         """
         pending, uploaded = iter(files.items()), dict.fromkeys(files, tuple[Part, ...]())
         blocking = partial(asyncio.get_running_loop().run_in_executor, None)
@@ -162,6 +164,10 @@ class StoredRuns:
     async def stop(self, run: str) -> None:
         """Request a graceful stop; it holds for later drivers too."""
         await self._request(StopStoredRun(run))
+
+    async def delete(self, run: str) -> None:
+        """Delete a run's files; raise `UserError` if it has not ended, or has none."""
+        await self._request(DeleteStoredRun(run))
 
     async def read_part(self, run: str, part: Part) -> bytearray:
         """Return a verified part; raise `BlobUnavailable` if the run's driver has replaced it."""

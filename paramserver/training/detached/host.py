@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from paramserver.base.timing import POLL_INTERVAL
 from paramserver.base.waiting import Notifier
 from paramserver.durability.calls import StorageCalls
-from paramserver.errors import LockLost, NotReady, ParamserverError
+from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain
 from paramserver.peer.peer import Peer
 from paramserver.storage.directory import Directory
 from paramserver.training.detached.stored import (
@@ -22,9 +22,10 @@ from paramserver.training.detached.stored import (
     recent_states,
     verify,
 )
-from paramserver.training.driver.ownership import is_member, read_submitted
+from paramserver.training.driver.ownership import discard, is_member, read_submitted
 from paramserver.transport.requests import Request, Response, collect_handlers, handles
 from paramserver.wire.messages.detached import (
+    DeleteStoredRun,
     PutInput,
     ReadPart,
     ReadStates,
@@ -122,8 +123,9 @@ class DriverHost:
             records = peer.coordinator.records
             document, spec = await read_submitted(records, run.name)
             if spec is not None and 0 < spec.term <= term:  # its driver did not live to withdraw it
-                await records.replace_config(run.name, None, document)
-            return await call(run.close)
+                assert document is not None
+                await discard(records, document, spec, f"run {run.name} has ended")
+            return await call(run.close, term)
         coordinator, now = peer.coordinator, asyncio.get_running_loop().time()
         mine = claim.owner == peer.me
         if not mine and is_member(coordinator, claim.owner):
@@ -132,7 +134,8 @@ class DriverHost:
         # An owner whose session has expired may be about to register again.
         cluster = peer.config.cluster
         grace = cluster.timeout if claim.attached else cluster.session_timeout
-        if not mine and claim.owner is not None and now - since < grace:
+        # A term without an owner and a state: a shard is releasing or deleting the run right now.
+        if not mine and (claim.owner is not None or state.term < term) and now - since < grace:
             return None
         own = coordinator.members.own_info
         able = coordinator.state == "connected" and coordinator.quiesced and own and not own.leaving
@@ -182,9 +185,17 @@ class DriverHost:
     @handles(SubmitRun)
     async def _submit(self, request: Request[SubmitRun]) -> Response:
         message = request.message
-        submit = self._stored(message.run).submit
+        run, call = self._stored(message.run), self._calls.run
+        if not await call(run.has_inputs, message.submission):
+            state = await call(run.state)
+            if state is not None and state.submission == message.submission and not message.driver:
+                return _states(state)  # a repeated request, for a run that has ended meanwhile
+            raise TryAgain(
+                f"the data of run {run.name} is missing from {self._storage.location}: check that "
+                "all shards share that storage, and submit the run again"
+            )
         try:
-            state = await self._calls.run(submit, message.submission, message.driver, time.time())
+            state = await call(run.submit, message.submission, message.driver, time.time())
         except LockLost as error:  # probably to an earlier copy of this request
             raise NotReady(str(error)) from None
         self._wake()
@@ -208,12 +219,21 @@ class DriverHost:
         run = self._stored(request.message.run)
         if (state := await self._calls.run(run.state)) is not None and not state.ended:
             await self._calls.run(run.request_stop)
+            self._wake()
         return _states(state)
 
     @handles(ReleaseRun)
     async def _release(self, request: Request[ReleaseRun]) -> Response:
         with contextlib.suppress(LockLost):
             await self._calls.run(self._stored(request.message.run).release, request.message.term)
+        return _states()
+
+    @handles(DeleteStoredRun)
+    async def _delete(self, request: Request[DeleteStoredRun]) -> Response:
+        try:
+            await self._calls.run(self._stored(request.message.run).delete)
+        except LockLost as error:
+            raise NotReady(str(error)) from None
         return _states()
 
 

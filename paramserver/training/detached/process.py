@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import tempfile
 from pathlib import Path
 
@@ -15,6 +16,9 @@ from paramserver.peer.peer import Peer
 from paramserver.spec.models import FrozenModel
 from paramserver.training.detached.stored import RunState
 
+log = logging.getLogger(__name__)
+
+TRACEBACK = "Traceback (most recent call last):"
 DRIVER_MODULE = "nodes.driver.detached"
 MIN_START_TIMEOUT = 120.0
 """Seconds that a driver may take to join the cluster, however short the cluster's timeouts are."""
@@ -46,10 +50,12 @@ async def run_driver_process(peer: Peer, secret: bytes, state: RunState) -> str 
     uses_zookeeper = config.cluster.zookeeper.address is not None
     try:
         with tempfile.TemporaryDirectory(prefix="paramserver-driver-") as directory:
-            path, log = Path(directory) / "job.json", Path(directory) / "driver.log"
-            job = DriverJob(name=name, config=config.model_copy(update=ports), state=state, log=log)
+            path, output = Path(directory) / "job.json", Path(directory) / "driver.log"
+            job = DriverJob(
+                name=name, config=config.model_copy(update=ports), state=state, log=output
+            )
             path.write_text(job.model_dump_json())
-            child = Child(Command(DRIVER_MODULE, (str(path),), ONE_THREAD), log)
+            child = Child(Command(DRIVER_MODULE, (str(path),), ONE_THREAD), output)
             try:
                 join = peer.join or ("" if uses_zookeeper else peer.address)
                 child.send_bootstrap(BootstrapInfo(secret.hex(), join))
@@ -72,4 +78,7 @@ async def _watch(peer: Peer, child: Child, name: str) -> str | None:
             return "it stopped responding"
     if code < 0:
         return f"it was killed by signal {-code}"
-    return (child.tail().strip().rpartition("\n")[2] or f"exit code {code}") if code else None
+    output = child.tail().strip()
+    if code and (start := output.rfind(TRACEBACK)) >= 0:  # the driver could not store it any more
+        log.warning("%s crashed: %s", name, output[start:])
+    return (output.rpartition("\n")[2].strip() or f"exit code {code}") if code else None

@@ -1,7 +1,7 @@
 """A run in ``cluster.storage``, and the terms that fence its drivers.
 
     detached/open/RUN/0               exists until the run has ended
-    detached/terms/RUN/TERM           the peer that claimed this term; created once, never deleted
+    detached/terms/RUN/TERM           the peer that claimed this term; created once
     detached/states/RUN/TERM          the `RunState`, as the driver of this term last wrote it
     detached/inputs/RUN/HASH          the parts of the `Submission` and of its files
     detached/outputs/RUN/TERM-HASH    the parts of the run's directory, and of their index
@@ -11,10 +11,14 @@ Each driver writes only keys of its own term, and the state of the highest term 
 a replaced driver writes has no effect, however long it was frozen. A driver deletes parts only after
 it has written a state without them and then seen no later term. A successor claims its term before it
 reads the state, so it never inherits a deleted part. No clock is involved.
+
+Of a deleted run only the highest term remains, which fences its drivers from a later run of its name.
 """
 
 from __future__ import annotations
 
+import contextlib
+import re
 from collections.abc import Iterable
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -22,7 +26,7 @@ from pydantic import AfterValidator, BaseModel, Field, ValidationError
 
 from paramserver.base.files import content_hash
 from paramserver.checkpoint.files import CHECKPOINTS_DIR
-from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, UserError
+from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, StorageFailed, UserError
 from paramserver.spec.models import FrozenModel
 from paramserver.storage.directory import Directory
 from paramserver.wire.messages.detached import MAX_LISTED_RUNS, Part, RunName, Term
@@ -30,6 +34,8 @@ from paramserver.wire.messages.detached import MAX_LISTED_RUNS, Part, RunName, T
 M = TypeVar("M", bound=BaseModel)
 
 ROOT = "detached"
+FOLDERS = ("open", "stop", "inputs", "outputs", "states", "terms")
+"""In the order of deletion, so that a run whose deletion was interrupted is still listed."""
 PART_BYTES = 4 << 20
 MAX_STATE_BYTES = 1 << 16
 MAX_ERROR_CHARS = 500
@@ -131,6 +137,14 @@ def verify(part: Part, content: bytes | bytearray | memoryview, run: str) -> Non
         raise BlobUnavailable(f"part {part.digest:.12} of run {run} is missing or damaged")
 
 
+def already_training(run: str) -> UserError:
+    """Return the error for a run that cannot be submitted again, because it has not ended."""
+    return UserError(
+        f"the cluster is already training a run {run}: `paramserver attach` follows it, and "
+        "`paramserver stop` ends it"
+    )
+
+
 def open_runs(storage: Directory) -> list[str]:
     """Return the names of the runs that have not ended, or whose inputs are still there."""
     return [key.split("/")[2] for key in storage.list(f"{ROOT}/open") if key.endswith("/0")]
@@ -138,10 +152,14 @@ def open_runs(storage: Directory) -> list[str]:
 
 def recent_states(storage: Directory) -> list[RunState]:
     """Return the states of the open and of the most recent runs, the oldest first."""
+    terms: dict[str, int] = {}
+    for key in storage.list(f"{ROOT}/states"):
+        if found := re.fullmatch(rf"{ROOT}/states/([^/]+)/([0-9]+)", key):
+            terms[found[1]] = max(terms.get(found[1], 0), int(found[2]))
     states: list[RunState] = []
-    for name in dict.fromkeys(key.split("/")[2] for key in storage.list(f"{ROOT}/states")):
+    for name, term in terms.items():
         try:
-            states += filter(None, [StoredRun(storage, name).state()])
+            states += filter(None, [StoredRun(storage, name).state(term)])
         except InvalidDocument:
             continue  # the shards log it
     states.sort(key=lambda state: (not state.ended, state.submitted))
@@ -170,9 +188,14 @@ class StoredRun:
         term = max(self._terms_in("terms"), default=0)
         return term, self._read(Claim, "terms", term) or Claim(owner=None)
 
-    def state(self) -> RunState | None:
-        """Return the run's state; None if there is no such run."""
-        return self._read(RunState, "states", max(self._terms_in("states"), default=0))
+    def state(self, term: int | None = None) -> RunState | None:
+        """Return the run's state, or that of one term; None if there is none."""
+        term = term if term is not None else max(self._terms_in("states"), default=0)
+        state = self._read(RunState, "states", term)
+        if state is not None and (state.run, state.term) != (self.name, term):  # moved by hand
+            key = self._key("states", term)
+            raise InvalidDocument(f"{key} is invalid: it is term {state.term} of run {state.run}")
+        return state
 
     def write_state(self, state: RunState) -> None:
         """Write the state of a term.
@@ -185,7 +208,10 @@ class StoredRun:
 
     def check_term(self, term: int) -> None:
         """Raise `LockLost` if a later term than ``term`` has begun."""
-        if max(self._terms_in("terms"), default=0) != term:
+        latest = max(self._terms_in("terms"), default=0)
+        if latest < term:  # as if the file system were not mounted
+            raise StorageFailed(f"{self._storage.location} has lost the files of run {self.name}")
+        if latest > term:
             raise LockLost(f"another driver has taken over run {self.name}")
 
     def claim(self, term: int, claim: Claim) -> RunState | None:
@@ -194,10 +220,13 @@ class StoredRun:
         Raises:
             LockLost: Another peer was faster.
         """
-        if not self._storage.create(self._key("terms", term), claim.model_dump_json().encode()):
-            raise LockLost(f"another peer has taken over run {self.name}")
+        self._begin(term, claim)
         state = self.state()
         return state.updated(term=term) if state is not None else None
+
+    def _begin(self, term: int, claim: Claim) -> None:
+        if not self._storage.create(self._key("terms", term), claim.model_dump_json().encode()):
+            raise LockLost(f"another peer has taken over run {self.name}")
 
     def submit(self, submission: Part, driver: tuple[str, int] | None, now: float) -> RunState:
         """Open the run, in place of an earlier one of this name that has ended.
@@ -207,11 +236,10 @@ class StoredRun:
         """
         (term, _), state = self.latest_term(), self.state()
         if state is not None and not state.ended:
-            if state.submission != submission:
-                raise UserError(
-                    f"the cluster is already training a run {self.name}: `paramserver attach` "
-                    "follows it, and `paramserver stop` ends it"
-                )
+            # Only a repeated request: another submitter would release the run when it fails.
+            submitter = state.host if state.attached else None
+            if (state.submission, submitter) != (submission, driver and driver[0]):
+                raise already_training(self.name)
         else:
             self.claim(term + 1, Claim(owner=driver, attached=driver is not None))
             self._storage.delete([self._key("stop")])
@@ -228,26 +256,67 @@ class StoredRun:
         self._storage.write(self._key("open", 0), b"")
         return state
 
+    def has_inputs(self, submission: Part) -> bool:
+        """Return True if a submission is stored, with all its files."""
+        sizes = self._storage.list(self._key("inputs"))
+        if self._part_key(submission) not in sizes:
+            return False
+        files = parse(Submission, self.read_part(submission), "the submission").files
+        parts = (part for one in files.values() for part in one)
+        return all(sizes.get(self._part_key(part)) == part.size for part in parts)
+
     def request_stop(self) -> None:
         """Ask the current and all later drivers to stop."""
         self._storage.write(self._key("stop"), b"")
+        self._storage.write(self._key("open", 0), b"")  # in case its submission was interrupted
 
     def stop_requested(self) -> bool:
         """Return True after `request_stop`."""
         return self._storage.read(self._key("stop"), 1) is not None
 
-    def close(self) -> None:
-        """Delete the inputs of a run that has ended, so that no shard looks at it again."""
+    def close(self, term: int) -> None:
+        """Delete the inputs of a run that ended in ``term``, so that no shard looks at it again.
+
+        Raises:
+            LockLost: It has been submitted again.
+        """
         inputs = self._storage.list(self._key("inputs"))
+        self.check_term(term)
         self._storage.delete([*inputs, self._key("stop"), self._key("open", 0)])
 
     def release(self, term: int) -> None:
-        """Delete all but the terms of a run, unless a later term than ``term`` has begun."""
+        """Delete a run that its submitter drove; raise `LockLost` if ``term`` has been replaced."""
         if (state := self.claim(term + 1, Claim(owner=None))) is not None:
             self.write_state(state.updated(status="stopped"))
-            self.close()
-            keys = (self._storage.list(self._key(folder)) for folder in ("outputs", "states"))
-            self._storage.delete([key for listed in keys for key in listed])
+            self._delete_before(term + 1)
+
+    def delete(self) -> None:
+        """Delete a run that has ended, is damaged, or whose submission was interrupted.
+
+        Raises:
+            UserError: It has not ended, or there is no such run.
+            LockLost: Another peer has begun a term meanwhile; try again.
+        """
+        term = max(self._terms_in("terms"), default=0)  # first, so that no submission is missed
+        with contextlib.suppress(InvalidDocument):
+            if (state := self.state()) is not None and not state.ended:
+                raise UserError(f"run {self.name} has not ended: `paramserver stop` ends it")
+        if not any(self._keys_in(folder) for folder in FOLDERS if folder != "terms"):
+            raise UserError(f"the cluster's storage has no run {self.name}")
+        self._begin(term + 1, Claim(owner=None))
+        self._delete_before(term + 1)
+
+    def _keys_in(self, folder: str) -> list[str]:
+        if folder == "stop":
+            return [self._key(folder)] if self.stop_requested() else []
+        return [*self._storage.list(self._key(folder))]
+
+    def _delete_before(self, term: int) -> None:
+        """Delete everything but the claim of ``term``, unless a later term has begun."""
+        for folder in FOLDERS:
+            keys = [key for key in self._keys_in(folder) if key != self._key("terms", term)]
+            self.check_term(term)
+            self._storage.delete(keys)
 
     def _part_key(self, part: Part) -> str:
         if not part.term:

@@ -87,3 +87,10 @@ class ReleaseRun(RequestMessage[StoredStates]):
 
     run: RunName
     term: Term
+
+
+@message(223)
+class DeleteStoredRun(RequestMessage[StoredStates]):
+    """Delete the files of a run that has ended, or of an interrupted submission."""
+
+    run: RunName

@@ -86,8 +86,8 @@ class ZooKeeperServer:
     def __repr__(self) -> str:
         return f"<ZooKeeperServer {self.address} in {self._folder}>"
 
-    def start(self) -> None:
-        """Start the process if it is not running; see `wait`.
+    def start(self, prefix: Sequence[str] = ()) -> None:
+        """Start the process, under the command ``prefix``, if it is not running; see `wait`.
 
         Raises:
             NotServing: The port is in use.
@@ -103,7 +103,7 @@ class ZooKeeperServer:
         command = ["java", *HEAP, "-cp", class_path(), MAIN, str(self._folder / "zoo.cfg")]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                ["setpriv", "--pdeathsig", "KILL", *command],
+                [*prefix, "setpriv", "--pdeathsig", "KILL", *command],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -10,12 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.errors import InvalidDocument, LockLost, UserError
+from paramserver.config.sections import PeerConfig
+from paramserver.errors import InvalidDocument, LockLost, StorageFailed, UserError
 from paramserver.storage.directory import Content, LocalDirectory
+from paramserver.training.detached.process import DriverJob
 from paramserver.training.detached.stored import (
     Claim,
     Index,
+    RunState,
     StoredRun,
+    Submission,
     open_runs,
     parse,
     part_of,
@@ -125,7 +129,107 @@ def test_submitting_is_idempotent_and_a_late_release_changes_nothing(tmp_path: P
         stored.release(state.term)
     assert (open_runs(storage), recent_states(storage)) == (["run.part"], [writer.state])
     stored.release(writer.state.term)
-    assert (open_runs(storage), recent_states(storage)) == ([], [])
+    assert [*storage.list("")] == ["detached/terms/run.part/3"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [(None, ("b", 1)), (("a", 1), ("b", 1)), (("a", 1), None)]
+)
+def test_another_submitter_of_the_same_inputs_is_refused(
+    tmp_path: Path, first: tuple[str, int] | None, second: tuple[str, int] | None
+) -> None:
+    stored = StoredRun(LocalDirectory(tmp_path), "run")
+    stored.submit(SUBMISSION, first, 0.0)
+    with pytest.raises(UserError, match="already training"):
+        stored.submit(SUBMISSION, second, 1.0)
+
+
+def test_a_deleted_run_leaves_one_term_that_fences_its_drivers(tmp_path: Path) -> None:
+    storage = LocalDirectory(tmp_path / "storage")
+    other = StoredRun(storage, "run-2").submit(SUBMISSION, None, 0.0)
+    before, stored = storage.list(""), StoredRun(storage, "run")
+    stored.write_part(SUBMISSION, b"submission")
+    stored.submit(SUBMISSION, None, 0.0)
+    writer = take_over(stored, tmp_path / "driver")
+    save_checkpoint(writer, 1)
+    writer.sync({})
+    stored.request_stop()
+    with pytest.raises(UserError, match="has not ended"):
+        stored.delete()
+    writer.sync({"status": "stopped"}, final=True)
+    stored.delete()
+    assert storage.list("").keys() == {*before, "detached/terms/run/3"}
+    assert recent_states(storage) == [other]
+    with pytest.raises(UserError, match="has no run"):
+        stored.delete()
+    stored.submit(SUBMISSION, None, 1.0)
+    with pytest.raises(LockLost):
+        writer.sync({"steps": 2})
+
+
+@pytest.mark.parametrize("key", ["inputs/run/abc", "states/run/1"])
+def test_an_interrupted_submission_or_a_damaged_run_can_be_deleted(
+    tmp_path: Path, key: str
+) -> None:
+    (storage := LocalDirectory(tmp_path)).write(f"detached/{key}", b"damaged")
+    StoredRun(storage, "run").delete()
+    assert [*storage.list("")] == ["detached/terms/run/1"]
+
+
+@pytest.mark.parametrize("call", range(12))
+def test_a_late_deletion_spares_the_next_run_of_that_name(tmp_path: Path, call: int) -> None:
+    storage, stored = Freezing(tmp_path), StoredRun(LocalDirectory(tmp_path), "run")
+    stored.write_state(stored.submit(SUBMISSION, None, 0.0).updated(status="done"))
+    stored.close(1)
+    calls, submitted = itertools.count(), list[RunState]()
+    storage.meanwhile = lambda: submitted.extend(
+        [stored.submit(SUBMISSION, None, 1.0)] if next(calls) == call else []
+    )
+    with contextlib.suppress(UserError):
+        StoredRun(storage, "run").delete()
+    assert ([stored.state()], open_runs(storage)) == (submitted, ["run"])
+    with pytest.raises(LockLost):
+        stored.close(1)
+
+
+def test_a_submission_needs_all_its_inputs(tmp_path: Path) -> None:
+    stored, data = StoredRun(LocalDirectory(tmp_path), "run"), part_of(b"data", 0)
+    document = Submission(recipe={}, files={"data/x": (data,)}).model_dump_json().encode()
+    for content in (document, b"data"):
+        assert not stored.has_inputs(part_of(document, 0))
+        stored.write_part(part_of(content, 0), content)
+    assert stored.has_inputs(part_of(document, 0))
+
+
+def test_a_driver_outlasts_a_storage_that_is_not_mounted(tmp_path: Path) -> None:
+    stored = StoredRun(LocalDirectory(mounted := tmp_path / "storage"), "run")
+    stored.submit(SUBMISSION, None, 0.0)
+    writer = take_over(stored, tmp_path / "driver")
+    away = mounted.rename(tmp_path / "away")
+    with pytest.raises(StorageFailed, match="has lost the files"):
+        writer.sync({"steps": 1})
+    assert not mounted.exists()
+    away.rename(mounted)
+    writer.sync({"steps": 1})
+    assert stored.state() == writer.state
+
+
+def test_stray_files_hide_no_run(tmp_path: Path) -> None:
+    storage = LocalDirectory(tmp_path)
+    state = StoredRun(storage, "run").submit(SUBMISSION, None, 0.0)
+    for key in (".DS_Store", "run/2.abc.part", "copy of run/1"):
+        storage.write(f"detached/states/{key}", state.model_dump_json().encode())
+    assert recent_states(storage) == [state]
+
+
+def test_a_driver_can_read_the_paths_in_its_shards_configuration(tmp_path: Path) -> None:
+    tls = dict.fromkeys(("ca_file", "cert_file", "key_file"), "~/pem")
+    zookeeper = {"address": "zk:2181", "auth_file": "auth", "tls": True, **tls}
+    cluster = {"host": "0.0.0.0", "secret_file": "/secret", "tls": tls, "zookeeper": zookeeper}
+    config = PeerConfig.model_validate({"cluster": cluster, "status": {"token_file": "/token"}})
+    state = RunState(run="run", term=1, submitted=0.0, submission=SUBMISSION)
+    job = DriverJob(name="driver", config=config, state=state, log=tmp_path)
+    assert DriverJob.model_validate_json(job.model_dump_json()).model_dump() == job.model_dump()
 
 
 @pytest.mark.parametrize(
