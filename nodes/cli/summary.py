@@ -15,7 +15,8 @@ from nodes.models.file import MODEL_FILE, read_table_schema
 from nodes.models.summary import summarize
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.loading import load_recipe
-from paramserver.base.wording import format_columns, suppress_echo
+from paramserver.base.wording import format_columns, pluralize, suppress_echo
+from paramserver.checkpoint.rows import MappedRows
 from paramserver.cli.options import Sets
 
 HEADER = ("layer", "type", "inputs", "output", "parameters")
@@ -29,8 +30,8 @@ def summary(
     json_: Annotated[bool, typer.Option("--json", help="Print the layers as JSON.")] = False,
 ) -> None:
     """Show a model's layers with their shapes and parameter counts, after a table's pipeline."""
-    network, schema = _load_model(model, set_)
-    rows = summarize(network)
+    network, schema, tables = _load_model(model, set_)
+    rows = summarize(network, tables)
     if json_:
         print(json.dumps(rows), flush=True)
         return
@@ -42,25 +43,36 @@ def summary(
     for row in rows:
         inputs = ", ".join(f"{name} {_shape(shape)}" for name, shape in row.inputs)
         count = f"{row.parameters:,}" if row.parameters else ""
+        if row.row_width is not None:
+            inputs = "ids"
+            size = "a row per id" if row.rows is None else pluralize(row.rows, "row")
+            count = " + ".join(filter(None, (f"{size} of {row.row_width:,}", count)))
         frozen = " (frozen)" if row.frozen else ""
         table.append((row.name, row.type, inputs, _shape(row.output), count + frozen))
     extras = sum(one.size for one in network.extras if not one.state)
     if extras:
         table.append(("pretraining", "", "", "", f"{extras:,}"))
     print("\n".join(format_columns(table)))
-    print(f"{network.size - network.state:,} trainable parameters", flush=True)
+    total = f"{network.size - network.state:,} trainable parameters"
+    if tables:
+        rows_text = pluralize(sum(map(len, tables.values())), "row")
+        weights = sum(len(table) * table.dim for table in tables.values())
+        total += f", and {rows_text} with {pluralize(weights, 'weight')}"
+    elif network.row_tables:
+        total += ", and a row for each id"
+    print(total, flush=True)
 
 
-def _load_model(model: str, sets: list[str] | None) -> tuple[Model, Schema]:
+def _load_model(model: str, sets: list[str] | None) -> tuple[Model, Schema, dict[str, MappedRows]]:
     path = Path(model)
     if path.suffix == Path(MODEL_FILE).suffix or (path / MODEL_FILE).is_file():
         trained = load(path)
-        return trained.model, trained.schema
+        return trained.model, trained.schema, trained.rows
     with suppress_echo():
         recipe = load_recipe(model, sets=sets or ()).config
         weights = recipe.model.weights
         dataset = load_dataset(recipe.data, read_table_schema(weights) if weights else None)
-        return Pretraining(recipe.model, recipe.pretrain, dataset).model, dataset.schema
+        return Pretraining(recipe.model, recipe.pretrain, dataset).model, dataset.schema, {}
 
 
 def _shape(shape: tuple[int, ...]) -> str:

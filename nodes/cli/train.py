@@ -221,6 +221,10 @@ def _print_result(result: Result) -> None:
         earlier = Path(result.output) / MODEL_FILE
         if result.model_file is not None:
             print(f"model: {result.model_file}")
+            if result.rows:
+                print(
+                    "rows:", ", ".join(f"{n:,} in layer {name}" for name, n in result.rows.items())
+                )
         elif earlier.exists():
             print(f"no new model; {earlier} is from an earlier attempt")
         else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import numpy as np
 
@@ -18,6 +19,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.wording import pluralize
 from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
 from paramserver.spec.rates import CosineDecay
+from paramserver.spec.rows import Ids
 from paramserver.wire.messages.run_document import RunDocument, epoch_ends
 
 SAMPLE_ROWS = 64
@@ -52,14 +54,27 @@ def untrained_loss(
     return found if math.isfinite(found) else None
 
 
+class _EmptyRows(NamedTuple):
+    """A row table without rows."""
+
+    dim: int
+
+    def lookup(self, ids: Ids) -> Floats:
+        return np.zeros((len(ids), self.dim), np.float32)
+
+
 def sample_loss(model: Model, dataset: Dataset, weights: Floats) -> float:
-    """Return the mean loss of ``weights`` on `SAMPLE_ROWS` rows of the first training block."""
+    """Return the mean loss of ``weights`` on `SAMPLE_ROWS` rows of the first training block.
+
+    Row tables count as empty.
+    """
     available = dataset.train.blocks[0].rows
     rows = np.linspace(0, available - 1, min(SAMPLE_ROWS, available))
     x, y = dataset.buffers(len(rows))
-    dataset.batch(rows.astype(np.int64), x, y)
+    ids = dataset.batch(rows.astype(np.int64), x, y)
+    tables = {name: _EmptyRows(spec.dim) for name, spec in model.row_tables.items()}
     with np.errstate(all="ignore"):
-        outputs = HostForward(model, weights)(x)
+        outputs = HostForward(model, weights, tables)(x, ids)
         if dataset.task == "classification":
             return float(cross_entropy(outputs.reshape(y.size, -1), y.reshape(-1)).mean())
         return float(np.square(outputs - y).mean())

@@ -39,9 +39,11 @@ from paramserver.base.line_writer import nonblocking_echo
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize
 from paramserver.checkpoint.files import Checkpoint
+from paramserver.checkpoint.rows import MappedRows
 from paramserver.cli.signals import Interrupted
 from paramserver.config.secrets import read_secret
 from paramserver.errors import (
+    BadCheckpoint,
     ConfigurationError,
     NotReady,
     ParamserverError,
@@ -220,6 +222,8 @@ class Session(ABC, Generic[T]):
             stream = EventStream(events, history, page, progress, *self._trackers, *sinks)
             try:
                 await self._train(stream, page)
+                if result.model_file is not None:
+                    result.rows = await asyncio.to_thread(_count_rows, self.directory / MODEL_FILE)
                 if result.status == "failed":
                     raise error_class(result.exit_code)(result.error or "the run failed")
             except asyncio.CancelledError:
@@ -414,8 +418,9 @@ class TrainingSession(Session[RecipeTask]):
             echo(note)
         before, epochs = pretraining.epochs, pretraining.epochs + recipe.train.epochs
         echo(
-            f"run {result.run}: {pluralize(model.size - model.state, 'parameter')}, "
-            f"{recipe.consistency}, {pluralize(epochs, 'epoch')}"
+            f"run {result.run}: {pluralize(model.size - model.state, 'parameter')}"
+            + (f" and {pluralize(len(model.row_tables), 'row table')}" if model.row_tables else "")
+            + f", {recipe.consistency}, {pluralize(epochs, 'epoch')}"
             + (f", the first {before} for pretraining" if before else "")
         )
         if checkpoint is not None:
@@ -461,3 +466,11 @@ class TrainingSession(Session[RecipeTask]):
         task = self._plan.task
         local = self._launched is not None and task.recipe.launch.on == "local"
         return explain_speed(time, task.recipe, parameters=task.model.size, local=local)
+
+
+def _count_rows(model: Path) -> dict[str, int]:
+    """Return the number of rows in each row table of a model file, if the file is still there."""
+    try:
+        return {name: len(rows) for name, rows in MappedRows.open(model).items()}
+    except BadCheckpoint:
+        return {}

@@ -119,6 +119,8 @@ class RecipeTask:
                 combine="solver" if solves else combine,
                 state=self.model.state,
                 min_slice_bytes=recipe.cluster.min_slice_bytes,
+                rows=self.model.row_specs(recipe.seed),
+                row_slices=train.row_slices,
             ),
             staleness=recipe.staleness,
             batch_size=batch_size,
@@ -200,6 +202,8 @@ class RecipeTask:
 
     def has_diverged(self, weights: Floats) -> bool:
         """Return True if the loss on a sample of the training data has exploded."""
+        if self.model.row_tables:  # the loss depends on rows, which only the shards have
+            return False
         if self.untrained_loss is None or self.model.size > MAX_PROBED_PARAMETERS:
             return False
         return exploded(sample_loss(self.model, self.dataset, weights), self.untrained_loss)

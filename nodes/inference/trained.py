@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -14,20 +15,23 @@ from pydantic import ValidationError
 
 from nodes.data.assemble import fits_float32
 from nodes.data.config import TABLE_SOURCES, DataConfig, infer_source, parse_column
+from nodes.data.encoded import IdBatch
 from nodes.data.label_encoding import label_key
 from nodes.data.readers.arrays import DataFrame
 from nodes.data.schema import Schema
 from nodes.data.types import Labels
 from nodes.errors import DataError, ModelError
 from nodes.inference.inputs import InputBatches, InputOptions, open_inputs
-from nodes.models.file import MODEL_FILE, SavedModel, read_model
+from nodes.models.file import MODEL_FILE, SavedModel, map_rows, read_model
 from nodes.models.forward import Forward, HostForward
 from nodes.models.model import Model
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import pluralize
+from paramserver.checkpoint.rows import MappedRows, add_rows
+from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.error_messages import format_first_error
 from paramserver.config.sections import expand_path
-from paramserver.errors import UserError
+from paramserver.errors import BadCheckpoint, UserError
 from paramserver.storage.urls import ObjectUrl, parse_location
 
 Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | Mapping[str, Any] | DataFrame | str | Path
@@ -39,6 +43,8 @@ READING_KEYS = ("header", "missing", "on_error", "delimiter", "decimal", "encodi
 
 def load(path: str | Path) -> TrainedModel:
     """Load a trained model for prediction. This needs neither a cluster nor OpenCL.
+
+    The rows of sparse layers are memory-mapped, so a model may be larger than the machine's memory.
 
     Args:
         path: A run directory, a checkpoint directory or a `.safetensors` model file, or the URL of
@@ -75,7 +81,25 @@ def load(path: str | Path) -> TrainedModel:
         raise ModelError(
             f"{file}: this is a data file, not a model: pass a run directory or a .safetensors file"
         )
-    return TrainedModel(file, read_model(file))
+    return _read(file, file)
+
+
+def _read(file: Path, shown: Path) -> TrainedModel:
+    """Read a model's dense weights and map its rows; `shown` becomes its path."""
+    identity = _identity(file)
+    saved = read_model(file)
+    rows = map_rows(file, saved.model)
+    if rows and _identity(file) != identity:
+        raise ModelError(f"{file}: was replaced while it was read: try again")
+    return TrainedModel(shown, saved, rows)
+
+
+def _identity(file: Path) -> tuple[int, int] | None:
+    try:
+        status = file.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_mtime_ns
 
 
 def _download(url: ObjectUrl) -> TrainedModel:
@@ -84,7 +108,7 @@ def _download(url: ObjectUrl) -> TrainedModel:
     try:
         with local_run_file(url) as file:
             try:
-                return TrainedModel(url, read_model(file))
+                return _read(file, url)
             except ModelError as error:
                 raise ModelError(str(error).replace(str(file), str(url))) from None
     except UserError as error:
@@ -95,34 +119,53 @@ class TrainedModel:
     """A trained model with its preprocessing, as returned by `load`.
 
     It takes raw features and preprocesses them exactly as in training. Instances are thread-safe
-    and can be pickled.
+    and can be pickled, which copies all rows of sparse layers.
 
     Attributes:
         path: The model file.
         model: The network architecture.
         schema: The input shape, columns, preprocessing and class names.
-        weights: All parameters as a flat float32 vector, in the order of `model.layout`.
+        weights: All dense parameters as a flat float32 vector, in the order of `model.layout`.
+        rows: The row table of each sparse layer; `lookup(ids)` returns rows, and `len` their number.
         data_fingerprint: Identifies the data that it was trained on; None if that is unknown.
     """
 
-    def __init__(self, path: Path, saved: SavedModel) -> None:
+    def __init__(
+        self, path: Path, saved: SavedModel, rows: Mapping[str, MappedRows] | None = None
+    ) -> None:
         self.path = path
         self.model: Model = saved.model
         self.schema: Schema = saved.schema
         self.weights = saved.weights
+        self.rows = dict(rows or {})
         self.data_fingerprint = saved.data_fingerprint
         self._recipe = saved.recipe
 
     def __repr__(self) -> str:
         nouns = ("class", "classes") if self.schema.task == "classification" else ("target",)
-        return (
-            f"<TrainedModel {self.path}: {pluralize(self.schema.features, 'feature')}, "
-            f"{pluralize(self.schema.outputs, *nouns)}, {pluralize(self.model.size, 'parameter')}>"
-        )
+        features, size = pluralize(self.schema.features, "feature"), self.model.size
+        parameters = pluralize(size, "parameter")
+        if self.rows:
+            features = f"ids and {features}" if self.schema.features else "ids"
+            count = sum(map(len, self.rows.values()))
+            parameters = f"{pluralize(count, 'row')}, {pluralize(size, 'dense parameter')}"
+        outputs = pluralize(self.schema.outputs, *nouns)
+        return f"<TrainedModel {self.path}: {features}, {outputs}, {parameters}>"
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state to pickle, without the cached forward pass, which is rebuilt on demand."""
-        return {name: value for name, value in vars(self).items() if name != "_forward"}
+        state = {name: value for name, value in vars(self).items() if name != "_forward"}
+        return state | {"rows": {name: one.read(0, len(one)) for name, one in self.rows.items()}}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore a pickled model. Its rows move to a file that is deleted, but stays mapped."""
+        vars(self).update(state)
+        if state["rows"]:
+            with tempfile.TemporaryDirectory() as directory:
+                file = Path(directory) / MODEL_FILE
+                write_safetensors(file, {}, {})
+                add_rows(file, state["rows"])
+                self.rows = MappedRows.open(file)
 
     @property
     def recipe(self) -> Mapping[str, Any]:
@@ -249,8 +292,8 @@ class TrainedModel:
     ) -> Iterator[tuple[Doubles, Labels | Doubles | None]]:
         """Yield the result of `run_preprocessed` for each batch, with the batch's labels."""
         start = 0
-        for features, labels, _ in inputs.batches:
-            yield self.run_preprocessed(features, forward, start), labels
+        for features, labels, ids in inputs.batches:
+            yield self.run_preprocessed(features, forward, start, ids=ids), labels
             start += len(features)
 
     def input_options(
@@ -285,7 +328,12 @@ class TrainedModel:
             raise DataError(f"{self.path}: corrupt recipe: data.{description}") from None
 
     def run_preprocessed(
-        self, features: Floats, forward: Forward | None = None, first_row: int = 0
+        self,
+        features: Floats,
+        forward: Forward | None = None,
+        first_row: int = 0,
+        *,
+        ids: IdBatch | None = None,
     ) -> Doubles:
         """Run the network on features that are already preprocessed.
 
@@ -293,15 +341,19 @@ class TrainedModel:
             features: float32 [rows, features].
             forward: The forward pass to use; by default numpy on the host.
             first_row: The index of the first row, for error messages.
+            ids: The rows' ids, if the model has sparse layers.
 
         Returns:
             The outputs, as for `compute_outputs`.
 
         Raises:
-            ModelError: An output overflows float32.
+            ModelError: An output overflows float32, or a row of the model file is corrupt.
         """
         with np.errstate(over="ignore", invalid="ignore"):
-            outputs = (forward if forward is not None else self._forward)(features)
+            try:
+                outputs = (forward if forward is not None else self._forward)(features, ids)
+            except BadCheckpoint as error:
+                raise ModelError(str(error)) from None
             outputs = self.model.predictions(outputs)
             if self.schema.target is not None:
                 outputs = self.schema.target.inverse(outputs)
@@ -321,4 +373,4 @@ class TrainedModel:
 
     @cached_property
     def _forward(self) -> HostForward:
-        return HostForward(self.model, self.weights)
+        return HostForward(self.model, self.weights, self.rows)

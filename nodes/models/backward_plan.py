@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from nodes.models.buffer_plan import LiveRange
 from nodes.models.graph import INPUT_VERTEX, Source, Vertex
+from nodes.models.layers.sparse import SparseLayer
 
 
 @dataclass(frozen=True)
@@ -32,7 +33,8 @@ class BackwardPlan:
         requires_grad: list[bool] = []
         consumers: list[list[tuple[int, int]]] = [[] for _ in vertices]
         for index, vertex in enumerate(vertices):
-            requires_grad.append(bool(vertex.layer.weights) and not vertex.frozen)
+            has_weights = bool(vertex.layer.weights) or isinstance(vertex.layer, SparseLayer)
+            requires_grad.append(has_weights and not vertex.frozen)
             for slot, source in enumerate(vertex.sources):
                 if source.vertex != INPUT_VERTEX:
                     requires_grad[index] |= requires_grad[source.vertex]

@@ -6,8 +6,9 @@ import math
 from collections.abc import Callable, Iterable, Sized
 from typing import Literal
 
+from nodes.models import sparse_builders
 from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, LayerScope, Source
-from nodes.models.layer_config import LayerConfig, LayerType
+from nodes.models.layer_config import SPARSE_TYPES, LayerConfig, LayerType
 from nodes.models.layers.convolution import Conv2d, GroupedConv2d
 from nodes.models.layers.dense import Dense
 from nodes.models.layers.elementwise import (
@@ -59,6 +60,12 @@ def build(scope: LayerScope, config: LayerConfig) -> Source:
         ModelError: The layer does not accept its inputs.
         KernelError: A convolution or pooling window does not fit the input.
     """
+    needs_inputs = config.type != "concatenate" and config.type not in SPARSE_TYPES
+    if needs_inputs and not all(source.size for source in scope.inputs):
+        raise scope.error(
+            f"the data has only ids, which {config.type} cannot read: put a sparse layer, such as "
+            "embedding_bag, before it"
+        )
     return _BUILDERS[config.type](scope, config)
 
 
@@ -238,6 +245,10 @@ def _embedding(scope: LayerScope, config: LayerConfig) -> Source:
     return scope.add(Embedding(source.shape, vocab_size, config.units or 1), source)
 
 
+def _embedding_bag(scope: LayerScope, config: LayerConfig) -> Source:
+    return _add_activation(scope, config, sparse_builders.embedding_bag(scope, config))
+
+
 def _position_embedding(scope: LayerScope, config: LayerConfig) -> Source:
     source = scope.single_input()
     scope.sequence_shape(source, config.type)
@@ -328,14 +339,15 @@ def _elementwise_merge(scope: LayerScope, config: LayerConfig) -> Source:
 
 def _concatenate(scope: LayerScope, config: LayerConfig) -> Source:
     axis = config.axis or 0
-    others = {(*s.shape[:axis], *s.shape[axis + 1 :]) for s in scope.inputs}
-    if len(others) != 1 or any(len(source.shape) <= axis for source in scope.inputs):
+    inputs = [source for source in scope.inputs if source.size]  # data with ids may lack features
+    others = {(*s.shape[:axis], *s.shape[axis + 1 :]) for s in inputs}
+    if len(others) != 1 or any(len(source.shape) <= axis for source in inputs):
         raise scope.error(
             f"concatenate expects shapes that differ only along axis {axis}, got {_shapes(scope)}"
         )
-    return scope.add(
-        Concatenate(tuple(source.shape for source in scope.inputs), axis), *scope.inputs
-    )
+    if len(inputs) == 1 < len(scope.inputs):
+        return inputs[0]
+    return scope.add(Concatenate(tuple(source.shape for source in inputs), axis), *inputs)
 
 
 def _slice(scope: LayerScope, config: LayerConfig) -> Source:
@@ -499,4 +511,8 @@ _BUILDERS: dict[LayerType, Callable[[LayerScope, LayerConfig], Source]] = {
     "l2_norm": _l2_norm,
     "distance": _distance,
     "block": _block,
+    "sparse_linear": sparse_builders.linear_model,
+    "factorization_machine": sparse_builders.linear_model,
+    "embedding_bag": _embedding_bag,
+    "sparse_embedding": sparse_builders.sparse_embedding,
 }

@@ -14,7 +14,9 @@ from nodes.models.config import CLASSIFICATION_LOSSES, DISTANCE_LOSSES, ModelCon
 from nodes.models.graph import INPUT_VERTEX, Head, Vertex, feature_indices
 from nodes.models.layers.elementwise import Gelu, Nonlinear, Softmax
 from nodes.models.layers.sequences import Attention, Embedding, Lstm, Recurrent
+from nodes.models.layers.sparse import SparseLayer
 from nodes.models.layers.wrappers import unwrap
+from paramserver.base.wording import pluralize
 
 
 def check_outputs(
@@ -56,6 +58,20 @@ def check_outputs(
         if index not in used:
             raise ModelError(f"model.layers: layer {vertex.name} is not connected to any output")
         used |= {source.vertex for source in vertex.sources}
+
+
+def check_inputs(vertices: Sequence[Vertex], features: int) -> None:
+    """Raise ModelError if a model would ignore a part of data that has ids."""
+    if not any(isinstance(vertex.layer, SparseLayer) for vertex in vertices):
+        raise ModelError(
+            "model.layers: no layer reads the data's ids: add a sparse layer, such as "
+            "embedding_bag, or set data.sparse = false"
+        )
+    if features and all(s.vertex != INPUT_VERTEX for vertex in vertices for s in vertex.sources):
+        raise ModelError(
+            f"model.layers: no layer reads the data's {pluralize(features, 'dense feature')}: "
+            'concatenate "input" with the embeddings'
+        )
 
 
 def check_trainable(heads: Sequence[Head], plan: BackwardPlan) -> None:

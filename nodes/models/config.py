@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, Strict, model_serializer, model_validator
 
-from nodes.models.layer_config import LayerConfig, Name, ShapeConfig
+from nodes.models.layer_config import SPARSE_TYPES, LayerConfig, Name, ShapeConfig
 from paramserver.config.sections import FilePath, Section, field_error
 
 Loss = Literal[
@@ -85,6 +85,11 @@ class ModelConfig(Section):
     def output_names(self) -> set[str]:
         """The names of the output layers."""
         return {output.layer for output in self.output_configs}
+
+    @property
+    def reads_ids(self) -> bool:
+        """True if the model has a sparse layer."""
+        return any(layer.type in SPARSE_TYPES for layer in self.layers)
 
     @model_validator(mode="after")
     def _check(self) -> ModelConfig:

@@ -12,6 +12,7 @@ from nodes.models.buffer_plan import assign_offsets
 from nodes.models.graph import INPUT_VERTEX, Source
 from nodes.models.layers.interface import InputGrad, LayerContext
 from nodes.models.model import Model
+from nodes.models.row_buffers import RowBuffers
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops.activations import activate_gradient
 from paramserver_kernels.ops.vectors import affine, fill
@@ -40,10 +41,14 @@ class ActivationPlan:
     Attributes:
         regions: (offset, size) of every buffer, vertex by vertex, in the order of `VertexBuffers`.
         total: The array's size in elements.
+        rows: The largest minibatch, in examples.
+        training: Whether the buffers of the backward pass are included.
     """
 
     regions: tuple[tuple[int, int], ...]
     total: int
+    rows: int
+    training: bool
 
 
 def plan_activations(model: Model, rows: int, *, training: bool) -> ActivationPlan:
@@ -61,7 +66,8 @@ def plan_activations(model: Model, rows: int, *, training: bool) -> ActivationPl
     per_vertex = live_ranges(vertices, outputs, model.backward_plan, rows, training=training)
     buffers = [buffer for group in per_vertex for buffer in group]
     offsets, total = assign_offsets(buffers)
-    return ActivationPlan(tuple(zip(offsets, (b.size for b in buffers), strict=True)), total)
+    regions = tuple(zip(offsets, (b.size for b in buffers), strict=True))
+    return ActivationPlan(regions, total, rows, training)
 
 
 class Activations:
@@ -73,6 +79,9 @@ class Activations:
         engine: The engine to compute on.
         model: The model to run.
         plan: The buffer layout, from `plan_activations`.
+
+    Attributes:
+        sparse: The arrays of the sparse layers, to be loaded before a pass; None if there are none.
     """
 
     def __init__(self, engine: Engine, model: Model, plan: ActivationPlan) -> None:
@@ -85,6 +94,9 @@ class Activations:
             views[field::count] for field in range(count)
         )
         self._rng_state = engine.staging((4,), np.int32)
+        self.sparse: RowBuffers | None = None
+        if model.row_tables:
+            self.sparse = RowBuffers(engine, model, plan.rows, training=plan.training)
 
     def set_rng_stream(self, state: npt.NDArray[np.int32]) -> None:
         """Set the next step's random state, from `paramserver_kernels.ops.random.rng_state`."""
@@ -174,4 +186,5 @@ class Activations:
             self._rng_state.array,
             FIRST_STREAM_ID + index,
             training and not vertex.frozen,
+            self.sparse.arrays(rows) if self.sparse and not vertex.sources else {},
         )

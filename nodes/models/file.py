@@ -13,6 +13,8 @@ Tensors. `<i>` is the layer's name or, if it has none, its index. A dense layer 
     layers.<i>.bias     float32 [units]; conv2d: [filters]
     layers.<i>.<...>    float32, for other layer types: see their classes in nodes.models.layers
     pretraining.<...>   float32, used only by pretraining
+    rows.<i>.keys       uint64 [rows], only for a sparse layer: see paramserver.checkpoint.rows
+    rows.<i>.weights    float32 [rows, dim]
     input.mean          float64 [features], only if the data was standardized
     input.factor        float64 [features], only if the data was standardized
 
@@ -23,7 +25,7 @@ In a classification, apply softmax to get probabilities.
 
 Metadata (all values are strings):
 
-    format      paramserver-model/8
+    format      paramserver-model/9
     model       JSON with these keys:
         task         classification or regression
         shape        shape of one example; its product is the number of features
@@ -38,11 +40,12 @@ Metadata (all values are strings):
         target       mean and std of each target; null if targets were not standardized
         text_labels  true if the labels were an array of strings
         image        how the files of a directory are decoded, resized and normalized, or null
+        ids          null, or if examples have ids, their fixed number (fields) or null
     recipe      JSON: the recipe keys that determine the weights; result.json has the full recipe
     validation  JSON, only in a run's best model: epoch, steps and metrics of its validation
     data        the fingerprint of the prepared dataset, with its splits. Optional.
     checksum    xxh3-128 (hex) of the strings model and recipe, then of the tensors' bytes in name
-                order. Optional: remove it if you edit the file.
+                order, except those of rows. Optional: remove it if you edit the file.
 """
 
 from __future__ import annotations
@@ -62,7 +65,7 @@ from safetensors import SafetensorError, safe_open
 from nodes.data import Schema, Transform
 from nodes.data.config import Task
 from nodes.data.images.format import ImageFormat
-from nodes.data.schema import TableSchema
+from nodes.data.schema import IdSchema, TableSchema
 from nodes.data.transforms.target import TargetScale
 from nodes.errors import DataError, ModelError
 from nodes.models.config import CLASSIFICATION_LOSSES, ModelConfig
@@ -70,10 +73,12 @@ from nodes.models.layers.interface import Weight
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
 from paramserver.base.files import regular_file_size
+from paramserver.checkpoint.rows import ROWS_PREFIX, MappedRows
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import PositiveInt, Section, field_error
+from paramserver.errors import BadCheckpoint
 
-FORMAT = "paramserver-model/8"
+FORMAT = "paramserver-model/9"
 MEAN, FACTOR = "input.mean", "input.factor"
 
 DATA_KEY = "data"
@@ -118,7 +123,7 @@ class _ModelInfo(Section):
     """The schema of the metadata entry `model`."""
 
     task: Task
-    shape: Annotated[tuple[PositiveInt, ...], Field(min_length=1)]
+    shape: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)]
     outputs: PositiveInt
     class_names: tuple[str, ...]
     scale: float
@@ -129,9 +134,12 @@ class _ModelInfo(Section):
     target: _TargetScale | None
     text_labels: bool
     image: ImageFormat | None
+    ids: IdSchema | None
 
     @model_validator(mode="after")
     def _check(self) -> _ModelInfo:
+        if 0 in self.shape and (self.ids is None or len(self.shape) > 1):
+            raise field_error("shape", "has no features")
         if self.class_names and len(self.class_names) != self.outputs:
             raise field_error(
                 "class_names", f"{len(self.class_names)} names for {self.outputs} classes"
@@ -189,6 +197,7 @@ def write_model(
         target=_TargetScale(**asdict(schema.target)) if schema.target is not None else None,
         text_labels=schema.text_labels,
         image=schema.image,
+        ids=schema.ids,
     ).model_dump_json()
     metadata = {
         "format": FORMAT,
@@ -200,7 +209,7 @@ def write_model(
 
 
 def read_model(path: Path) -> SavedModel:
-    """Read and validate a model file.
+    """Read and validate a model file, except for its rows; see `map_rows`.
 
     Args:
         path: The safetensors file.
@@ -225,6 +234,25 @@ def read_model(path: Path) -> SavedModel:
         raise ModelError(f"{path}: corrupt, or not a safetensors file: {error}") from None
 
 
+def map_rows(path: Path, model: Model) -> dict[str, MappedRows]:
+    """Map the row tables of a model file, without reading them.
+
+    Raises:
+        ModelError: They are corrupt, or are not those of the file's `model`.
+    """
+    if not model.row_tables:
+        return {}
+    try:
+        tables = MappedRows.open(path)
+    except BadCheckpoint as error:
+        raise ModelError(str(error)) from None
+    found = {name: table.dim for name, table in tables.items()}
+    expected = {name: spec.dim for name, spec in model.row_tables.items()}
+    if found != expected:
+        raise ModelError(f"{path}: corrupt: its row tables have the widths {found}, not {expected}")
+    return tables
+
+
 def _parse(path: Path, file: Any) -> SavedModel:
     metadata: Mapping[str, str] = file.metadata() or {}
     file_format = metadata.get("format", "")
@@ -247,16 +275,19 @@ def _parse(path: Path, file: Any) -> SavedModel:
         positions=info.positions,
         text_labels=info.text_labels,
         image=info.image,
+        ids=info.ids,
     )
     if schema.table is not None:
         _check_pipeline(path, schema.table, schema.shape)
     extras = [Weight(e.name, e.shape, state=e.state) for e in info.extras]
     try:
-        model = Model(info.network, schema.shape, schema.outputs, schema.positions, extras)
+        model = Model(
+            info.network, schema.shape, schema.outputs, schema.positions, extras, ids=info.ids
+        )
     except ModelError as error:
         raise ModelError(f"{path}: corrupt: metadata {error}") from None
     expected = {tensor.name: ("F32", list(tensor.shape)) for tensor in model.layout}
-    names = set(file.keys())
+    names = {name for name in file.keys() if not name.startswith(ROWS_PREFIX)}  # noqa: SIM118
     if MEAN in names or FACTOR in names:
         expected |= dict.fromkeys((MEAN, FACTOR), ("F64", [schema.features]))
     # Check all shapes first, so that a malformed file cannot cause a huge allocation.

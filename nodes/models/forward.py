@@ -2,25 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
+from nodes.data.encoded import IdBatch
+from nodes.errors import ModelError
 from nodes.models.execution import Activations, Parameters, plan_activations
 from nodes.models.model import Model
+from nodes.models.row_buffers import SparseInput
 from paramserver.base.arrays import Doubles, Floats
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.reference.float64 import Float64Engine
 
-Forward = Callable[[Floats], Doubles]
-"""Maps preprocessed examples [rows, inputs] to the model's outputs [rows, width]."""
-
 MAX_BATCH_ROWS = 1024
 PLAN_CACHE_SIZE = 8
 """The number of batch sizes for which `HostForward` caches the buffer layout."""
+
+
+class Forward(Protocol):
+    """A model's forward pass, with its weights."""
+
+    def __call__(self, x: Floats, ids: IdBatch | None = None, /) -> Doubles:
+        """Return the outputs [rows, width] of preprocessed examples [rows, inputs] with their ids."""
+
+
+class RowSource(Protocol):
+    """A row table for inference, such as `paramserver.checkpoint.rows.MappedRows`."""
+
+    def lookup(self, ids: npt.NDArray[np.int64], /) -> Floats:
+        """Return the rows [ids, dim]; zeros for an id that has none."""
 
 
 class HostForward:
@@ -32,9 +46,13 @@ class HostForward:
     Args:
         model: The model to run.
         weights: float32 [model.size].
+        tables: The model's row tables by name.
     """
 
-    def __init__(self, model: Model, weights: Floats) -> None:
+    def __init__(
+        self, model: Model, weights: Floats, tables: Mapping[str, RowSource] | None = None
+    ) -> None:
+        self._tables = tables or {}
         self._model = model
         self._engine = Float64Engine()
         self._weights = Parameters(model, self._engine.empty((model.size,)))
@@ -42,12 +60,13 @@ class HostForward:
         self._rows = model.max_batch_rows(MAX_BATCH_ROWS)
         self._plan = lru_cache(PLAN_CACHE_SIZE)(partial(plan_activations, model, training=False))
 
-    def __call__(self, x: Floats) -> Doubles:
+    def __call__(self, x: Floats, ids: IdBatch | None = None) -> Doubles:
         """Return the outputs [rows, width] for preprocessed examples `x` [rows, inputs]."""
         results = np.empty((len(x), self._model.width))
         for start in range(0, len(x), self._rows):
             batch = x[start : start + self._rows]
             activations = Activations(self._engine, self._model, self._plan(len(batch)))
+            _load_rows(activations, self._tables, ids, slice(start, start + len(batch)))
             value = self._engine.empty(batch.shape)
             self._engine.upload(value, batch)
             outputs = activations.forward(value, self._weights, training=False)
@@ -62,9 +81,17 @@ class EngineForward:
         engine: The engine to compute on.
         model: The model to run.
         weights: float32 [model.size].
+        tables: The model's row tables by name. Only the rows of one batch are on the device.
     """
 
-    def __init__(self, engine: Engine, model: Model, weights: Floats) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        model: Model,
+        weights: Floats,
+        tables: Mapping[str, RowSource] | None = None,
+    ) -> None:
+        self._tables = tables or {}
         self._engine = engine
         self._model = model
         self._rows = model.max_batch_rows(MAX_BATCH_ROWS)
@@ -76,11 +103,12 @@ class EngineForward:
         engine.upload(self._weights.flat, weights)
         engine.wait()
 
-    def __call__(self, x: Floats) -> Doubles:
+    def __call__(self, x: Floats, ids: IdBatch | None = None) -> Doubles:
         """Return the outputs [rows, width] for preprocessed examples `x` [rows, inputs]."""
         results = np.empty((len(x), self._model.width), np.float32)
         for start in range(0, len(x), self._rows):
             batch = slice(start, start + self._rows)
+            _load_rows(self._activations, self._tables, ids, batch)
             self._run_batch(x[batch], results[batch])
         return results.astype(np.float64)
 
@@ -89,6 +117,19 @@ class EngineForward:
         self._engine.upload(value, x)
         outputs = self._activations.forward(value, self._weights, training=False)
         download_outputs(self._engine, outputs, out)
+
+
+def _load_rows(
+    activations: Activations, tables: Mapping[str, RowSource], ids: IdBatch | None, examples: slice
+) -> None:
+    """Look up and upload the rows of some examples, if the model has sparse layers."""
+    if activations.sparse is None:
+        return
+    if ids is None:
+        raise ModelError("the model reads ids, but the input has none")
+    batch = ids if examples.start == 0 and examples.stop >= len(ids) else ids[examples]
+    rows = {name: table.lookup(batch.ids) for name, table in tables.items()}
+    activations.sparse.load(SparseInput(batch, rows))
 
 
 def download_outputs(engine: Engine, outputs: Sequence[Array], out: npt.NDArray[Any]) -> None:

@@ -14,9 +14,10 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from nodes.data.schema import IdSchema
 from nodes.errors import ModelError
 from nodes.models.config import Loss
-from nodes.models.layer_config import LayerConfig
+from nodes.models.layer_config import SPARSE_TYPES, LayerConfig
 from nodes.models.layers.interface import Layer, Shape
 from nodes.models.layers.merging import Slice
 from nodes.models.layers.wrappers import time_distributed
@@ -100,6 +101,9 @@ class GraphBuilder:
     Attributes:
         build: Adds the vertices of one layer and returns its output.
         output_units: The default `units` of an output layer: the number of classes or targets.
+        features: The number of dense features of an example.
+        ids: The ids of an example, if it has any.
+        is_binary: True if the outputs are the logits of two classes.
         vertices: The vertices so far, in topological order.
         layer_index: The number of configured layers built so far.
         steps: Inside a time-distributed block, its number of time steps. Layers and sources there
@@ -108,6 +112,9 @@ class GraphBuilder:
 
     build: Callable[[LayerScope, LayerConfig], Source]
     output_units: int
+    features: int
+    ids: IdSchema | None
+    is_binary: bool
     vertices: list[Vertex] = field(default_factory=list)
     layer_index: int = 0
     steps: int | None = None
@@ -145,7 +152,7 @@ class GraphBuilder:
             where = f"{key}.{index}" + (f" ({config.name})" if config.name else "")
             if name in sources:
                 raise ModelError(f"{where}: another layer or input already has this name")
-            if config.inputs is None and last is None:
+            if config.inputs is None and last is None and config.type not in SPARSE_TYPES:
                 raise ModelError(f"{where}: inputs is required (available: {', '.join(inputs)})")
             unknown = [ref for ref in config.inputs or () if ref not in sources]
             if unknown:

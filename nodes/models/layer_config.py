@@ -15,7 +15,9 @@ from pydantic import (
     model_validator,
 )
 
+from paramserver.config.error_messages import format_first_error
 from paramserver.config.sections import Section, field_error
+from paramserver.spec.rows import RowsSpec, SparseOptimizer
 from paramserver_kernels.engine.activations import ACTIVATIONS
 from paramserver_kernels.engine.window import Pair, Window
 
@@ -30,8 +32,16 @@ LayerType = Literal[
     "batch_norm", "layer_norm", "dropout", "embedding", "position_embedding", "lstm",
     "self_attention", "activation", "add", "multiply", "average", "max", "concatenate", "slice",
     "stack", "unstack", "scale", "shift", "flatten", "reshape", "transpose", "l2_norm", "distance",
-    "block", "gru", "rnn", "mask", "prelu", "pad", "upsample", "flip",
+    "block", "gru", "rnn", "mask", "prelu", "pad", "upsample", "flip", "sparse_linear",
+    "factorization_machine", "embedding_bag", "sparse_embedding",
 ]  # fmt: skip
+
+SPARSE_TYPES: frozenset[LayerType] = frozenset(
+    {"sparse_linear", "factorization_machine", "embedding_bag", "sparse_embedding"}
+)
+"""The layers that read an example's ids. Each has one row table."""
+ROW_KEYS = {"optimizer", "init_scale", "admit_after", "max_candidates", "expire_after"}
+"""The keys of a sparse layer that are those of its table's `RowsSpec`."""
 
 _WINDOW = {"kernel_size", "stride", "padding"}
 _FILTERS = {"filters", *_WINDOW, "dilation", "groups", "activation", "bias"}
@@ -80,6 +90,10 @@ ALLOWED_KEYS: dict[LayerType, set[str]] = {
     "l2_norm": set(),
     "distance": set(),
     "block": {"layers", "repeat", "time_distributed"},
+    "sparse_linear": {"units", *ROW_KEYS},
+    "factorization_machine": {"units", "rank", *ROW_KEYS},
+    "embedding_bag": {"units", "pooling", "activation", *ROW_KEYS},
+    "sparse_embedding": {"units", "length", *ROW_KEYS},
 }
 """The keys that each layer type accepts in addition to `COMMON_KEYS`."""
 COMMON_KEYS = {"name", "inputs", "frozen"}
@@ -105,6 +119,8 @@ REQUIRED_KEYS: dict[LayerType, tuple[str, ...]] = {
     "shift": ("offset",),
     "reshape": ("shape",),
     "block": ("layers",),
+    "embedding_bag": ("units",),
+    "sparse_embedding": ("units",),
 }
 
 
@@ -189,6 +205,21 @@ class LayerConfig(Section):
     | `distance` | | The Euclidean distance between two inputs. |
     | `block` | **`layers`**, `repeat`, `time_distributed` | A group of layers, optionally repeated. |
 
+    The sparse layers read all of an example's ids `i`, with their values `x`, instead of an earlier
+    layer. Each keeps one row per id in a row table of its name, and accepts `optimizer`, `init_scale`,
+    `admit_after`, `max_candidates` and `expire_after`. An id without a row counts as zeros.
+
+    | `type` | Keys | Output |
+    |---|---|---|
+    | `sparse_linear` | `units` | `bias + Σ xᵢ wᵢ`, plus a linear term of any dense features. |
+    | `factorization_machine` | `units`, `rank` | That, plus `Σ xᵢ xⱼ ⟨vᵢ, vⱼ⟩` for `i < j`. |
+    | `embedding_bag` | **`units`**, `pooling`, `activation` | `Σ xᵢ wᵢ`, or the mean. |
+    | `sparse_embedding` | **`units`**, `length` | Each `xᵢ wᵢ`, as `[length, units]`. |
+
+    If the `inputs` of a `factorization_machine` (Rendle 2010) name a layer `[fields, factors]`, such
+    as a `sparse_embedding`, these are its `xᵢ vᵢ`, which other layers can share (DeepFM: Guo et al.
+    2017).
+
     Attributes:
         type: The layer type.
         name: The name used in later layers' `inputs` and in tensor names. Defaults to the layer's
@@ -199,7 +230,8 @@ class LayerConfig(Section):
         frozen: If true, the layer's weights are not trained. A frozen `batch_norm` always uses its
             running statistics.
         units: The number of output features. In a `dense` output layer it defaults to the number of
-            classes or targets.
+            classes or targets, as it does in `sparse_linear` and `factorization_machine`. For two
+            classes, these two then learn one logit `z`, and output `[0, z]`.
         filters: The number of output channels.
         kernel_size: The window size: an integer, or `[height, width]` in a 2-D layer.
         stride: The window's step, like `kernel_size`. Defaults to 1, and in pooling to `kernel_size`.
@@ -251,6 +283,18 @@ class LayerConfig(Section):
         axes: The input axis that becomes each output axis. Defaults to `[1, 0]`.
         widths: The padding of each axis: one integer, or `[before, after]`.
         factors: The number of repetitions along each axis.
+        rank: The number of factors per id and unit. Defaults to 8.
+        pooling: `"sum"` (the default), or `"mean"`, which divides by the example's number of ids.
+        length: The number of ids per example: longer lists are cut, and shorter ones padded with
+            zeros. Defaults to the number of columns, if each gives one id.
+        optimizer: The `SparseOptimizer` of the layer's rows, such as `{ name = "ftrl", l1 = 1e-4 }`.
+            Defaults to AdaGrad with a learning rate of 0.1. The `train` section's optimizer, weight
+            decay and clipping apply only to dense weights, including a sparse layer's bias.
+        init_scale: New rows are uniform within plus or minus this. Defaults to 0.01, or to 0 if the
+            rows hold only linear weights.
+        admit_after: An id gets a row once this many steps have contained it. Defaults to 1.
+        max_candidates: The most ids without a row whose steps are counted.
+        expire_after: A row is removed after this many steps without its id. Defaults to never.
     """
 
     type: LayerType = "dense"
@@ -301,6 +345,14 @@ class LayerConfig(Section):
     axes: Annotated[tuple[_Axis, ...], Strict(False), _PER_AXIS] | None = None
     widths: Annotated[tuple[PaddingPair, ...], Strict(False), _PER_AXIS] | None = None
     factors: Annotated[tuple[_WindowSize, ...], Strict(False), _PER_AXIS] | None = None
+    rank: _Count | None = None
+    pooling: Literal["sum", "mean"] | None = None
+    length: _Width | None = None
+    optimizer: SparseOptimizer | None = None
+    init_scale: float | None = None
+    admit_after: int | None = None
+    max_candidates: int | None = None
+    expire_after: int | None = None
 
     @model_validator(mode="after")
     def _check(self) -> LayerConfig:
@@ -326,7 +378,30 @@ class LayerConfig(Section):
                         "padding", f"must be at most half of kernel_size, not {padding}"
                     )
         self._check_parameters()
+        self._check_sparse()
         return self
+
+    def _check_sparse(self) -> None:
+        """Reject what a sparse layer would ignore, and invalid settings of its table."""
+        for index, layer in enumerate(self.layers or ()):
+            if layer.type in SPARSE_TYPES:
+                raise field_error(f"layers.{index}.type", f"{layer.type} cannot be in a block")
+        if self.type not in SPARSE_TYPES:
+            return
+        if self.inputs is not None and self.type != "factorization_machine":
+            raise field_error("inputs", f"not valid for {self.type}, which reads the example's ids")
+        if self.inputs is not None and self.rank is not None:
+            raise field_error("rank", "cannot be combined with inputs, which hold the factors")
+        try:
+            self.rows_spec(1, 0.0)
+        except ValidationError as error:
+            key, _, text = format_first_error(error, RowsSpec).partition(": ")
+            raise field_error(key, text) from None
+
+    def rows_spec(self, dim: int, init_scale: float) -> RowsSpec:
+        """Return the table of a sparse layer with rows of `dim` weights and this default scale."""
+        given = {key: value for key in ROW_KEYS if (value := getattr(self, key)) is not None}
+        return RowsSpec.model_validate({"dim": dim, "init_scale": init_scale} | given)
 
     def _check_parameters(self) -> None:
         """Reject the keys that the chosen activation or direction would ignore."""

@@ -12,16 +12,19 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.data import Dataset
+from nodes.data.schema import IdSchema
 from nodes.errors import ModelError
 from nodes.models.backward_plan import BackwardPlan
 from nodes.models.builders import build
-from nodes.models.checks import check_data, check_outputs, check_trainable
+from nodes.models.checks import check_data, check_inputs, check_outputs, check_trainable
 from nodes.models.config import CLASSIFICATION_LOSSES, Loss, ModelConfig
 from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, GraphBuilder, Head, Source, Vertex
 from nodes.models.initialization import initialize
 from nodes.models.layers.interface import Layer, Shape, Weight
 from nodes.models.layers.merging import Slice
+from nodes.models.layers.sparse import SparseLayer
 from paramserver.base.arrays import Floats
+from paramserver.spec.rows import RowsSpec
 from paramserver_kernels.engine.interface import Array
 
 MAX_ACTIVATION_ELEMENTS = 1 << 25
@@ -62,6 +65,7 @@ class Model:
 
     Parameters are packed into one flat vector with the same layout as the cluster's table: first
     the trainable tensors, layer by layer with weight before bias, then the non-trainable ones.
+    The rows of sparse layers are not among them.
 
     Args:
         config: The recipe's `model` section. An unset loss is cross-entropy.
@@ -69,6 +73,7 @@ class Model:
         outputs: The number of classes or targets.
         positions: The number of targets per example. If above 1, the output is [positions, outputs].
         extras: Tensors that belong to no layer, such as those of pretraining.
+        ids: The ids of an example, if it has any besides its features.
 
     Attributes:
         inputs: The number of features per example.
@@ -76,6 +81,8 @@ class Model:
         heads: The outputs and their losses.
         backward_plan: How gradients flow through `vertices`.
         vertex_tensors: The tensors of each vertex, followed by one group for `extras`.
+        row_tables: The row table of each sparse layer, by name; see also `row_specs`.
+        trainable_row_tables: The names of those that are not frozen.
         size: The length of the flat vector.
         state: The number of non-trainable elements at its end: frozen weights and state tensors.
 
@@ -90,6 +97,8 @@ class Model:
         outputs: int,
         positions: int = 1,
         extras: Sequence[Weight] = (),
+        *,
+        ids: IdSchema | None = None,
     ) -> None:
         self.config = config
         self.shape = config.input_shape or shape
@@ -102,7 +111,9 @@ class Model:
                 f"model.input_shape: {list(self.shape)} has {math.prod(self.shape)} elements, but the "
                 f"data has {self.inputs} features"
             )
-        builder = GraphBuilder(build, outputs)
+        loss = config.output_configs[0].loss or config.loss or "cross_entropy"
+        is_binary = outputs == 2 and loss in CLASSIFICATION_LOSSES
+        builder = GraphBuilder(build, outputs, self.inputs, ids, is_binary)
         inputs = self._split_inputs(builder)
         sources = builder.add_layers(config.layers, inputs, config.output_names)
         self.vertices = tuple(builder.vertices)
@@ -117,6 +128,16 @@ class Model:
         check_outputs(config, self.vertices, self.heads, outputs, positions)
         self.backward_plan = BackwardPlan.build(self.vertices, self.output_vertices)
         self.vertex_tensors, self.size, self.state = _pack_tensors(self.vertices, self.extras)
+        sparse = [(v.layer, v.frozen) for v in self.vertices if isinstance(v.layer, SparseLayer)]
+        self.row_tables = {layer.table: layer.spec for layer, _ in sparse}
+        self.trainable_row_tables = tuple(layer.table for layer, frozen in sparse if not frozen)
+        if ids is not None:
+            check_inputs(self.vertices, self.inputs)
+        if sparse and self.size == self.state:
+            raise ModelError(
+                "model.layers: a model needs a trainable dense weight, such as a bias: end with a "
+                "dense layer, or use sparse_linear"
+            )
 
     def __repr__(self) -> str:
         losses = ", ".join(head.loss for head in self.heads)
@@ -223,7 +244,8 @@ class Model:
                 for output in config.outputs
             )
             config = config.model_copy(update={"outputs": tuple(outputs)})
-        model = cls(config, dataset.shape, dataset.outputs, dataset.schema.positions, extras)
+        schema = dataset.schema
+        model = cls(config, schema.shape, schema.outputs, schema.positions, extras, ids=schema.ids)
         check_trainable(model.heads, model.backward_plan)
         check_data(model.vertices, model.heads, dataset)
         return model
@@ -265,6 +287,14 @@ class Model:
                 values = initialize(weight, init, scale, seed, index)
                 flat[tensor.span] = values.reshape(-1)
         return flat
+
+    def row_specs(self, seed: int) -> dict[str, RowsSpec]:
+        """Return `row_tables` for a run with this seed: each has its own initial rows."""
+        seeds = np.random.SeedSequence(seed).generate_state(len(self.row_tables), np.uint32)
+        return {
+            name: spec.model_copy(update={"seed": int(own)})
+            for (name, spec), own in zip(self.row_tables.items(), seeds, strict=True)
+        }
 
     def _split_inputs(self, builder: GraphBuilder) -> dict[str, Source]:
         """Return the inputs by name; multiple inputs are consecutive slices of the features."""

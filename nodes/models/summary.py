@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sized
 from typing import NamedTuple
 
 from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, Source
@@ -19,6 +20,8 @@ class LayerSummary(NamedTuple):
         output: The per-example output shape.
         parameters: The number of parameters, not counting state such as running statistics.
         frozen: True if the layer is not trained.
+        row_width: The number of weights in a row of a sparse layer; None for other layers.
+        rows: The number of its rows; None if the model is not trained. `parameters` omits them.
     """
 
     name: str
@@ -27,10 +30,14 @@ class LayerSummary(NamedTuple):
     output: Shape
     parameters: int
     frozen: bool
+    row_width: int | None
+    rows: int | None
 
 
-def summarize(model: Model) -> list[LayerSummary]:
-    """Return a summary of each layer of `model`, in order."""
+def summarize(model: Model, tables: Mapping[str, Sized] | None = None) -> list[LayerSummary]:
+    """Return a summary of each layer of `model`, in order; `tables` are its trained rows."""
+    widths = {name: spec.dim for name, spec in model.row_tables.items()}
+    counts = {name: len(table) for name, table in (tables or {}).items()}
 
     def describe(source: Source) -> tuple[str, Shape]:
         return INPUT_NAME if source.vertex == INPUT_VERTEX else model.vertices[
@@ -45,6 +52,8 @@ def summarize(model: Model) -> list[LayerSummary]:
             vertex.layer.outputs,
             sum(weight.size for weight in vertex.layer.weights if not weight.state),
             vertex.frozen,
+            widths.get(vertex.name),
+            counts.get(vertex.name),
         )
         for vertex in model.vertices
     ]

@@ -30,12 +30,14 @@ from paramserver.config.sections import (
 )
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import MAX_EPOCHS, MAX_LOCAL_STEPS, MetricName, Mode, check_metric_mode
+from paramserver.spec.slicing import MAX_SLICES
 from paramserver.spec.table import Hyperparameters, Limit, Optimizer
 from paramserver_kernels.optimizer import OptimizerName
 
 MAX_BATCH_SIZE = 1 << 20
 DEFAULT_BATCH_SIZE = 128
 MAX_CLASS_WEIGHT = 1e9
+DEFAULT_ROW_SLICES = 4
 DEFAULT_SOLVER_EPOCHS, DEFAULT_SOLVER_LOCAL_STEPS = 500, 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
 MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
@@ -200,6 +202,8 @@ class TrainConfig(Section, Hyperparameters):
         clip_norm: Clips the L2 norm of the mean gradient over all trainable weights. In BSP the
             shards clip the whole step, whatever its number of microbatches. In SSP, ASP and the
             modes with local steps, a worker clips each of its minibatches.
+        row_slices: The number of slices of a model with sparse layers, and so the most shards that
+            share its rows. Each adds a little time to every step. A resumed run cannot change it.
         max_restarts: The number of automatic restarts from the latest checkpoint after all replicas
             of a slice are lost. Defaults to 3 if the run starts its own peers, and to 0 in an
             existing cluster.
@@ -217,6 +221,7 @@ class TrainConfig(Section, Hyperparameters):
     l2: Annotated[float, Field(ge=0, le=1e30)] = 0.0
     clip_value: Limit | None = None
     clip_norm: Limit | None = None
+    row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = DEFAULT_ROW_SLICES
     max_restarts: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] | None = None
 
     @model_validator(mode="after")
@@ -328,6 +333,8 @@ class Recipe(Section):
             raise field_error(
                 "launch.max_peers", f"{most} is below the minimum of {self.cluster.worker_count}"
             )
+        if self.model.reads_ids:
+            self._check_sparse()
         if self.train.solver is not None:
             for key, required in (("consistency", "bsp"), ("mode", "gradient")):
                 if getattr(self, key) != required:
@@ -359,6 +366,19 @@ class Recipe(Section):
                 f'not valid in mode "{self.mode}", which resets the optimizer after every push',
             )
         return self
+
+    def _check_sparse(self) -> None:
+        """Reject the ways of training in which a worker or the driver needs all weights."""
+        if self.mode != "gradient":
+            raise field_error(
+                "mode", f'sparse layers require "gradient", in BSP, SSP or ASP, not "{self.mode}"'
+            )
+        for key, value in (
+            ("train.solver", self.train.solver),
+            ("pretrain.method", self.pretrain.method),
+        ):
+            if value is not None:
+                raise field_error(key, "cannot be combined with sparse layers: remove it")
 
     def dump(self) -> dict[str, object]:
         """Return the recipe as JSON-serializable values that `Recipe.model_validate` accepts."""

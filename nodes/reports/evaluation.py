@@ -131,7 +131,7 @@ def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward |
         return
     engine = open_engine(str(info.index))
     try:
-        yield EngineForward(engine, trained.model, trained.weights), info.name
+        yield EngineForward(engine, trained.model, trained.weights, trained.rows), info.name
     finally:
         engine.close()
 

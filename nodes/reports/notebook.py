@@ -55,6 +55,8 @@ def _table_rows(result: Result) -> Iterator[tuple[str, str]]:
         yield "best validation loss", f"{best['metrics']['loss']:.4f}, after epoch {best['epoch']}"
     if result.restored_epoch is not None:
         yield "weights", f"restored from epoch {result.restored_epoch}"
+    if result.rows:
+        yield "rows", f"{sum(result.rows.values()):,}"
     if result.device is not None:
         yield "device", result.device
     if result.output is not None:

@@ -1,11 +1,17 @@
 """The ``pyspark.ml`` model: predicts on the executors, and is saved as an ordinary model file."""
 
+import atexit
+import mmap
+import shutil
 import tempfile
-from collections.abc import Iterator
+import uuid
+from collections.abc import Callable, Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+from pyspark import SparkFiles
 from pyspark.ml import Model
 from pyspark.ml.functions import array_to_vector
 from pyspark.ml.param.shared import HasPredictionCol, HasProbabilityCol, HasRawPredictionCol
@@ -21,6 +27,9 @@ from paramserver.base.spark_errors import spark_errors
 from paramserver.base.wording import did_you_mean
 from paramserver.errors import ConfigurationError
 from paramserver.training.result import Result
+
+COPY_BYTES = 16 << 20
+"""A model file is copied to and from the JVM in pieces of this size."""
 
 
 class OutputParams(HasPredictionCol, HasProbabilityCol, HasRawPredictionCol):
@@ -65,6 +74,8 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
     and ``rawPredictionCol`` (the log-probabilities). An empty name omits a column. `save` writes a
     directory that `SparkModel.load` reads, and `paramserver.load` too, without Spark.
 
+    The rows of sparse layers are never loaded: each executor gets the model file, and maps it.
+
     Args:
         path: The local directory or model file of any run on a table with column names.
         **params: The names of the output columns.
@@ -81,7 +92,12 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
         super().__init__()
         self.model: TrainedModel = load(path)
         self.result: Result | None = None
-        self._file = self.model.path.read_bytes()  # the run's directory may be temporary
+        with self.model.path.open("rb") as file:  # the run's directory may be temporary
+            self._file: bytes | mmap.mmap = (
+                mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+                if self.model.rows
+                else file.read()
+            )
         self._outputs = SparkOutputs(self.model)
         self.setParams(**params)
 
@@ -95,11 +111,13 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
         wanted = self.output_names(dataset.columns, classes=bool(self.classes))
         names = outputs.input_columns(dataset.columns)
         vectors = [name for name in vector_columns(dataset) if name in names]
+        open_outputs = self._distribute(dataset.sparkSession)
 
         # PySpark reads these annotations, so this module must not postpone them.
         def predict(batches: Iterator[pa.Array]) -> Iterator[pa.Array]:
+            local = open_outputs()
             for rows in batches:
-                yield from outputs.predict(pa.RecordBatch.from_struct_array(rows), vectors)
+                yield from local.predict(pa.RecordBatch.from_struct_array(rows), vectors)
 
         types = ", ".join(f"{output} {kind}" for output, kind in outputs.types.items())
         result = arrow_udf(predict, types)(struct(*select_columns(dataset, names)))
@@ -108,6 +126,25 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
             for output, name in wanted.items()
         }
         return dataset.withColumns(columns)
+
+    def _distribute(self, session: Any) -> Callable[[], SparkOutputs]:
+        """Return a function that opens the model on an executor."""
+        outputs = self._outputs
+        if not self.model.rows:
+            return lambda: outputs
+        with spark_errors("cannot send the model to the executors"):
+            session.addArtifact(str(self._artifact), file=True)
+        name = self._artifact.name
+        return lambda: SparkOutputs(load(SparkFiles.get(name)))
+
+    @cached_property
+    def _artifact(self) -> Path:
+        """A copy of the model file. Executors may fetch it at any time, so it stays until exit."""
+        directory = tempfile.mkdtemp(prefix="paramserver-spark-")
+        atexit.register(shutil.rmtree, directory, ignore_errors=True)
+        path = Path(directory) / f"model-{uuid.uuid4().hex}.safetensors"
+        path.write_bytes(self._file)
+        return path
 
     def write(self) -> Any:
         """Return the writer that `save` uses; it accepts any path of Hadoop's file systems."""
@@ -132,7 +169,9 @@ class _Writer(DefaultParamsWriter):
             system, file = _model_file(self.sparkSession, path)
             stream = system.create(file, False)
             try:
-                stream.write(self.instance._file)
+                content = self.instance._file
+                for start in range(0, len(content), COPY_BYTES):
+                    stream.write(content[start : start + COPY_BYTES])
             finally:
                 stream.close()
 
@@ -145,7 +184,9 @@ class _Reader(DefaultParamsReader):
                 system, file = _model_file(self.sparkSession, path)
                 stream = system.open(file)
                 try:
-                    (Path(directory) / MODEL_FILE).write_bytes(stream.readAllBytes())
+                    with (Path(directory) / MODEL_FILE).open("wb") as local:
+                        while piece := stream.readNBytes(COPY_BYTES):
+                            local.write(piece)
                 finally:
                     stream.close()
             try:

@@ -13,6 +13,7 @@ from nodes.recipe.config import Recipe
 from nodes.worker.class_weights import resolve_class_weights
 from nodes.worker.compute import ModelCompute
 from nodes.worker.options import GradientClip, LocalTraining
+from nodes.worker.sparse_compute import SparseModelCompute
 from paramserver.config.sections import DeviceConfig
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import ConfigurationError
@@ -86,7 +87,7 @@ class RecipeBackend:
                 f"the recipe's model has {model.size:,} weights, the run's table {spec.table.size:,}"
             )
         microbatch = -(-spec.batch_size * spec.local_steps // spec.table.microbatches)
-        compute = ModelCompute(
+        compute = (SparseModelCompute if model.row_tables else ModelCompute)(
             self._engine,
             model,
             with_augmentation(dataset, recipe.data.augment),

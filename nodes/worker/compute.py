@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
 
 from nodes.data import Dataset
+from nodes.data.encoded import IdBatch
+from nodes.data.types import Labels
 from nodes.inference.metric_state import MetricState, compute_state, merge_states, serialize_state
 from nodes.models import Model
+from nodes.models.row_buffers import SparseInput
 from nodes.pretraining.plan import Pretraining
 from nodes.worker.learner import Learner
 from nodes.worker.options import BatchPosition, GradientClip, LocalTraining
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
-from paramserver.training.task import FULL_BATCH, MicrobatchInfo, StepResult
+from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowGradient, StepResult
 from paramserver_kernels.engine.interface import Engine
 
 EVAL_BATCH_SIZE = 1024
@@ -26,6 +29,9 @@ MAX_STAGED_BYTES = 16 << 20
 """Maximum host memory for minibatches of local steps that the device has not processed yet."""
 MAX_ENQUEUED_STEPS = 64
 """Maximum number of local steps enqueued before the host waits for the device."""
+
+Examples = tuple[Floats, Labels, SparseInput | None]
+"""The ``x``, ``y`` and ``sparse`` of `Learner.gradient`."""
 
 
 class ModelCompute:
@@ -112,24 +118,41 @@ class ModelCompute:
         first, *others = Span(start, stop).split(max(passes, 1))
         result = self._gradient(weights, epoch, first, out, info)
         info = info._replace(examples=0)  # advance persistent Gibbs chains only once
+        parts = [result.rows]
         for span in others:
             if self._partial is None:
                 self._partial = np.empty_like(out)
-            result += self._gradient(None, epoch, span, self._partial, info)
+            part = self._gradient(None, epoch, span, self._partial, info)
+            result += part
+            parts.append(part.rows)
             np.add(out, self._partial, out=out)
-        return result
+        return replace(result, rows=_join_rows(parts)) if others else result
 
     def _gradient(
         self, weights: Floats | None, epoch: int, span: Span, out: Floats, info: MicrobatchInfo
     ) -> StepResult:
         """Compute the summed gradient of a span in a single pass."""
+        x, y, sparse = self._examples("train", epoch, span)
+        position = BatchPosition(self._seed, epoch, span.start, info)
+        return self._learner.gradient(weights, x, y, out, position, sparse=sparse)
+
+    def _examples(self, split: Split | Literal["train"], epoch: int, span: Span) -> Examples:
+        """Return the examples of one pass, which are valid until the next call."""
         rows = len(span)
         if rows > len(self._x):
             self._x, self._y = self._dataset.buffers(rows)
         x, y = self._x[:rows], self._y[:rows]
-        self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y)
-        position = BatchPosition(self._seed, epoch, span.start, info)
-        return self._learner.gradient(weights, x, y, out, position)
+        self._read(split, epoch, span, x, y)
+        return x, y, None
+
+    def _read(
+        self, split: Split | Literal["train"], epoch: int, span: Span, x: Floats, y: Labels
+    ) -> IdBatch | None:
+        """Copy examples into ``x`` and ``y``, and return their ids if they have any."""
+        if split == "train":
+            return self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y)
+        batch = self._dataset.test_batch if split == "test" else self._dataset.validation_batch
+        return batch(span.start, span.stop, x, y)
 
     def train_locally(
         self,
@@ -189,20 +212,17 @@ class ModelCompute:
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
         """Compute the metrics over examples ``[start, stop)`` of a split."""
-        batch = self._dataset.test_batch if split == "test" else self._dataset.validation_batch
         total = StepResult(0, {"loss": 0.0})
         states = []
         for first in range(start, stop, self._rows):
-            last = min(first + self._rows, stop)
-            rows = last - first
-            batch(first, last, self._x[:rows], self._y[:rows])
-            outputs = np.empty((rows, self._model.width), np.float32) if split == "test" else None
+            x, y, sparse = self._examples(split, 0, Span(first, min(first + self._rows, stop)))
+            outputs = np.empty((len(x), self._model.width), np.float32) if split == "test" else None
             total += self._learner.evaluate(
-                weights, self._x[:rows], self._y[:rows], outputs, weighted=split != "test"
+                weights, x, y, outputs, weighted=split != "test", sparse=sparse
             )
             weights = None
             if outputs is not None and np.isfinite(outputs).all():
-                states.append(self._metric_state(outputs, self._y[:rows]))
+                states.append(self._metric_state(outputs, y))
         return replace(total, measured=serialize_state(merge_states(states))) if states else total
 
     def _metric_state(self, outputs: npt.NDArray[Any], targets: npt.NDArray[Any]) -> MetricState:
@@ -211,3 +231,14 @@ class ModelCompute:
         if schema.target is not None:
             outputs, targets = schema.target.inverse(outputs), schema.target.inverse(targets)
         return compute_state(schema, outputs, targets, len(self._dataset.test))
+
+
+def _join_rows(parts: Sequence[Mapping[str, RowGradient]]) -> dict[str, RowGradient]:
+    """Return the row gradients of several passes as one, in which ids repeat."""
+    return {
+        name: RowGradient(
+            np.concatenate([part[name].ids for part in parts]),
+            np.concatenate([part[name].values for part in parts]),
+        )
+        for name in parts[0]
+    }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from nodes.models import Model
 from nodes.models.config import CLASSIFICATION_LOSSES
 from nodes.models.execution import Activations, Parameters, plan_activations
 from nodes.models.forward import download_outputs
+from nodes.models.row_buffers import SparseInput
 from nodes.pretraining.plan import Pretraining
 from nodes.pretraining.pretrainer import Pretrainer
 from nodes.worker.host_vectors import HostVectors
@@ -21,7 +23,7 @@ from nodes.worker.local_optimizer import LocalOptimizer
 from nodes.worker.options import DEFAULT_POSITION, BatchPosition, GradientClip, LocalTraining
 from nodes.worker.targets import Targets
 from paramserver.base.arrays import Floats
-from paramserver.training.task import StepResult
+from paramserver.training.task import RowGradient, StepResult
 from paramserver_kernels.engine.interface import Array, Engine, Replay, StagingArray
 from paramserver_kernels.engine.magnitude import is_finite
 from paramserver_kernels.ops import reductions, vectors
@@ -102,6 +104,8 @@ class Learner:
         y: npt.NDArray[Any],
         out: Floats,
         position: BatchPosition = DEFAULT_POSITION,
+        *,
+        sparse: SparseInput | None = None,
     ) -> StepResult:
         """Compute the gradient of the loss, summed over the examples, and wait for the device.
 
@@ -111,11 +115,12 @@ class Learner:
             y: int32 labels [rows] or [rows, positions], or float32 targets [rows, outputs].
             out: float32 [size]; receives the gradient.
             position: Selects the random numbers and the pretraining stage.
+            sparse: The examples' ids and their rows, if the model has sparse layers.
 
         Returns:
-            The metrics summed over the examples.
+            The metrics summed over the examples, and the gradients of the rows.
         """
-        rows, given = self._load(x, y), self._host.upload(weights)
+        rows, given = self._load(x, y, sparse), self._host.upload(weights)
         self._seed_rng(0, position)
         gradient = self._host.result(out)
 
@@ -126,7 +131,15 @@ class Learner:
         what = self._pretrainer.replay_key(self._stage_at(position), position.microbatch)
         self._replay(("gradient", what, rows, id(given), id(gradient)), compute)
         self._host.download(gradient, out)
-        return self._finish(rows, 1, out, position, self._square_sum)
+        if sparse is None or self._activations.sparse is None:
+            return self._finish(rows, 1, out, position, self._square_sum)
+        tables = self._activations.sparse.download_gradients()
+        result = self._finish(rows, 1, out, position, self._square_sum)
+        return replace(
+            result,
+            finite=result.finite and all(is_finite(one.reshape(-1)) for one in tables.values()),
+            rows={name: RowGradient(sparse.batch.ids, one) for name, one in tables.items()},
+        )
 
     def local_steps(
         self,
@@ -214,13 +227,14 @@ class Learner:
         outputs: Floats | None = None,
         *,
         weighted: bool = False,
+        sparse: SparseInput | None = None,
     ) -> StepResult:
         """Run the forward pass and return the summed metrics; arguments as in `gradient`.
 
         ``outputs`` [rows, width], if given, receives the model's outputs. The class weights apply
         only if ``weighted`` is set.
         """
-        rows, given = self._load(x, y), self._host.upload(weights)
+        rows, given = self._load(x, y, sparse), self._host.upload(weights)
 
         def compute() -> None:
             self._forward(given, rows, 0, training=False, weighted=weighted)
@@ -333,7 +347,7 @@ class Learner:
             self._replays[key] = replay
         replay()
 
-    def _load(self, x: Floats, y: npt.NDArray[Any]) -> int:
+    def _load(self, x: Floats, y: npt.NDArray[Any], sparse: SparseInput | None = None) -> int:
         rows = len(x)
         if not rows:
             raise ModelError("the minibatch is empty")
@@ -342,6 +356,11 @@ class Learner:
         if rows > self._max_batch:
             self._engine.wait()  # for steps that still use the present buffers
             self._allocate(rows)
+        if (buffers := self._activations.sparse) is not None:
+            if sparse is None or len(sparse.batch) != rows:
+                raise ModelError(f"the model needs the ids of all {rows} examples")
+            if buffers.load(sparse):
+                self._replays.clear()
         self._input.put(x)
         self._targets.put(y)
         return rows

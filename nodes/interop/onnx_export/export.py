@@ -30,6 +30,11 @@ def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
     Raises:
         ModelError: ONNX cannot express a layer or a preprocessing step, or the model is too large.
     """
+    if trained.rows:
+        raise ModelError(
+            f"{trained.path}: ONNX cannot express the row table of layer {next(iter(trained.rows))}: "
+            "serve the model with `paramserver predict --listen`"
+        )
     if trained.weights.nbytes > MAX_WEIGHT_BYTES:
         raise ModelError(f"{trained.path}: its weights exceed the 2 GiB of an ONNX file")
     g, schema, model = Graph(), trained.schema, trained.model

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.ops.sparse import Bags
 
 Shape = tuple[int, ...]
 
@@ -55,6 +56,20 @@ InputGrads = Sequence[InputGrad | None]
 """One destination per input of a layer; None if that input needs no gradient."""
 
 
+class RowArrays(NamedTuple):
+    """What a sparse layer reads and writes in one pass.
+
+    Attributes:
+        bags: The minibatch's ids, as indices into `table`.
+        table: The rows of its distinct ids, and unused ones: float32 [capacity, dim].
+        grad_table: Receives their gradient; None in inference and if the layer is frozen.
+    """
+
+    bags: Bags
+    table: Array
+    grad_table: Array | None
+
+
 @dataclass(frozen=True, slots=True)
 class LayerContext:
     """The arguments of a layer's forward or backward pass over one minibatch.
@@ -70,6 +85,7 @@ class LayerContext:
         rng_state: The minibatch's random state; see `paramserver_kernels.ops.random`.
         stream_id: The layer's own random stream.
         training: False in inference mode: no dropout, and batch norm uses its running statistics.
+        rows: The arrays of each row table, by name.
     """
 
     engine: Engine
@@ -82,6 +98,7 @@ class LayerContext:
     rng_state: Array
     stream_id: int
     training: bool
+    rows: Mapping[str, RowArrays]
 
 
 class Layer(ABC):

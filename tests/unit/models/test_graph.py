@@ -16,7 +16,7 @@ from nodes.data.transforms.target import TargetScale
 from nodes.errors import ModelError
 from nodes.models import Model, ModelConfig
 from nodes.models.forward import EngineForward, HostForward
-from nodes.models.layer_config import ALLOWED_KEYS
+from nodes.models.layer_config import ALLOWED_KEYS, SPARSE_TYPES
 from nodes.worker.learner import Learner
 from nodes.worker.options import BatchPosition
 from paramserver_kernels.device.discovery import devices
@@ -277,7 +277,7 @@ def test_models_cover_every_layer_type() -> None:
             yield from types(layer.get("layers", []))
 
     actual = {one for layers in MODELS.values() for one in types(layers)}
-    assert actual == ALLOWED_KEYS.keys() - {"embedding"}  # embedding has its own test
+    assert actual == ALLOWED_KEYS.keys() - {"embedding"} - SPARSE_TYPES  # they have their own tests
 
 
 @pytest.mark.parametrize("name", MODELS)

@@ -69,9 +69,9 @@ def test_batch_norm_gets_no_single_example_of_a_short_minibatch(
     task = task_of(None, model__layers=[{"units": 4}, {"type": "batch_norm"}, {}])
     sizes, gradient = [], Learner.gradient
 
-    def record(learner: Learner, weights: Any, x: Any, *others: Any) -> Any:
+    def record(learner: Learner, weights: Any, x: Any, *others: Any, **keys: Any) -> Any:
         sizes.append(len(x))
-        return gradient(learner, weights, x, *others)
+        return gradient(learner, weights, x, *others, **keys)
 
     monkeypatch.setattr(Learner, "gradient", record)
     weights, compute = task.model.initial_weights(0), compute_of(task, accumulation_steps=4)

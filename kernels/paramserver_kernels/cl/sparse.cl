@@ -1,0 +1,254 @@
+/* Layers that read lists of ids; see ops/sparse.py.
+ *
+ * Example b has the entries indptr[b] to indptr[b + 1]. Entry j is values[j] times the row
+ * indices[j] of `table`, which holds the rows[0] distinct rows of the minibatch.
+ *
+ * In a gradient kernel, item p owns the rows whose index is p modulo `items`, a power of two. It
+ * scans all entries in order, so a row's sum needs neither atomics nor a sort.
+ */
+
+#define BAG_ARGUMENTS                                                                              \
+  const __global int *indptr, ulong indptr_off, const __global int *indices, ulong indices_off,    \
+    const __global float *values, ulong values_off, const __global int *rows, ulong rows_off
+#define APPLY_BAG_OFFSETS (indptr += indptr_off, indices += indices_off, values += values_off)
+
+static inline void zero_own_rows(__global float *table, int rows, int n, int part, int parts)
+{
+  if (parts == 1) {
+    ulong at = 0;
+    const ulong end = (ulong)rows * n;
+    EACH_16(at, end) STORE16(table + at, (float16)0);
+    for (; at < end; at++) table[at] = 0;
+    return;
+  }
+  for (int row = part; row < rows; row += parts)
+    for (int x = 0; x < n; x++) table[(ulong)row * n + x] = 0;
+}
+
+/* to += factor * from */
+static inline void add_scaled(__global float *to, const __global float *from, float factor, int n)
+{
+  int x = 0;
+  for (; x + 8 <= n; x += 8) STORE8(to + x, LOAD8(to + x) + factor * LOAD8(from + x));
+  for (; x < n; x++) to[x] += factor * from[x];
+}
+
+static inline float sum_8(float8 v)
+{
+  const float4 four = v.lo + v.hi;
+  return (four.x + four.y) + (four.z + four.w);
+}
+
+/* An item is one example. A row is `units` weights, then `units` vectors of `rank` factors. The
+ * first `pad` outputs are 0. */
+__kernel void embedding_bag(
+  BAG_ARGUMENTS, const __global float *table, ulong table_off, const __global float *bias,
+  ulong bias_off, __global float *sums, ulong sums_off, __global float *out, ulong out_off,
+  int units, int rank, int pad, int mean, int has_bias, ulong items, int per_thread)
+{
+  APPLY_BAG_OFFSETS;
+  table += table_off;
+  const ulong n = (ulong)units * (1 + rank);
+  EACH_ITEM(item)
+  {
+    const int first = indptr[item], end = indptr[item + 1];
+    const float scale = mean && end > first ? 1.0f / (end - first) : 1.0f;
+    __global float *to = out + out_off + item * (pad + units) + pad;
+    for (int x = -pad; x < 0; x++) to[x] = 0;
+    int x = 0;
+    for (; x + 8 <= units; x += 8) {
+      float8 sum = 0;
+      for (int j = first; j < end; j++) sum += values[j] * LOAD8(table + indices[j] * n + x);
+      STORE8(to + x, scale * sum);
+    }
+    for (; x < units; x++) {
+      float sum = 0;
+      for (int j = first; j < end; j++) sum += values[j] * table[indices[j] * n + x];
+      to[x] = scale * sum;
+    }
+    if (has_bias) add_scaled(to, bias + bias_off, 1.0f, units);
+    /* Each entry is multiplied by the sum of the earlier ones: unlike the usual difference of
+     * squares, this does not cancel. */
+    for (int unit = 0; rank && unit < units; unit++) {
+      const __global float *factors = table + units + (ulong)unit * rank;
+      __global float *saved = sums + sums_off + (item * units + unit) * rank;
+      float total = 0;
+      for (x = 0; x + 8 <= rank; x += 8) {
+        float8 sum = 0, pairs = 0;
+        for (int j = first; j < end; j++) {
+          const float8 v = values[j] * LOAD8(factors + indices[j] * n + x);
+          pairs += sum * v;
+          sum += v;
+        }
+        STORE8(saved + x, sum);
+        total += sum_8(pairs);
+      }
+      for (; x < rank; x++) {
+        float sum = 0, pairs = 0;
+        for (int j = first; j < end; j++) {
+          const float v = values[j] * factors[indices[j] * n + x];
+          pairs += sum * v;
+          sum += v;
+        }
+        saved[x] = sum;
+        total += pairs;
+      }
+      to[unit] += total;
+    }
+  }
+}
+
+__kernel void embedding_bag_gradient(
+  BAG_ARGUMENTS, const __global float *table, ulong table_off, const __global float *sums,
+  ulong sums_off, const __global float *grad_output, ulong grad_output_off,
+  __global float *grad_table, ulong grad_table_off, __global float *grad_bias, ulong grad_bias_off,
+  int examples, int units, int rank, int pad, int mean, int has_bias, ulong items, int per_thread)
+{
+  APPLY_BAG_OFFSETS;
+  table += table_off;
+  grad_table += grad_table_off;
+  const ulong n = (ulong)units * (1 + rank);
+  const int mask = items - 1;
+  EACH_ITEM(item)
+  {
+    const int part = item;
+    const bool sums_bias = has_bias && part == 0;
+    zero_own_rows(grad_table, rows[rows_off], n, part, items);
+    for (int x = 0; sums_bias && x < units; x++) grad_bias[grad_bias_off + x] = 0;
+    for (int b = 0; b < examples; b++) {
+      const int first = indptr[b], end = indptr[b + 1];
+      const float scale = mean && end > first ? 1.0f / (end - first) : 1.0f;
+      const __global float *from = grad_output + grad_output_off + (ulong)b * (pad + units) + pad;
+      if (sums_bias) add_scaled(grad_bias + grad_bias_off, from, 1.0f, units);
+      if (n == 1) { /* linear and logistic regression */
+        const float grad = from[0];
+        for (int j = first; j < end; j++)
+          if ((indices[j] & mask) == part) grad_table[indices[j]] += scale * values[j] * grad;
+        continue;
+      }
+      for (int j = first; j < end; j++) {
+        if ((indices[j] & mask) != part) continue;
+        const float value = values[j];
+        add_scaled(grad_table + indices[j] * n, from, scale * value, units);
+        for (int unit = 0; rank && unit < units; unit++) {
+          const ulong at = indices[j] * n + units + (ulong)unit * rank;
+          const __global float *sum = sums + sums_off + ((ulong)b * units + unit) * rank;
+          const float factor = value * from[unit];
+          int x = 0;
+          for (; x + 8 <= rank; x += 8) {
+            const float8 others = LOAD8(sum + x) - value * LOAD8(table + at + x);
+            STORE8(grad_table + at + x, LOAD8(grad_table + at + x) + factor * others);
+          }
+          for (; x < rank; x++) grad_table[at + x] += factor * (sum[x] - value * table[at + x]);
+        }
+      }
+    }
+  }
+}
+
+/* An item is one example, [length, n]. */
+__kernel void sparse_embedding(
+  BAG_ARGUMENTS, const __global float *table, ulong table_off, __global float *out, ulong out_off,
+  int length, int n, ulong items, int per_thread)
+{
+  APPLY_BAG_OFFSETS;
+  EACH_ITEM(item)
+  {
+    const int first = indptr[item], used = min(indptr[item + 1] - first, length);
+    __global float *to = out + out_off + item * length * n;
+    for (int j = first; j < first + used; j++, to += n) {
+      const __global float *from = table + table_off + (ulong)indices[j] * n;
+      int x = 0;
+      for (; x + 8 <= n; x += 8) STORE8(to + x, values[j] * LOAD8(from + x));
+      for (; x < n; x++) to[x] = values[j] * from[x];
+    }
+    for (ulong x = 0; x < (ulong)(length - used) * n; x++) to[x] = 0;
+  }
+}
+
+__kernel void sparse_embedding_gradient(
+  BAG_ARGUMENTS, const __global float *grad_output, ulong grad_output_off,
+  __global float *grad_table, ulong grad_table_off, int examples, int length, int n, ulong items,
+  int per_thread)
+{
+  APPLY_BAG_OFFSETS;
+  grad_table += grad_table_off;
+  const int mask = items - 1;
+  EACH_ITEM(item)
+  {
+    const int part = item;
+    zero_own_rows(grad_table, rows[rows_off], n, part, items);
+    for (int b = 0; b < examples; b++) {
+      const int first = indptr[b], used = min(indptr[b + 1] - first, length);
+      const __global float *from = grad_output + grad_output_off + (ulong)b * length * n;
+      for (int j = first; j < first + used; j++, from += n)
+        if ((indices[j] & mask) == part)
+          add_scaled(grad_table + (ulong)indices[j] * n, from, values[j], n);
+    }
+  }
+}
+
+/* An item is one example, [fields, units, rank]. The first `pad` outputs are 0. */
+__kernel void interactions(
+  const __global float *in, ulong in_off, __global float *out, ulong out_off, int fields,
+  int units, int rank, int pad, ulong items, int per_thread)
+{
+  const ulong n = (ulong)units * rank;
+  EACH_ITEM(item)
+  {
+    __global float *to = out + out_off + item * (pad + units) + pad;
+    for (int x = -pad; x < 0; x++) to[x] = 0;
+    for (int unit = 0; unit < units; unit++) {
+      const __global float *from = in + in_off + item * fields * n + (ulong)unit * rank;
+      float total = 0;
+      int x = 0;
+      for (; x + 8 <= rank; x += 8) {
+        float8 sum = 0, pairs = 0;
+        for (int field = 0; field < fields; field++) {
+          const float8 v = LOAD8(from + field * n + x);
+          pairs += sum * v;
+          sum += v;
+        }
+        total += sum_8(pairs);
+      }
+      for (; x < rank; x++) {
+        float sum = 0;
+        for (int field = 0; field < fields; field++) {
+          total += sum * from[field * n + x];
+          sum += from[field * n + x];
+        }
+      }
+      to[unit] = total;
+    }
+  }
+}
+
+__kernel void interactions_gradient(
+  const __global float *in, ulong in_off, const __global float *grad_output, ulong grad_output_off,
+  __global float *out, ulong out_off, int fields, int units, int rank, int pad, ulong items,
+  int per_thread)
+{
+  const ulong n = (ulong)units * rank;
+  EACH_ITEM(item)
+  {
+    for (int unit = 0; unit < units; unit++) {
+      const float grad = grad_output[grad_output_off + item * (pad + units) + pad + unit];
+      const ulong start = item * fields * n + (ulong)unit * rank;
+      const __global float *from = in + in_off + start;
+      __global float *to = out + out_off + start;
+      int x = 0;
+      for (; x + 8 <= rank; x += 8) {
+        float8 sum = 0;
+        for (int field = 0; field < fields; field++) sum += LOAD8(from + field * n + x);
+        for (int field = 0; field < fields; field++)
+          STORE8(to + field * n + x, grad * (sum - LOAD8(from + field * n + x)));
+      }
+      for (; x < rank; x++) {
+        float sum = 0;
+        for (int field = 0; field < fields; field++) sum += from[field * n + x];
+        for (int field = 0; field < fields; field++)
+          to[field * n + x] = grad * (sum - from[field * n + x]);
+      }
+    }
+  }
+}

@@ -1,0 +1,399 @@
+"""Embedding bags and factorization machines (Rendle 2010) over lists of ids.
+
+A minibatch is a sparse matrix in CSR format whose columns are its distinct ids, and a table holds
+the rows of just these. The numbers of entries and of distinct ids are read on the device, so one
+recording serves all minibatches of as many examples. A row's gradient is summed in input order.
+
+An output with more columns than there are units starts with zeros. One unit z thus gives the logits
+(0, z) of two classes, whose softmax is the sigmoid of z.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+
+from paramserver_kernels.engine.checks import (
+    check_dtype,
+    check_float32,
+    check_matrix,
+    check_shapes,
+)
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.errors import KernelError
+
+GRAIN = 4096
+"""Minimum multiply-adds per work-item on a CPU (the grain size)."""
+COLUMNS_PER_CPU_PART, MAX_CPU_PARTS, GPU_PARTS = 32, 16, 1024
+"""Each part of a gradient scans all entries, which on a CPU pays off only for wide rows."""
+
+
+class Bags(NamedTuple):
+    """The lists of ids of B examples. The kernels do not check the arrays' contents.
+
+    Attributes:
+        indptr: int32 [B + 1], ascending from 0; example b has the entries from `indptr[b]` to
+            `indptr[b + 1]`.
+        indices: int32, at least one per entry: its row in the table, below `used`.
+        values: float32, like `indices`: the entry's factor.
+        used: int32 [1]; the number of the table's rows that are in use.
+    """
+
+    indptr: Array
+    indices: Array
+    values: Array
+    used: Array
+
+
+class BagSpec(NamedTuple):
+    """What `embedding_bag` computes.
+
+    Attributes:
+        units: The number of outputs.
+        rank: The number of factors per id and unit; 0 for no interactions.
+        mean: Divide the weighted sum by the example's number of entries.
+    """
+
+    units: int
+    rank: int = 0
+    mean: bool = False
+
+    @property
+    def columns(self) -> int:
+        """The length of a row: `units` weights, then `units` vectors of `rank` factors."""
+        return self.units * (1 + self.rank)
+
+
+def embedding_bag(
+    engine: Engine,
+    spec: BagSpec,
+    bags: Bags,
+    table: Array,
+    out: Array,
+    *,
+    bias: Array | None = None,
+    sums: Array | None = None,
+) -> None:
+    """Compute `bias + sum(x_i w_i) + sum(x_i x_j <v_i, v_j> for i < j)` for each example and unit.
+
+    Args:
+        engine: The engine to run on.
+        spec: The layout of a row: the weights w and the factors v.
+        bags: The entries i, with their values x.
+        table: [N, spec.columns].
+        out: [B, at least units].
+        bias: [units].
+        sums: [B, units * rank], required with factors; receives `sum(x_i v_i)` for the gradient.
+    """
+    examples, pad = _check_bag("embedding_bag", spec, bags, table, out, bias, sums)
+    scalars = (spec.units, spec.rank, pad, int(spec.mean), int(bias is not None))
+    work = _work(bags, table)
+    arrays, grain = (*bags, table, bias, sums, out), max(1, GRAIN * examples // work)
+    engine.run(EMBEDDING_BAG, arrays, scalars, items=examples, grain=grain, work=work)
+
+
+def embedding_bag_gradient(
+    engine: Engine,
+    spec: BagSpec,
+    bags: Bags,
+    table: Array,
+    grad_output: Array,
+    grad_table: Array,
+    *,
+    grad_bias: Array | None = None,
+    sums: Array | None = None,
+) -> None:
+    """Compute the gradients of `embedding_bag`, summed over the examples.
+
+    Args:
+        engine: The engine to run on.
+        spec: As in the forward pass.
+        bags: As in the forward pass.
+        table: As in the forward pass.
+        grad_output: The shape of the output.
+        grad_table: The shape of `table`; its first `bags.used` rows are overwritten.
+        grad_bias: [units].
+        sums: From the forward pass.
+    """
+    name = "embedding_bag_gradient"
+    examples, pad = _check_bag(name, spec, bags, table, grad_output, grad_bias, sums)
+    check_matrix(name, table, grad_table)
+    scalars = (examples, spec.units, spec.rank, pad, int(spec.mean), int(grad_bias is not None))
+    arrays = (*bags, table, sums, grad_output, grad_table, grad_bias)
+    parts = _parts(engine, table)
+    engine.run(EMBEDDING_BAG_GRADIENT, arrays, scalars, items=parts, work=_work(bags, table))
+
+
+def sparse_embedding(engine: Engine, bags: Bags, table: Array, out: Array) -> None:
+    """Look up each example's first T entries: `out[b, i] = x_i * table[index_i]`, or else zeros.
+
+    Args:
+        engine: The engine to run on.
+        bags: The entries i, with their values x.
+        table: [N,D].
+        out: [B,T,D].
+    """
+    examples, length, columns = _check_embedding("sparse_embedding", bags, table, out)
+    grain = max(1, GRAIN // (length * columns))
+    engine.run(
+        SPARSE_EMBEDDING, (*bags, table, out), (length, columns), items=examples, grain=grain
+    )
+
+
+def sparse_embedding_gradient(
+    engine: Engine, bags: Bags, grad_output: Array, grad_table: Array
+) -> None:
+    """Write the gradient of `sparse_embedding` to the first `bags.used` rows of `grad_table`."""
+    scalars = _check_embedding("sparse_embedding_gradient", bags, grad_table, grad_output)
+    arrays, parts = (*bags, grad_output, grad_table), _parts(engine, grad_table)
+    engine.run(
+        SPARSE_EMBEDDING_GRADIENT, arrays, scalars, items=parts, work=_work(bags, grad_table)
+    )
+
+
+def interactions(engine: Engine, x: Array, out: Array) -> None:
+    """Sum the dot products of all pairs of F vectors: `sum(<x_i, x_j> for i < j)`, for each unit.
+
+    Args:
+        engine: The engine to run on.
+        x: [B, F, units, rank].
+        out: [B, at least units].
+    """
+    scalars = _check_interactions("interactions", x, out)
+    grain = max(1, GRAIN * x.shape[0] // x.size)
+    engine.run(INTERACTIONS, (x, out), scalars, items=x.shape[0], grain=grain)
+
+
+def interactions_gradient(engine: Engine, x: Array, grad_output: Array, out: Array) -> None:
+    """Write the gradient of `interactions` with respect to `x` to `out`, which has its shape."""
+    scalars = _check_interactions("interactions_gradient", x, grad_output)
+    check_shapes("interactions_gradient", (out, x.shape))
+    check_float32("interactions_gradient", out)
+    grain = max(1, GRAIN * x.shape[0] // x.size)
+    engine.run(INTERACTIONS_GRADIENT, (x, grad_output, out), scalars, items=x.shape[0], grain=grain)
+
+
+def _work(bags: Bags, table: Array) -> int:
+    """Return the approximate nanoseconds of one pass over as many entries as `bags` can hold."""
+    return max(bags.indices.size, 1) * (1 + table.shape[1] // 4)
+
+
+def _parts(engine: Engine, table: Array) -> int:
+    """Return the number of work-items of a gradient, a power of two; it does not affect the sums."""
+    rows, columns = table.shape
+    on_cpu = min(columns // COLUMNS_PER_CPU_PART, MAX_CPU_PARTS, engine.info.compute_units)
+    wanted = on_cpu if engine.info.type == "cpu" else min(rows, GPU_PARTS)
+    return 1 << (max(wanted, 1).bit_length() - 1)
+
+
+def _check_lists(op_name: str, bags: Bags, examples: int) -> None:
+    for array in (bags.indptr, bags.indices, bags.used):
+        check_dtype(op_name, array, np.int32)
+    check_float32(op_name, bags.values)
+    entries = (bags.indices.size,)
+    check_shapes(op_name, *zip(bags, ((examples + 1,), entries, entries, (1,)), strict=True))
+
+
+def _check_bag(
+    op_name: str,
+    spec: BagSpec,
+    bags: Bags,
+    table: Array,
+    out: Array,
+    bias: Array | None,
+    sums: Array | None,
+) -> tuple[int, int]:
+    """Validate the shapes; return B and the number of leading zeros in an output."""
+    (_, columns), (examples, width) = check_matrix(op_name, table), check_matrix(op_name, out)
+    if columns != spec.columns or width < spec.units or (sums is None) != (spec.rank == 0):
+        raise KernelError(
+            f"{op_name}: {spec} needs rows of {spec.columns} columns, {spec.units} outputs, and "
+            f"sums exactly if it has factors; got {list(table.shape)} and {list(out.shape)}"
+        )
+    _check_lists(op_name, bags, examples)
+    for array, shape in ((bias, (spec.units,)), (sums, (examples, spec.units * spec.rank))):
+        if array is not None:
+            check_shapes(op_name, (array, shape))
+            check_float32(op_name, array)
+    return examples, width - spec.units
+
+
+def _check_embedding(op_name: str, bags: Bags, table: Array, out: Array) -> tuple[int, int, int]:
+    """Validate the shapes; return (B, T, D)."""
+    _, columns = check_matrix(op_name, table)
+    if len(out.shape) != 3 or 0 in out.shape or out.shape[2] != columns:
+        raise KernelError(f"{op_name}: expected [B,T,{columns}], got {list(out.shape)}")
+    check_float32(op_name, out)
+    _check_lists(op_name, bags, out.shape[0])
+    return out.shape[0], out.shape[1], columns
+
+
+def _check_interactions(op_name: str, x: Array, out: Array) -> tuple[int, int, int, int]:
+    """Validate the shapes; return F, units, rank and the number of leading zeros in an output."""
+    examples, width = check_matrix(op_name, out)
+    if len(x.shape) != 4 or 0 in x.shape or x.shape[0] != examples or x.shape[2] > width:
+        raise KernelError(
+            f"{op_name}: expected [B,F,U,K] and [B, at least U], got {list(x.shape)} and "
+            f"{list(out.shape)}"
+        )
+    check_float32(op_name, x)
+    return x.shape[1], x.shape[2], x.shape[3], width - x.shape[2]
+
+
+def _example_of_entries(indptr: np.ndarray) -> np.ndarray:
+    return np.repeat(np.arange(len(indptr) - 1), np.diff(indptr))
+
+
+def _mean_factors(indptr: np.ndarray, like: np.ndarray) -> np.ndarray:
+    """Return [B,1]: one over each example's number of entries."""
+    return np.asarray(1 / np.maximum(np.diff(indptr), 1), like.dtype)[:, None]
+
+
+def _sum_by_example(indptr: np.ndarray, terms: np.ndarray) -> np.ndarray:
+    """Sum `terms` [entries, D] into [B,D]."""
+    sums, filled = np.zeros((len(indptr) - 1, terms.shape[1]), terms.dtype), np.diff(indptr) > 0
+    sums[filled] = np.add.reduceat(terms, indptr[:-1][filled])
+    return sums
+
+
+def _sum_by_row(indices: np.ndarray, terms: np.ndarray, out: np.ndarray) -> None:
+    """Sum `terms` [entries, D] into the rows `indices` of `out`, in input order."""
+    columns = out.shape[1]
+    out[...] = 0
+    elements = indices.astype(np.intp)[:, None] * columns + np.arange(columns)
+    np.add.at(out.reshape(-1), elements.reshape(-1), terms.reshape(-1))  # fast in one dimension
+
+
+def embedding_bag_reference(
+    indptr: np.ndarray,
+    indices: np.ndarray,
+    values: np.ndarray,
+    used: np.ndarray,
+    table: np.ndarray,
+    bias: np.ndarray | None,
+    sums: np.ndarray | None,
+    out: np.ndarray,
+    units: int,
+    rank: int,
+    pad: int,
+    mean: int,
+    has_bias: int,
+) -> None:
+    """Sum the weighted rows; the pairs are half of the squared sum minus the sum of squares."""
+    terms = values[: indptr[-1], None] * table[indices[: indptr[-1]]]
+    total = _sum_by_example(indptr, terms)
+    out[:, :pad] = 0
+    out[:, pad:] = total[:, :units] * (_mean_factors(indptr, out) if mean else 1)
+    if bias is not None:
+        out[:, pad:] += bias
+    if sums is not None:
+        sums[...] = total[:, units:]
+        pairs = (sums**2 - _sum_by_example(indptr, terms[:, units:] ** 2)) / 2
+        out[:, pad:] += pairs.reshape(-1, units, rank).sum(axis=2)
+
+
+def embedding_bag_gradient_reference(
+    indptr: np.ndarray,
+    indices: np.ndarray,
+    values: np.ndarray,
+    used: np.ndarray,
+    table: np.ndarray,
+    sums: np.ndarray | None,
+    grad_output: np.ndarray,
+    grad_table: np.ndarray,
+    grad_bias: np.ndarray | None,
+    examples: int,
+    units: int,
+    rank: int,
+    pad: int,
+    mean: int,
+    has_bias: int,
+) -> None:
+    """Scatter-add each entry's gradient; that of a factor is the sum of the other entries'."""
+    example, grad = _example_of_entries(indptr), grad_output[:, pad:]
+    indices, x = indices[: len(example)], values[: len(example), None]
+    terms = x * (grad * _mean_factors(indptr, grad) if mean else grad)[example]
+    if sums is not None:
+        others = sums[example] - x * table[indices, units:]
+        terms = np.hstack([terms, np.repeat(x * grad[example], rank, axis=1) * others])
+    _sum_by_row(indices, terms, grad_table[: used[0]])
+    if grad_bias is not None:
+        grad_bias[...] = grad.sum(axis=0)
+
+
+def _first_entries(indptr: np.ndarray, length: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return which of the positions [B, length] have an entry, and these entries in order."""
+    entries = indptr[:-1, None] + np.arange(length)
+    present = entries < indptr[1:, None]
+    return present, entries[present]
+
+
+def sparse_embedding_reference(
+    indptr: np.ndarray,
+    indices: np.ndarray,
+    values: np.ndarray,
+    used: np.ndarray,
+    table: np.ndarray,
+    out: np.ndarray,
+    length: int,
+    columns: int,
+) -> None:
+    """Gather the weighted rows, padded with zeros."""
+    present, entries = _first_entries(indptr, length)
+    out[...] = 0
+    out[present] = values[entries, None] * table[indices[entries]]
+
+
+def sparse_embedding_gradient_reference(
+    indptr: np.ndarray,
+    indices: np.ndarray,
+    values: np.ndarray,
+    used: np.ndarray,
+    grad_output: np.ndarray,
+    grad_table: np.ndarray,
+    examples: int,
+    length: int,
+    columns: int,
+) -> None:
+    """Scatter-add the weighted gradients."""
+    present, entries = _first_entries(indptr, length)
+    terms = values[entries, None] * grad_output[present]
+    _sum_by_row(indices[entries], terms, grad_table[: used[0]])
+
+
+def interactions_reference(
+    x: np.ndarray, out: np.ndarray, fields: int, units: int, rank: int, pad: int
+) -> None:
+    """Halve the squared sum minus the sum of squares."""
+    out[:, :pad] = 0
+    out[:, pad:] = (x.sum(axis=1) ** 2 - (x**2).sum(axis=1)).sum(axis=2) / 2
+
+
+def interactions_gradient_reference(
+    x: np.ndarray,
+    grad_output: np.ndarray,
+    out: np.ndarray,
+    fields: int,
+    units: int,
+    rank: int,
+    pad: int,
+) -> None:
+    """Multiply the sum of the other vectors by the output's gradient."""
+    out[...] = grad_output[:, None, pad:, None] * (x.sum(axis=1, keepdims=True) - x)
+
+
+def _operation(name: str, arrays: int, scalars: int, reference: Callable[..., None]) -> Operation:
+    return Operation(name, "sparse.cl", arrays, (np.int32,) * scalars, reference)
+
+
+EMBEDDING_BAG = _operation("embedding_bag", 8, 5, embedding_bag_reference)
+EMBEDDING_BAG_GRADIENT = _operation(
+    "embedding_bag_gradient", 9, 6, embedding_bag_gradient_reference
+)
+SPARSE_EMBEDDING = _operation("sparse_embedding", 6, 2, sparse_embedding_reference)
+SPARSE_EMBEDDING_GRADIENT = _operation(
+    "sparse_embedding_gradient", 6, 3, sparse_embedding_gradient_reference
+)
+INTERACTIONS = _operation("interactions", 2, 4, interactions_reference)
+INTERACTIONS_GRADIENT = _operation("interactions_gradient", 3, 4, interactions_gradient_reference)
