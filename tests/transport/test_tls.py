@@ -22,7 +22,7 @@ from paramserver.transport.tcp.connection import MAX_IN_FLIGHT
 from paramserver.transport.tcp.dial import connect
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.tls.credentials import Credentials, load_credentials
-from paramserver.transport.tcp.tls.session import CHUNK_SIZE, MAX_BURST
+from paramserver.transport.tcp.tls.session import CHUNK_SIZE, MAX_BURST, READ_SIZE
 from paramserver.wire.handshake import ClientHandshake, ServerHandshake
 from tests.harness.certificates import Authority, invalid_certificates
 from tests.harness.faults.interceptor import ATTACKS, Attack, Interceptor
@@ -371,7 +371,7 @@ async def test_requests_beyond_the_limit_stay_in_the_kernel() -> None:
         for count in range(MAX_IN_FLIGHT, MAX_IN_FLIGHT + 20):
             await until(lambda count=count: len(started) >= count)
             turns.release()
-        assert connection._tls._incoming.pending < 2 * CHUNK_SIZE
+        assert connection._tls._incoming.pending < 2 * READ_SIZE
 
 
 @both_loops

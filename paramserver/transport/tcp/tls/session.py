@@ -17,8 +17,13 @@ from collections.abc import Callable
 
 from paramserver.wire.receiver import HANDSHAKE_SCRATCH_SIZE
 
-CHUNK_SIZE = 128 << 10
-"""Bytes that are encrypted, or read from the socket, at once."""
+CHUNK_SIZE = 112 << 10
+"""Bytes that are encrypted at once: seven records, which with their overhead fit in 128 KiB."""
+READ_SIZE = 256 << 10
+"""Bytes that are read from the socket at once.
+
+Decrypting is the slower side. With room for two chunks, it needs half the turns of the event loop.
+"""
 MAX_BURST = 4 << 20
 """Bytes that are encrypted before the event loop gets a turn."""
 
@@ -29,7 +34,7 @@ class _ReadBuffer(threading.local):
     """One buffer serves all sessions of a thread, because each read is copied out at once."""
 
     def __init__(self) -> None:
-        self.view = memoryview(bytearray(CHUNK_SIZE))
+        self.view = memoryview(bytearray(READ_SIZE))
 
 
 _read_buffer = _ReadBuffer()
@@ -116,7 +121,7 @@ class TlsSession:
         Bytes that are not decrypted yet count against its size. Under backpressure, the event loop
         may read once for each frame that is consumed, so they would otherwise pile up.
         """
-        size = CHUNK_SIZE if self.authenticated else HANDSHAKE_SCRATCH_SIZE
+        size = READ_SIZE if self.authenticated else HANDSHAKE_SCRATCH_SIZE
         return _read_buffer.view[: max(size - self._incoming.pending, 1)]
 
     def buffer_updated(self, count: int) -> None:
