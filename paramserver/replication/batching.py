@@ -11,6 +11,7 @@ from paramserver.cluster.chain import Batch
 from paramserver.errors import ParamserverError
 from paramserver.replication.slice_replica import BackupState, Change, SliceReplica
 from paramserver.shard.jobs import Job
+from paramserver.shard.pushes import SequencedPush
 from paramserver.shard.slice import RETAINED_STEPS, Slice, Weights
 from paramserver.shard.table import ShardTable, Work
 from paramserver.shard.vectors import Vectors
@@ -84,12 +85,23 @@ class MessageBudget:
 class BuildBatchesWork(Work):
     """Builds batches for primary slices. Queued like an update, so it sees a consistent state."""
 
-    def __init__(self, table: ShardTable, slices: Iterable[SliceReplica], clock: Clock) -> None:
+    def __init__(self, table: ShardTable, slices: Sequence[SliceReplica], clock: Clock) -> None:
         self.table = table
         self.wakes_waiters = False
         self.batches: list[OutgoingBatch] = []
         self._slices = slices
         self._clock = clock
+
+    def may_overtake(self, earlier: Work) -> bool:
+        """Overtake pushes to other slices; wait for those to these, so that one batch has them all.
+
+        A large push arrives in many requests. Behind all of them, a slice would be replicated, and
+        its request acknowledged, long after its update.
+        """
+        if not isinstance(earlier, SequencedPush):
+            return False
+        updated = {slice_ for slice_, _ in earlier.new}
+        return not any(local.primary in updated for local in self._slices)
 
     def prepare(self) -> Job:
         """Build the batches and return an empty job."""

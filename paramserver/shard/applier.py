@@ -58,7 +58,7 @@ class _NoWork(Work):
 
 
 class Applier:
-    """Executes a shard's work, in submission order within each table.
+    """Executes a shard's work, in submission order within each table; see `Work.may_overtake`.
 
     One thread owns the device and runs the jobs. A small job runs inline on the event loop if its
     table has no other work in progress. A device error ends `run`, and with it the peer.
@@ -106,8 +106,15 @@ class Applier:
             A future that resolves when the result is published, or raises the work's error.
         """
         queued = _QueuedWork(work, release, asyncio.get_running_loop().create_future())
-        is_next = not self._queue or all(item.work.table is not work.table for item in self._queue)
-        self._queue.append(queued)
+        position, is_next = len(self._queue), True
+        for index in reversed(range(position)):
+            earlier = self._queue[index]
+            if earlier.work.table is work.table:
+                if earlier.job is not None or not work.may_overtake(earlier.work):
+                    is_next = False
+                    break
+                position = index
+        self._queue.insert(position, queued)
         if not (is_next and self._run_inline(queued)):
             self._wake.set()
         return queued.done

@@ -222,7 +222,7 @@ def record_vectors(table: ShardTable, slice_: Slice) -> None:
 
 
 class Work(ABC):
-    """A unit of work on a table's slices, executed in submission order.
+    """A unit of work on a table's slices, executed in submission order; see `may_overtake`.
 
     The event loop calls `prepare`, the returned job runs on any thread, and the event loop then
     calls `finish` or `fail`.
@@ -240,6 +240,10 @@ class Work(ABC):
         require_writable(table, slices)
         self.table = table
         self.wakes_waiters = True
+
+    def may_overtake(self, earlier: Work) -> bool:
+        """Return True if this work may run before ``earlier``, of its table, if that has not begun."""
+        return False
 
     @abstractmethod
     def prepare(self) -> Job:

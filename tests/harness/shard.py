@@ -1,10 +1,12 @@
-"""A synchronous test shard with one three-slice table, without peers, threads or an event loop."""
+"""A synchronous test shard with one three-slice table, without peers; and a real applier."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
 import weakref
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -15,6 +17,7 @@ from paramserver.base.spans import Span
 from paramserver.client.steps import PartialSum
 from paramserver.errors import OutOfMemory, ParamserverError
 from paramserver.shard import snapshots
+from paramserver.shard.applier import Applier
 from paramserver.shard.pushes import SequencedPush
 from paramserver.shard.slice import Slice
 from paramserver.shard.steps import StepWork, accept_sums
@@ -39,6 +42,18 @@ A, B = PeerId("a", 1), PeerId("b", 1)
 @functools.cache
 def runner_of(optimizer: OptimizerSpec) -> OptimizerRunner:
     return OptimizerRunner(open_optimizer_device("numpy"), optimizer)
+
+
+@contextlib.asynccontextmanager
+async def running_applier() -> AsyncIterator[Applier]:
+    applier = Applier(lambda: open_optimizer_device("numpy"))
+    await applier.prepare()
+    task = asyncio.create_task(applier.run())
+    try:
+        yield applier
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
 
 
 class LimitedAllocator:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
+
 import numpy as np
 import pytest
 
@@ -30,7 +33,7 @@ from paramserver.spec.table import Optimizer
 from paramserver.wire.messages.replication import EVICTED, DedupEntry, SliceBatch
 from paramserver.wire.messages.shard import SliceRef
 from paramserver.wire.messages.vectors import Compute, LinearCombination, Term
-from tests.harness.shard import SIZE, A, FakeShard
+from tests.harness.shard import SIZE, A, FakeShard, running_applier
 
 FIRST, SECOND = (Member(name=name, incarnation=1, address=f"{name}:1") for name in "ab")
 PLAIN = Optimizer(name="momentum", momentum=0.5, learning_rate=1.0)
@@ -63,7 +66,7 @@ class Peer:
 
     def pack(self) -> list[OutgoingBatch]:
         assert self.replicas is not None
-        slices = self.replicas.slices.values()
+        slices = [*self.replicas.slices.values()]
         if all(one.primary is None for one in slices):
             return build_backup_batches(slices, 0.0)
         work = BuildBatchesWork(self.table, slices, lambda: 0.0)
@@ -342,3 +345,33 @@ def test_vectors_are_sent_once_and_survive_failover() -> None:
     compute(second, 4, (4, {2: 1.0, 3: 1.0}))
     assert (committed(second.shard.slices) == 6).all()
     assert all((slice_.vectors[4] == 10).all() for slice_ in second.shard.slices)
+
+
+@pytest.mark.parametrize(
+    ("queued", "order"),
+    [
+        ((1, 2, 1), [0, "batch", 1, 2]),  # never the push that has begun
+        ((1, 0, 2), [0, 1, "batch", 2]),
+        ((1, 2, 0), [0, 1, 2, "batch"]),
+    ],
+)
+async def test_batch_overtakes_only_waiting_pushes_to_other_slices(
+    queued: tuple[int, ...], order: list[object]
+) -> None:
+    first, both = Peer(FIRST), chains(FIRST, SECOND)
+    first.reconfigure(both)
+    assert first.replicas is not None
+    shard, ended = first.shard, list[object]()
+    shard.finish(shard.push(A, 0, 1.0, slices=shard.slices[:1]))
+    work = BuildBatchesWork(first.table, [first.replicas.slices[0]], lambda: 0.0)
+    async with running_applier() as applier:  # it has no kernels yet, so nothing runs inline
+        done = [
+            applier.submit(
+                shard.push(A, 1 + number, 1.0, slices=[shard.slices[index]]),
+                partial(ended.append, number),
+            )
+            for number, index in enumerate(queued)
+        ]
+        await asyncio.gather(*done, applier.submit(work, partial(ended.append, "batch")))
+    assert ended == order
+    assert [batch.message.n for batch in work.batches] == [1 + queued.count(0)]

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Any, cast
 
 import numpy as np
@@ -29,19 +28,7 @@ from paramserver_kernels import optimizer
 from paramserver_kernels.errors import DeviceError, HostOutOfMemory
 from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, Update
-from tests.harness.shard import SIZE, A, FakeShard
-
-
-@contextlib.asynccontextmanager
-async def running_applier() -> AsyncIterator[Applier]:
-    applier = Applier(lambda: open_optimizer_device("numpy"))
-    await applier.prepare()
-    task = asyncio.create_task(applier.run())
-    try:
-        yield applier
-    finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+from tests.harness.shard import SIZE, A, FakeShard, running_applier
 
 
 def fail_updates(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
