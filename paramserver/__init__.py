@@ -17,6 +17,7 @@ __all__ = [
     "Runner",
     "SearchResult",
     "Sequential",
+    "SparseOptimizer",
     "Step",
     "SyncClient",
     "TrainResult",
@@ -40,6 +41,7 @@ _MODULES = {
     "connect_sync": "paramserver.client.sync",
     "get_run_config": "paramserver.client.run_config",
     "Optimizer": "paramserver.spec.table",
+    "SparseOptimizer": "paramserver.spec.rows",
     "SearchResult": "nodes.search.report",
     "search": "nodes.search.library",  # in `nodes`, this name is a package
 }
@@ -65,6 +67,7 @@ if TYPE_CHECKING:
     from paramserver.client.connect import Client, connect
     from paramserver.client.run_config import get_run_config
     from paramserver.client.sync import SyncClient, connect_sync
+    from paramserver.spec.rows import SparseOptimizer
     from paramserver.spec.table import Optimizer
 else:  # hidden from type checkers, which would otherwise accept any attribute
 

@@ -9,11 +9,14 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+import numpy as np
+
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.timing import MAX_MAP_LAG
 from paramserver.client.checkpoints import wait_until_loaded
 from paramserver.client.retry import retry_until
 from paramserver.client.routing import Router, find_table
+from paramserver.client.sparse import SparseTableClient, sparse_table_spec
 from paramserver.client.table import PulledTable, TableClient
 from paramserver.client.values import concatenate, split_value, unflatten
 from paramserver.cluster.map import ClusterMap, TableEntry
@@ -30,7 +33,8 @@ from paramserver.errors import (
     UnknownTable,
     UserError,
 )
-from paramserver.spec.table import Optimizer, check_table_name, parse_table_spec
+from paramserver.spec.rows import DEFAULT_ROW_SLICES, SparseOptimizer, SparseOptimizerName
+from paramserver.spec.table import Optimizer, TableSpec, check_table_name, parse_table_spec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.transport.tcp.network import TcpNetwork
@@ -64,7 +68,7 @@ class Client:
         return f"<{type(self).__name__} {self._me} of cluster {self._cluster}: {self._maps!r}>"
 
     async def tables(self) -> dict[str, int]:
-        """Return the size in elements of each table in the cluster, by name."""
+        """Return the size in elements of each table in the cluster, by name; 0 for a sparse table."""
         await self.cluster_map()
         await self._wait_for_restore()
         return {name: entry.spec.size for name, entry in self._maps.view.map.tables.items()}
@@ -81,7 +85,21 @@ class Client:
         Raises:
             UnknownTable: There is no such table; the message lists the existing ones.
             BadCheckpoint: The table cannot be restored, because a stored file is damaged.
+            UserError: It is a sparse table.
         """
+        table = await self._open_any(name)
+        if not table.size:
+            raise UserError(f"table {name!r} is sparse: call open_sparse_table()")
+        return table
+
+    async def open_sparse_table(self, name: str) -> SparseTableClient:
+        """Open an existing sparse table; like `open_table`, which is for all other tables."""
+        table = await self._open_any(name)
+        if table.size:
+            raise UserError(f"table {name!r} is not sparse: call open_table()")
+        return SparseTableClient(table, find_table(self._maps.view.map, name).spec)
+
+    async def _open_any(self, name: str) -> TableClient:
         with contextlib.suppress(RolledBack):  # the map was from before a restart
             return await self._open_loaded(name)
         return await self._open_loaded(name)
@@ -156,6 +174,75 @@ class Client:
             fields |= {"consistency": "bsp", "microbatches": microbatches}
         spec = parse_table_spec(name, fields)
         value = unflatten(spec, concatenate(name, arrays, spec))
+        return await self._create_or_roll_back(name, spec, value, exist_ok=exist_ok)
+
+    async def create_sparse_table(
+        self,
+        name: str,
+        *,
+        dim: int,
+        optimizer: SparseOptimizer | SparseOptimizerName | None = None,
+        init_scale: float = 0.01,
+        seed: int = 0,
+        admit_after: int = 1,
+        max_candidates: int | None = None,
+        expire_after: int | None = None,
+        microbatches: int | None = None,
+        slices: int = DEFAULT_ROW_SLICES,
+        exist_ok: bool = False,
+    ) -> SparseTableClient:
+        """Create a table of rows that are addressed by any 64-bit id, and that grows as ids arrive.
+
+        Args:
+            name: 1 to 200 letters, digits and ``. _ - : /``.
+            dim: The number of float32 weights in a row.
+            optimizer: Applies pushed gradients: a `SparseOptimizer`, or the name of one. Defaults to
+                AdaGrad with learning rate 0.1.
+            init_scale: A new row is uniform between minus and plus this value; 0 gives zeros.
+            seed: With the id, it determines a row's initial value.
+            admit_after: An id gets a row in the push (in BSP, the step) that contains it for this many
+                times. Until then it reads as zeros, and its gradients are dropped.
+            max_candidates: The most ids whose sightings are counted, by default about four million.
+                Beyond that, those that were not seen for the longest time are forgotten.
+            expire_after: Delete a row once this many pushes (in BSP, steps) have not contained its id.
+            microbatches: If None, each push is applied as it arrives (ASP). Otherwise the table is
+                synchronous (BSP); see `SparseTableClient.push_microbatch`.
+            slices: The number of hash partitions, which limits the shards that can share the table. It
+                cannot be changed later. Each adds a little time to every call.
+            exist_ok: Open the table if it exists with the same settings.
+
+        Returns:
+            A handle to the table.
+
+        Raises:
+            UserError: An argument is invalid; nothing was sent.
+            NotReady: The cluster has no shard, or had no leader within the timeout.
+            TableExists: The table exists and ``exist_ok`` is false, or its specification differs.
+
+        Example:
+            ```python
+            optimizer = paramserver.SparseOptimizer(name="rowwise_adagrad", learning_rate=0.05)
+            table = await client.create_sparse_table("users", dim=16, optimizer=optimizer)
+            ```
+        """
+        rows = {
+            "dim": dim,
+            "optimizer": optimizer,
+            "init_scale": init_scale,
+            "seed": seed,
+            "admit_after": admit_after,
+            "max_candidates": max_candidates,
+            "expire_after": expire_after,
+        }
+        spec = sparse_table_spec(name, rows, slices, microbatches)
+        table = await self._create_or_roll_back(
+            name, spec, np.empty(0, np.float32), exist_ok=exist_ok
+        )
+        return SparseTableClient(table, spec)
+
+    async def _create_or_roll_back(
+        self, name: str, spec: TableSpec, value: object, *, exist_ok: bool
+    ) -> TableClient:
         deadline = self._deadline()
         creation = 1 + secrets.randbelow((1 << 32) - 1)
         message = CreateTable(name, spec.model_dump(mode="json"), exist_ok, creation)
@@ -176,7 +263,7 @@ class Client:
         entry = find_table(self._maps.view.map, message.name)
         table = self._open(message.name, entry)
         if entry.creation != message.creation and entry.storage is not None:
-            table = await self.open_table(message.name)
+            table = await self._open_any(message.name)
             stored = find_table(self._maps.view.map, message.name).storage
             if stored is not None and stored.epoch:  # restored, so it has all its weights
                 return table

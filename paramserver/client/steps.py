@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import NamedTuple
 
 from paramserver.base.arrays import Floats
@@ -18,10 +19,12 @@ from paramserver.client.pulled_table import PulledTable
 from paramserver.client.push_result import PushResult
 from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.client.rows import RowPayload
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import DeadlineExceeded, Moved
 from paramserver.spec.clipping import global_norm
 from paramserver.spec.groups import MAX_UNUSED_RANGES, Groups, Ranges, overlapping
+from paramserver.spec.rows import Rows
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import PushSums, PushSumsReply, SliceRef, Subtree
 
@@ -38,6 +41,7 @@ class PartialSum(NamedTuple):
         values: Their sum, float32 [table size].
         weight: The sum of their weights, added in the same order; None means ``examples``.
         unused: The trainable elements to which none of them gave a gradient.
+        rows: Their sum for each row table, added in the same order.
     """
 
     microbatches: Span
@@ -45,6 +49,7 @@ class PartialSum(NamedTuple):
     values: Floats
     weight: float | None = None
     unused: Ranges = ()
+    rows: Rows = ()
 
 
 @dataclass
@@ -85,6 +90,7 @@ class StepPush:
         timeout: float,
         learning_rate: float | None = None,
         groups: Groups = (),
+        rows_checked: bool = False,
     ) -> None:
         self._pool = pool
         self._router = router
@@ -98,7 +104,7 @@ class StepPush:
             microbatches,
             [
                 Subtree(span.start, span.stop, examples, weight, unused)
-                for span, examples, _, weight, unused in self._sums
+                for span, examples, _, weight, unused, _ in self._sums
             ],
             slices=[],
             wait=LONG_POLL_FRACTION * timeout,
@@ -107,7 +113,9 @@ class StepPush:
             measure=spec.optimizer.clip_norm is not None,
             learning_rate=learning_rate,
             groups=groups,
+            rows_checked=rows_checked,
         )
+        self._rows = [RowPayload(table, s.rows, spec.slices) for s in self._sums if s.rows]
         self._has_unused = any(partial.unused for partial in sums)
         self._timeout = timeout
         self._bounded = False
@@ -195,9 +203,17 @@ class StepPush:
         """Send one request, with the sums unless this primary is known to have them."""
         message, timeout = replace(self._message, slices=refs), self._timeout
         body = [partial.values[group.start : group.stop].data.cast("B") for partial in self._sums]
+        rows: list[list[memoryview]] = []
         if self._delivered.issuperset(refs):
             message, body = replace(message, subtrees=[], groups=()), []
-        count = max(MAX_SUMS_BYTES // len(body[0]), 1) if body else 0
+        elif self._rows:
+            counts, rows = map(
+                list, zip(*(payload.of(group) for payload in self._rows), strict=True)
+            )
+            subtrees = [s._replace(rows=n) for s, n in zip(message.subtrees, counts, strict=True)]
+            message = replace(message, subtrees=subtrees)
+        size = max([sum(map(len, own)) for own in rows], default=0) + len(body[0]) if body else 0
+        count = max(MAX_SUMS_BYTES // max(size, 1), 1) if body else 0
         if body and (message.groups or self._has_unused):
             message = _restricted(message, group.start, group.stop)
             ranges = max(len(subtree.unused) for subtree in message.subtrees)
@@ -207,19 +223,19 @@ class StepPush:
             await self._pool.request(
                 group.member.address,
                 replace(message, subtrees=leading, wait=0.0, return_weights=False),
-                body[:count],
+                [*body[:count], *chain(*rows[:count])],
                 timeout=timeout,
                 on_progress=retry.on_progress,
                 attempt=entry.attempt,
             )
-            message, body = replace(message, subtrees=rest), body[count:]
+            message, body, rows = replace(message, subtrees=rest), body[count:], rows[count:]
         if self._bounded:
             timeout = min(timeout, retry.remaining + message.wait)
             message = replace(message, wait=min(message.wait, retry.remaining))
         reply = await self._pool.request(
             group.member.address,
             message,
-            body,
+            [*body, *chain(*rows)] if rows else body,
             timeout=timeout,
             on_progress=retry.on_progress,
             into=None if self._into is None else [self._into.buffer_for(group)],

@@ -18,13 +18,16 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
+from paramserver.base.arrays import Floats
 from paramserver.base.loop import run_loop
 from paramserver.client.connect import Client, connect
 from paramserver.client.push_result import PushResult
+from paramserver.client.sparse import SparseTableClient, as_ids
 from paramserver.client.table import TableClient
-from paramserver.client.values import assemble, split_value
+from paramserver.client.values import as_array, assemble, split_value
 from paramserver.cluster.map_view import CLIENT_CLOSED_MESSAGE
 from paramserver.errors import ClientClosed, DeadlineExceeded, UserError
+from paramserver.spec.rows import DEFAULT_ROW_SLICES, SparseOptimizer, SparseOptimizerName
 from paramserver.spec.table import Optimizer
 
 T = TypeVar("T")
@@ -259,6 +262,70 @@ class SyncTable:
         )
 
 
+class SyncSparseTable:
+    """A handle to a sparse table, with blocking calls: the counterpart of `SparseTableClient`.
+
+    Get one from `SyncClient.create_sparse_table` or `SyncClient.open_sparse_table`.
+
+    Attributes:
+        name: The table's name.
+        dim: The number of weights in a row.
+
+    Example:
+        ```python
+        for ids, y in minibatches:
+            table.push(ids, gradient(table.pull(ids), y))
+        ```
+    """
+
+    def __init__(self, client: SyncClient, table: SparseTableClient) -> None:
+        self._client = client
+        self._table = table
+        self.name, self.dim = table.name, table.dim
+
+    def __repr__(self) -> str:
+        return f"<SyncSparseTable {self.name!r}, dim={self.dim}>"
+
+    @property
+    def step(self) -> int:
+        """The BSP step that the table was at in the last `pull`; a restarted worker resumes there."""
+        return self._table.step
+
+    def pull(self, ids: object, *, step: int | None = None, training: bool = True) -> Floats:
+        """Return the rows of ids, float32 [*ids.shape, dim]; see `SparseTableClient.pull`."""
+        on_host = as_ids(self.name, ids)
+        return self._client.call(self._table.pull(on_host, step=step, training=training))
+
+    def push(
+        self,
+        ids: object,
+        gradients: object,
+        *,
+        scale: float = 1.0,
+        learning_rate: float | None = None,
+    ) -> PushResult:
+        """Apply gradients, [*ids.shape, dim], to the rows of ids; see `SparseTableClient.push`."""
+        on_host = as_ids(self.name, ids), as_array(self.name, "", gradients)
+        return self._client.call(
+            self._table.push(*on_host, scale=scale, learning_rate=learning_rate)
+        )
+
+    def push_microbatch(
+        self, ids: object, gradients: object, *, step: int, microbatch: int, examples: int = 1
+    ) -> PushResult:
+        """Push one microbatch of a BSP step; see `SparseTableClient.push_microbatch`."""
+        on_host = as_ids(self.name, ids), as_array(self.name, "", gradients)
+        return self._client.call(
+            self._table.push_microbatch(
+                *on_host, step=step, microbatch=microbatch, examples=examples
+            )
+        )
+
+    def checkpoint(self) -> None:
+        """Save the table in ``cluster.storage``; see `SyncTable.checkpoint`."""
+        self._client.call(self._table.checkpoint())
+
+
 class SyncClient:
     """A blocking connection to a cluster. Create one with `connect_sync`.
 
@@ -298,7 +365,7 @@ class SyncClient:
         return self._thread.call(work, self._timeout + GRACE_PERIOD)
 
     def tables(self) -> dict[str, int]:
-        """Return the size in elements of each table in the cluster, by name."""
+        """Return the size in elements of each table in the cluster, by name; 0 for a sparse table."""
         return self.call(self._client.tables())
 
     def open_table(self, name: str) -> SyncTable:
@@ -354,6 +421,41 @@ class SyncClient:
             exist_ok=exist_ok,
         )
         return SyncTable(self, self.call(creation))
+
+    def open_sparse_table(self, name: str) -> SyncSparseTable:
+        """Open an existing sparse table; like `open_table`, which is for all other tables."""
+        return SyncSparseTable(self, self.call(self._client.open_sparse_table(name)))
+
+    def create_sparse_table(
+        self,
+        name: str,
+        *,
+        dim: int,
+        optimizer: SparseOptimizer | SparseOptimizerName | None = None,
+        init_scale: float = 0.01,
+        seed: int = 0,
+        admit_after: int = 1,
+        max_candidates: int | None = None,
+        expire_after: int | None = None,
+        microbatches: int | None = None,
+        slices: int = DEFAULT_ROW_SLICES,
+        exist_ok: bool = False,
+    ) -> SyncSparseTable:
+        """Create a table of rows with 64-bit ids; see `Client.create_sparse_table`."""
+        creation = self._client.create_sparse_table(
+            name,
+            dim=dim,
+            optimizer=optimizer,
+            init_scale=init_scale,
+            seed=seed,
+            admit_after=admit_after,
+            max_candidates=max_candidates,
+            expire_after=expire_after,
+            microbatches=microbatches,
+            slices=slices,
+            exist_ok=exist_ok,
+        )
+        return SyncSparseTable(self, self.call(creation))
 
     def drop_table(self, name: str) -> None:
         """Delete a table, with its weights, optimizer state and checkpoints, for all clients.

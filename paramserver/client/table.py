@@ -16,14 +16,16 @@ from paramserver.client.pulled_table import PulledTable
 from paramserver.client.push_result import PushResult
 from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.client.rows import PulledRows, RowPayload, pull_rows
 from paramserver.client.steps import PartialSum, StepOutcome, StepPush
 from paramserver.client.values import check_integer, check_scale, flatten, unflatten
 from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
-from paramserver.errors import DeadlineExceeded, NotReady, StaleSequence, UserError
+from paramserver.errors import DeadlineExceeded, NotReady, ShardFull, StaleSequence, UserError
 from paramserver.spec.groups import Groups
 from paramserver.spec.rates import MAX_RATE
+from paramserver.spec.rows import Keys, Rows
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import (
@@ -270,6 +272,24 @@ class TableClient:
         buffer.committed = min(committed)
         return True
 
+    async def pull_rows(
+        self, keys: Sequence[Keys], *, step: int | None, zeros: bool, in_step: bool = False
+    ) -> PulledRows:
+        """Pull from the table's row tables; see `paramserver.client.rows.pull_rows`."""
+        pulled = await pull_rows(
+            self._pool,
+            self._router,
+            self.name,
+            keys,
+            step=step,
+            zeros=zeros,
+            in_step=in_step,
+            timeout=self._timeout,
+        )
+        versions = [version for _, version in sorted(pulled.versions.items())]
+        self._pulled, self._step = [v.n for v in versions], min([v.step for v in versions])
+        return pulled
+
     # Pushes
 
     async def initialize(self, weights: object, *, timeout: float | None = None) -> int:
@@ -307,6 +327,7 @@ class TableClient:
         finite: bool = False,
         learning_rate: float | None = None,
         timeout: float | None = None,
+        rows: Rows = (),
     ) -> PushResult:
         """Send a gradient, and wait until the optimizer has applied it on every shard.
 
@@ -321,6 +342,7 @@ class TableClient:
             finite: True if the caller has already checked the gradient for NaN and infinity.
             learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
+            rows: The gradients of the row tables, if the table has any.
 
         Returns:
             Staleness (in updates) and duplicates, summed over slices.
@@ -331,6 +353,7 @@ class TableClient:
             NonFinite: The gradient contains NaN or infinity, and nothing was sent; or the update
                 would, and each primary that detected this applied none of it.
             Evicted: This worker was evicted from the run.
+            ShardFull: The slices in ``detail["slices"]`` applied nothing; the others did.
             RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
         """
         table = self._router.route()[0]
@@ -341,6 +364,8 @@ class TableClient:
             and not 0 <= (learning_rate := float(learning_rate)) <= MAX_RATE
         ):
             raise UserError(f"learning_rate must be 0 to {MAX_RATE:g}, not {learning_rate}")
+        payload = RowPayload(self.name, rows, table.slices) if rows else None
+        refusals: list[ShardFull] = []
         sequence = self._sequence
         self._sequence += 1
         self._in_flight.add(sequence)
@@ -354,6 +379,7 @@ class TableClient:
             sent.update(group.indices)
             first, chains = False, entry.chain_versions
             slices = [PushedSlice(at, chains[at], versions[at]) for at in group.indices]
+            counts, buffers = payload.of(group) if payload is not None else ((), [])
             while True:
                 message = Push(
                     self.name,
@@ -364,17 +390,21 @@ class TableClient:
                     slices,
                     first,
                     learning_rate,
+                    counts,
                 )
                 try:
                     reply = await self._pool.request(
                         group.member.address,
                         message,
-                        [values[group.start : group.stop].data.cast("B")],
+                        [values[group.start : group.stop].data.cast("B"), *buffers],
                         timeout=min(retry.remaining, self._timeout),
                         on_progress=retry.on_progress,
                         attempt=entry.attempt,
                     )
                     break
+                except ShardFull as error:  # the other shards' outcome must not be left open
+                    refusals.append(error.copy())
+                    return PushReply(True, 0, 0, 0)
                 except StaleSequence as error:
                     if first or is_retry or not error.detail.get("forgotten"):
                         raise
@@ -393,10 +423,14 @@ class TableClient:
                 result.add(reply)
         finally:
             self._in_flight.discard(sequence)  # acknowledged or abandoned: never sent again
+        if refusals:
+            masks = [int(error.detail["refused"], 16) for error in refusals]
+            refused = [i for i in range(table.slices) if any(mask >> i & 1 for mask in masks)]
+            raise ShardFull(refusals[0].text, slices=refused)
         return result
 
     async def push_microbatch(
-        self, gradient: object, *, step: int, microbatch: int, examples: int = 1
+        self, gradient: object, *, step: int, microbatch: int, examples: int = 1, rows: Rows = ()
     ) -> PushResult:
         """Push the gradient of one microbatch of a BSP step, and wait until the step completes.
 
@@ -409,6 +443,7 @@ class TableClient:
             step: The step, counted from 0.
             microbatch: The index of the microbatch within the step, counted from 0.
             examples: The number of examples in the microbatch.
+            rows: The gradients of the row tables, if the table has any.
 
         Returns:
             The outcome, summed over slices.
@@ -427,7 +462,7 @@ class TableClient:
             self._router,
             self._me,
             self.name,
-            [PartialSum(Span(microbatch, microbatch + 1), examples, values)],
+            [PartialSum(Span(microbatch, microbatch + 1), examples, values, rows=rows)],
             step=step,
             microbatches=spec.microbatches,
             into=None,
@@ -487,6 +522,7 @@ class TableClient:
             early=early,
             learning_rate=learning_rate,
             groups=groups,
+            rows_checked=True,
             timeout=self._timeout,
         )
         return await push.send(bounded=False)

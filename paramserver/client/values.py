@@ -75,7 +75,7 @@ def _collect(table: str, arrays: Arrays, value: Any, path: str, depth: int, know
         return ["tuple" if isinstance(value, tuple) else "list", *shapes]
     if path in arrays:
         raise UserError(f"table {table!r} expects unique paths, but two arrays have {path!r:.80}")
-    arrays[path] = _as_array(table, path, value)
+    arrays[path] = as_array(table, path, value)
     return list(arrays[path].shape)
 
 
@@ -102,11 +102,12 @@ def _is_numbers(value: list[object] | tuple[object, ...]) -> bool:
     )
 
 
-def _as_array(table: str, path: str, value: object) -> npt.NDArray[Any]:
+def as_array(table: str, path: str, value: object) -> npt.NDArray[Any]:
+    """Convert the array at ``path`` of a value to NumPy; raise `UserError` unless it is numeric."""
     prefix = f"table {table!r} expects numbers{f' for {path!r:.80}' if path else ''}"
     tensor: Any = getattr(sys.modules.get("torch"), "Tensor", ())
     if isinstance(value, list | tuple) and not _is_numbers(value):
-        value = [_as_array(table, path, item) for item in value]  # numpy rejects lists of tensors
+        value = [as_array(table, path, item) for item in value]  # numpy rejects lists of tensors
     try:
         if isinstance(value, tensor):
             # numpy has no bfloat16, and rejects tensors that are on a GPU or require grad.

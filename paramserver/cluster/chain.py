@@ -240,6 +240,11 @@ class Replica(Generic[C]):
     # Sending
 
     @property
+    def backlog(self) -> int:
+        """The number of changes that the successor may lack, and that no snapshot will cover."""
+        return len(self._log)
+
+    @property
     def has_batch(self) -> bool:
         """True if something is pending for the successor, and no batch is in flight."""
         if self.position.successor is None or self._in_flight is not None or self._diverged:

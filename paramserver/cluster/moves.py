@@ -98,7 +98,9 @@ def _advance(
     layout = merge([(c.slices, tuple(index[member] for member in c.members)) for c in chains])
     versions = BSP_VERSIONS if spec.consistency == "bsp" else 1
     slice_bytes = spec.bounds[1] * ITEMSIZE * (versions + state_count(spec.optimizer.name))
-    move = next_move(layout, [s.host for s in shards], max(MAX_MOVE_BYTES // slice_bytes, 1))
+    # The leader does not know how many rows a slice has, and pushes wait during its handoff.
+    max_slices = 1 if spec.rows else max(MAX_MOVE_BYTES // slice_bytes, 1)
+    move = next_move(layout, [s.host for s in shards], max_slices)
     splits = len(chains) - len(layout)
     if move is None or splits >= MAX_SPLITS:
         return _merge_equal(chains, revision) if splits else None

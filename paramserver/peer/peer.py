@@ -49,6 +49,7 @@ from paramserver.peer.status_document import PeerStatus
 from paramserver.replication.replicator import Replicator
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.applier import Applier
+from paramserver.shard.rows.partition import RowMemory
 from paramserver.shard.service import Shard
 from paramserver.shard.store import SliceStore
 from paramserver.spec.run import WorkerScope
@@ -142,7 +143,9 @@ class Peer:
             has_storage=storage is not None,
         )
         self.requests.add(DialBackService(self._network).handlers)
-        self.store = SliceStore()
+        self.store = SliceStore(
+            RowMemory(me.name, config.cluster.shard_memory or default_shard_memory())
+        )
         monitor = LinkMonitor(clock)
         self._applier: Applier | None = None
         self._shard: Shard | None = None

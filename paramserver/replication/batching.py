@@ -9,6 +9,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.clock import Clock
 from paramserver.cluster.chain import Batch
 from paramserver.errors import ParamserverError
+from paramserver.replication.rows import OutgoingRows, export_rows
 from paramserver.replication.slice_replica import BackupState, Change, SliceReplica
 from paramserver.shard.jobs import Job
 from paramserver.shard.pushes import SequencedPush
@@ -39,6 +40,7 @@ class OutgoingBatch(NamedTuple):
         primary: The slice, if this peer was its primary when the batch was built.
         pinned: The pinned weight versions of ``primary``, newest first.
         state: The pinned optimizer state of ``primary``, if any.
+        rows: The rows, if ``message`` has any.
     """
 
     local: SliceReplica
@@ -48,15 +50,20 @@ class OutgoingBatch(NamedTuple):
     primary: Slice | None = None
     pinned: Sequence[Weights] = ()
     state: tuple[Floats, ...] | None = None
+    rows: OutgoingRows | None = None
 
     def complete(self, *, acked: bool) -> None:
         """Record the outcome, commit the sent version if it was acknowledged, and unpin the arrays."""
         replica = self.local.replica
         (replica.on_ack if acked else replica.on_failure)(self.batch)
+        if self.rows is not None and self.rows.pin is not None:
+            self.rows.pin.release()
         if self.primary is None:
+            self.local.trim_rows()
             return
         if acked and self.pinned and replica.commit_index == self.batch.last_index:
             self.primary.commit(self.pinned[0])
+            self.local.trim_rows()
         elif acked:
             self.local.commit()  # a new primary's first batch need not contain weights
         for version in self.pinned:
@@ -76,10 +83,13 @@ class MessageBudget:
         """True if another slice may be added to the message."""
         return self._bytes > 0 and self._entries > 0
 
-    def consume(self, message: SliceBatch, body: Sequence[Floats]) -> None:
+    def consume(self, outgoing: OutgoingBatch) -> None:
         """Deduct one slice's batch from the budget."""
-        self._bytes -= sum(array.nbytes for array in body)
-        self._entries -= len(message.dedup) + len(message.changes)
+        self._bytes -= sum(array.nbytes for array in outgoing.body)
+        self._entries -= len(outgoing.message.dedup) + len(outgoing.message.changes)
+        if outgoing.rows is not None:
+            self._bytes -= outgoing.rows.nbytes
+            self._entries -= len(outgoing.rows.inline)
 
 
 class BuildBatchesWork(Work):
@@ -122,10 +132,13 @@ class BuildBatchesWork(Work):
             body = [*weights[:1], *(state or ()), *weights[1:]]
             dedup = self.table.dedup.entries(local.index) if batch.prev_index is None else []
             vectors, ranges = _vector_delta(slice_.vectors, batch)
-            message = _to_message(local, batch, dedup, len(body), slice_, vectors)
+            rows = _row_delta(slice_, batch) if body else None
+            message = _to_message(local, batch, dedup, len(body), slice_, vectors, rows)
             body += ranges
-            self.batches.append(OutgoingBatch(local, batch, message, body, slice_, pinned, state))
-            budget.consume(message, body)
+            self.batches.append(
+                OutgoingBatch(local, batch, message, body, slice_, pinned, state, rows)
+            )
+            budget.consume(self.batches[-1])
         return Job(())
 
     def finish(self, job: Job) -> None:
@@ -155,10 +168,11 @@ def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[Out
             body += backup.previous[: _previous_needed(batch)]
         dedup = backup.dedup.entries(0) if batch.prev_index is None else []
         vectors, ranges = _vector_delta(backup.vectors, batch)
-        message = _to_message(local, batch, dedup, len(body), backup, vectors)
+        rows = _row_delta(backup, batch) if body else None
+        message = _to_message(local, batch, dedup, len(body), backup, vectors, rows)
         body += ranges
-        batches.append(OutgoingBatch(local, batch, message, body))
-        budget.consume(message, body)
+        batches.append(OutgoingBatch(local, batch, message, body, rows=rows))
+        budget.consume(batches[-1])
     return batches
 
 
@@ -186,6 +200,15 @@ def _previous_needed(batch: Batch[Change]) -> int:
     return RETAINED_STEPS if batch.prev_index is None else max(batch.changes.count(None) - 1, 0)
 
 
+def _row_delta(source: Slice | BackupState, batch: Batch[Change]) -> OutgoingRows | None:
+    """Return the rows that the successor may lack, if the table has row tables."""
+    if source.rows is None:
+        return None
+    updates = sum([entry is None or entry.sequence >= 0 for entry in batch.changes])
+    lacks = None if batch.prev_index is None else updates
+    return export_rows(source.rows, lacks, has_steps=source.step > 0)
+
+
 def _vector_delta(
     vectors: Vectors, batch: Batch[Change]
 ) -> tuple[VectorsState | None, Sequence[Floats]]:
@@ -205,8 +228,17 @@ def _to_message(
     arrays: int,
     source: Slice | BackupState,
     vectors: VectorsState | None,
+    rows: OutgoingRows | None = None,
 ) -> SliceBatch:
     header = local.index, batch.chain_version, batch.prev_index, batch.last_index
     return SliceBatch(
-        *header, [*batch.changes], dedup, arrays, source.n, source.step, vectors, source.squares
+        *header,
+        [*batch.changes],
+        dedup,
+        arrays,
+        source.n,
+        source.step,
+        vectors,
+        source.squares,
+        None if rows is None else rows.describe(),
     )

@@ -5,18 +5,23 @@ from __future__ import annotations
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import chain, islice
 
 from paramserver.base.arrays import Floats
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map import TableEntry
-from paramserver.errors import BadMessage, Moved
+from paramserver.errors import BadMessage, Moved, Rejected
+from paramserver.replication.rows import IncomingRows
 from paramserver.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.memory import Recycler
+from paramserver.shard.rows.partition import RowMemory, RowPartition, store_widths
 from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, Slice
 from paramserver.shard.table import ShardTable
-from paramserver.wire.messages.replication import SliceBatch
+from paramserver.spec.rows import RowBlock, read_blocks
+from paramserver.wire.messages.replication import RowPiece, SliceBatch, StageRows
 from paramserver_kernels.optimizer import state_count
 
 
@@ -29,10 +34,16 @@ class ReplicatedTable:
         on_change: Called with the table name and a slice's position when the slice may have
             something to send.
         clock: Returns monotonic seconds.
+        memory: Counts the rows of the backups.
     """
 
     def __init__(
-        self, name: str, entry: TableEntry, on_change: Callable[[str, Position], None], clock: Clock
+        self,
+        name: str,
+        entry: TableEntry,
+        on_change: Callable[[str, Position], None],
+        clock: Clock,
+        memory: RowMemory | None = None,
     ) -> None:
         self.name = name
         self.attempt = entry.attempt
@@ -43,6 +54,8 @@ class ReplicatedTable:
         """Consecutive transfers that failed midway, by successor."""
         self._states = state_count(entry.spec.optimizer.name)
         self._bounds = entry.spec.bounds
+        self._spec, self._memory = entry.spec, memory or RowMemory()
+        self._widths = store_widths(entry.spec)
         self._table: Callable[[], ShardTable | None] = lambda: None
         self._on_change = on_change
         self._clock = clock
@@ -70,6 +83,7 @@ class ReplicatedTable:
                 local = self.slices[index] = SliceReplica(index, position)
             elif position.chain_version > local.replica.position.chain_version:
                 local.replica.reconfigure(position)
+                local.staged = None
                 if position.role is ReplicaRole.JOINING:
                     local.reset()
             if position.role is ReplicaRole.PRIMARY and local.primary is None:
@@ -137,8 +151,10 @@ class ReplicatedTable:
 
     # Backup side
 
-    def split_body(self, batches: Sequence[SliceBatch], body: Floats) -> list[list[Floats]]:
-        """Split the body of a replication message into the arrays of each batch, without copying.
+    def split_body(
+        self, batches: Sequence[SliceBatch], body: Floats
+    ) -> list[tuple[list[Floats], list[RowBlock]]]:
+        """Split the body of a replication message into each batch's arrays (views) and rows (copies).
 
         Raises:
             BadMessage: A slice index, a change count or the body size is inconsistent.
@@ -160,18 +176,93 @@ class ReplicatedTable:
             )
             result.append([body[start + i * size :][:size] for i in range(arrays)])
             start += size * arrays
-        if start != body.size:
+            if (batch.rows is not None) != bool(self._widths and batch.arrays):
+                raise BadMessage(f"a batch has the wrong kind of payload for table {self.name!r}")
+        if start > body.size or (start < body.size and not self._widths):
             raise BadMessage(f"the body has {body.size} elements, expected {start}")
-        return result
+        if not self._widths:
+            return [(arrays, []) for arrays in result]
+        pieces = [batch.rows.pieces if batch.rows is not None else [] for batch in batches]
+        blocks = iter(self._read_pieces([*chain(*pieces)], body[start:].data.cast("B")))
+        return [(own, [*islice(blocks, len(p))]) for own, p in zip(result, pieces, strict=True)]
+
+    def _read_pieces(self, pieces: Sequence[RowPiece], body: memoryview) -> list[RowBlock]:
+        if any(piece.store >= len(self._widths) for piece in pieces):
+            raise BadMessage(f"table {self.name!r} has only {len(self._widths)} stores of rows")
+        return read_blocks(body, [(piece.rows, self._widths[piece.store]) for piece in pieces])
+
+    def _local(self, index: int) -> SliceReplica:
+        if (local := self.slices.get(index)) is None:
+            raise Moved(
+                f"this peer is not a replica of slice {self.name}/{index}", chain_version=-1
+            )
+        return local
+
+    def stage(self, message: StageRows, body: memoryview) -> None:
+        """Keep rows that the predecessor sends ahead of a batch. A new transfer replaces the last.
+
+        Raises:
+            BadMessage: The body does not match the message.
+            Moved: This replica is in another version of the chain.
+            OutOfMemory: The rows could not be allocated.
+            Rejected: An earlier piece is missing.
+        """
+        local, transfer = self._local(message.slice), (message.chain_version, message.transfer)
+        if message.chain_version != (known := local.replica.position.chain_version):
+            raise Moved(
+                f"the chain of slice {self.name}/{message.slice} differs", chain_version=known
+            )
+        (block,) = self._read_pieces([message.piece], body)
+        rows, local.staged = self._staged(local, transfer, message.position), None
+        rows.add(message.piece, block)
+        local.staged = rows
+
+    def _staged(self, local: SliceReplica, transfer: tuple[int, int], pieces: int) -> IncomingRows:
+        """Return the first ``pieces`` of a transfer; raise `Rejected` unless exactly those are here."""
+        if not pieces:
+            return IncomingRows(self._spec, self._memory, transfer)
+        if local.staged is None or (local.staged.transfer, local.staged.pieces) != (
+            transfer,
+            pieces,
+        ):
+            raise Rejected(
+                f"rows that were sent ahead for slice {self.name}/{local.index} are missing"
+            )
+        return local.staged
+
+    def _prepare_rows(
+        self, local: SliceReplica, batch: SliceBatch, blocks: Sequence[RowBlock]
+    ) -> Callable[[], RowPartition] | None:
+        """Do all that can fail for a batch's rows; return the function that applies them."""
+        if (rows := batch.rows) is None:
+            return None
+        incoming = self._staged(local, (batch.chain_version, rows.transfer), rows.staged)
+        if incoming is local.staged:
+            local.staged = None
+        if batch.prev_index is not None and batch.last_index <= local.replica.last_index:
+            return None  # a duplicate
+        if batch.prev_index is None and not rows.snapshot:
+            raise BadMessage(f"a snapshot of slice {self.name}/{batch.slice} lacks its rows")
+        for piece, block in zip(rows.pieces, blocks, strict=True):
+            incoming.add(piece, block)
+        own = local.backup.rows or RowPartition(self._spec, self._memory)
+        incoming.prepare(rows, batch.n, own)
+        return partial(incoming.install, rows, batch.n, own)
 
     def receive(
-        self, batch: SliceBatch, arrays: Sequence[Floats], *, shared: bool = False
+        self,
+        batch: SliceBatch,
+        arrays: Sequence[Floats],
+        blocks: Sequence[RowBlock] = (),
+        *,
+        shared: bool = False,
     ) -> Callable[[], bool]:
         """Apply a batch from the predecessor.
 
         Args:
             batch: The batch for one slice.
             arrays: Its payload, from `split_body`.
+            blocks: The rows in its message, from `split_body`.
             shared: True if the arrays' memory outlives the request, so they need not be copied.
 
         Returns:
@@ -182,11 +273,8 @@ class ReplicatedTable:
             Moved, NotReady, Rejected: See `Replica.receive`.
             OutOfMemory: The arrays could not be copied; nothing was changed.
         """
-        local = self.slices.get(batch.slice)
-        if local is None:
-            raise Moved(
-                f"this peer is not a replica of slice {self.name}/{batch.slice}", chain_version=-1
-            )
+        local = self._local(batch.slice)
+        apply_rows = self._prepare_rows(local, batch, blocks)
         is_new = batch.last_index > local.replica.last_index
         if batch.vectors is not None and batch.prev_index is not None and is_new:
             local.backup.vectors.check(batch.vectors)
@@ -201,6 +289,9 @@ class ReplicatedTable:
             local.reset()
         if new is not None:
             local.backup.apply(batch, new, owned, self._states, shared=shared)
+            if apply_rows is not None:
+                local.backup.rows = apply_rows()
+                local.trim_rows()
         batch_seq = replica.request_ack()
         self._notify(local)
 

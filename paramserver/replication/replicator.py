@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from typing import NamedTuple
 
 import numpy as np
@@ -33,8 +34,10 @@ from paramserver.replication.batching import (
     build_heartbeats,
 )
 from paramserver.replication.replicated_table import ReplicatedTable
+from paramserver.replication.rows import OutgoingRows, Piece
 from paramserver.replication.slice_replica import Change
 from paramserver.shard.applier import Applier
+from paramserver.shard.rows.scan import read_pinned
 from paramserver.shard.store import SliceStore
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import (
@@ -47,12 +50,17 @@ from paramserver.transport.requests import (
     handles,
 )
 from paramserver.wire.messages.replication import (
+    SNAPSHOT_ROWS,
     CountSlices,
     CountSlicesReply,
     ReplicateSlices,
     ReplicateSlicesReply,
     ReportCaughtUp,
     ReportUnreachable,
+    RowPiece,
+    SliceBatch,
+    StageRows,
+    StageRowsReply,
 )
 
 log = logging.getLogger(__name__)
@@ -136,7 +144,7 @@ class Replicator:
             replicated = self._tables.get(name)
             if replicated is None or replicated.attempt != entry.attempt:
                 replicated = self._tables[name] = ReplicatedTable(
-                    name, entry, self._on_change, self._clock
+                    name, entry, self._on_change, self._clock, self._store.memory
                 )
             table = self._store.tables.get(name)
             if table is not None:
@@ -216,8 +224,6 @@ class Replicator:
         link = ReplicationLink(
             stream.successor, ChainOwner("table", stream.table), stream.snapshots
         )
-        message = ReplicateSlices(replicated.name, [outgoing.message for outgoing in batches])
-        body = [array.data.cast("B") for outgoing in batches for array in outgoing.body]
         failures, progressed = replicated.failed_transfers, False
 
         def on_progress(size: int) -> None:
@@ -229,8 +235,22 @@ class Replicator:
                 self._applier.published.notify()
 
         try:
-            reply = await self._sender.request(
-                link, message, body, self._timeout, replicated.attempt, on_progress
+            message, body, rows = ReplicateSlices(replicated.name, []), [], list[Piece]()
+            for outgoing in batches:
+                header: SliceBatch | None = outgoing.message
+                if outgoing.rows is not None and (outgoing.rows.ahead or outgoing.rows.pin):
+                    header = await self._stage(replicated, link, outgoing, on_progress)
+                if header is not None:
+                    message.batches.append(header)
+                    body += [array.data.cast("B") for array in outgoing.body if array.size]
+                    rows += outgoing.rows.inline if outgoing.rows is not None else ()
+            body += [buffer for _, block in rows for buffer in block.buffers()]
+            reply = (
+                None
+                if not message.batches
+                else await self._sender.request(
+                    link, message, body, self._timeout, replicated.attempt, on_progress
+                )
             )
             acked.update(reply.slices if reply is not None else ())
         finally:
@@ -242,6 +262,29 @@ class Replicator:
             return False
         del failures[stream.successor]
         return True
+
+    async def _stage(
+        self,
+        replicated: ReplicatedTable,
+        link: ReplicationLink,
+        outgoing: OutgoingBatch,
+        on_progress: Callable[[int], None],
+    ) -> SliceBatch | None:
+        """Send a batch's rows ahead; return the message that refers to them, or None on failure."""
+        assert outgoing.rows is not None
+        batch, position = outgoing.batch, 0
+        header = replicated.name, outgoing.local.index, batch.chain_version, batch.batch_seq
+        async with aclosing(_pieces_ahead(outgoing.rows)) as pieces:
+            async for piece, block in pieces:
+                message = StageRows(*header, position, piece)
+                reply = await self._sender.request(
+                    link, message, block.buffers(), self._timeout, replicated.attempt, on_progress
+                )
+                if reply is None:
+                    return None
+                on_progress(block.nbytes)
+                position += 1
+        return outgoing.message._replace(rows=outgoing.rows.describe(batch.batch_seq, position))
 
     async def _report(self) -> None:
         """Report caught-up and unreachable successors to the leader, until cancelled.
@@ -334,8 +377,14 @@ class Replicator:
             await self._warm_up(request.message.table, wait)
         return await await_response(self._store_batches(request))
 
-    def _store_batches(self, request: Request[ReplicateSlices]) -> HandlerResult:
-        """Store a message's batches, and reply once the downstream replicas have them."""
+    @handles(StageRows)
+    async def _receive_ahead(self, request: Request[StageRows]) -> Response:
+        revision, wait = request.message.chain_version, LONG_POLL_FRACTION * self._timeout
+        await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
+        self._replicated(request).stage(request.message, request.body)
+        return Response(StageRowsReply())
+
+    def _replicated(self, request: Request[ReplicateSlices | StageRows]) -> ReplicatedTable:
         message = request.message
         replicated = self._tables.get(message.table)
         if replicated is None:
@@ -345,15 +394,21 @@ class Replicator:
                 f"table {message.table!r} is at attempt {replicated.attempt}, not {request.attempt}",
                 attempt=replicated.attempt,
             )
-        body = request.retain_floats()
+        return replicated
+
+    def _store_batches(self, request: Request[ReplicateSlices]) -> HandlerResult:
+        """Store a message's batches, and reply once the downstream replicas have them."""
+        message, replicated = request.message, self._replicated(request)
+        # Rows are copied anyway, and would only keep the sender's memory in use.
+        body = None if any(batch.rows for batch in message.batches) else request.retain_floats()
         shared = body is not None
         if body is None:
             body = np.frombuffer(request.body, dtype=np.float32)
-        arrays = replicated.split_body(message.batches, body)
+        payloads = replicated.split_body(message.batches, body)
         waiting: dict[int, Callable[[], bool]] = {}
-        for batch, slice_arrays in zip(message.batches, arrays, strict=True):
+        for batch, payload in zip(message.batches, payloads, strict=True):
             try:
-                waiting[batch.slice] = replicated.receive(batch, slice_arrays, shared=shared)
+                waiting[batch.slice] = replicated.receive(batch, *payload, shared=shared)
             except OutOfMemory:
                 raise  # if this persists, the leader removes this replica from the chain
             except (Rejected, NotReady) as error:
@@ -377,6 +432,16 @@ class Replicator:
             return Response(ReplicateSlicesReply(acked))
 
         return Response(ReplicateSlicesReply(acked)) if collect_acks() else reply_later()
+
+
+async def _pieces_ahead(rows: OutgoingRows) -> AsyncGenerator[Piece]:
+    for piece in rows.ahead:
+        yield piece
+    if rows.pin is not None:
+        for store in range(len(rows.pin.partition.stores)):
+            async with aclosing(read_pinned(rows.pin, store)) as blocks:
+                async for block in blocks:
+                    yield RowPiece(SNAPSHOT_ROWS, store, len(block.keys)), block
 
 
 def _has_snapshot(message: ReplicateSlices) -> bool:

@@ -7,7 +7,9 @@ from collections.abc import Iterable, Sequence
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import Position, Replica
+from paramserver.replication.rows import IncomingRows
 from paramserver.shard.dedup import DedupLog
+from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.slice import RETAINED_STEPS, Slice
 from paramserver.shard.vectors import Vectors
 from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry, SliceBatch
@@ -29,6 +31,7 @@ class BackupState:
             successor, so they must not be reused after a promotion.
         dedup: The pushes that the slice has applied.
         vectors: The slice's solver vectors.
+        rows: The slice's rows, once it has any state. Unlike the arrays, they are updated in place.
     """
 
     def __init__(self) -> None:
@@ -39,6 +42,7 @@ class BackupState:
         self.shared = False
         self.dedup = DedupLog()
         self.vectors = Vectors()
+        self.rows: RowPartition | None = None
 
     def __repr__(self) -> str:
         return f"<BackupState n={self.n} step={self.step}, {len(self.arrays)} arrays>"
@@ -88,6 +92,8 @@ class SliceReplica:
         self.replica = Replica[Change](position)
         self.primary: Slice | None = None
         self.backup = BackupState()
+        self.staged: IncomingRows | None = None
+        """The rows that the predecessor has sent ahead of its next batch."""
 
     def __repr__(self) -> str:
         return f"<SliceReplica {self.index}: {self.replica!r}>"
@@ -101,7 +107,7 @@ class SliceReplica:
         """Become the primary: move the backup's state into ``slice_`` and the table's ``dedup`` log."""
         backup, self.backup, self.primary = self.backup, BackupState(), slice_
         slice_.replicated, slice_.vectors, slice_.squares = True, backup.vectors, backup.squares
-        slice_.retained_steps = retained_steps
+        slice_.retained_steps, slice_.rows = retained_steps, backup.rows or slice_.rows
         if backup.arrays:
             weights, *state = backup.arrays
             n, step, previous = backup.n, backup.step, backup.previous
@@ -119,3 +125,11 @@ class SliceReplica:
         replicated = replica.commit_index == replica.last_index
         if slice_ is not None and slice_.current is not None and replicated:
             slice_.commit(slice_.current)
+        self.trim_rows()
+
+    def trim_rows(self) -> None:
+        """Free the logs of the rows that neither a reader nor the successor can need any more."""
+        if self.primary is not None:
+            self.primary.trim_rows(self.replica.backlog)
+        elif self.backup.rows is not None:
+            self.backup.rows.trim(RETAINED_STEPS if self.backup.step else 0, self.replica.backlog)

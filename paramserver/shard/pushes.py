@@ -10,12 +10,14 @@ from collections.abc import Iterable, Sequence
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
-from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected
+from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected, ShardFull
 from paramserver.shard.dedup import UNSEEN
 from paramserver.shard.jobs import Job
+from paramserver.shard.rows.update import RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, Work
-from paramserver.shard.update_ops import Change, update_ops
+from paramserver.shard.update_ops import Change, plan_rows, update_ops
+from paramserver.spec.rows import Rows
 from paramserver.wire.messages.replication import DedupEntry
 from paramserver.wire.messages.shard import Push
 from paramserver_kernels.engine.magnitude import is_bounded
@@ -30,7 +32,7 @@ def apply_directly(
 
     Returns:
         The push's staleness, or None if nothing was changed and `SequencedPush` must handle it: a
-        retry, an update that fails or restarts the optimizer, or a table with frozen weights.
+        retry, an update that fails or restarts the optimizer, or a table with frozen weights or rows.
 
     Raises:
         Evicted, StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
@@ -38,6 +40,8 @@ def apply_directly(
     """
     current, spec = slice_.current, table.spec
     if current is None or table.stopped or table.has_steps or spec.state or spec.optimizer.phases:
+        return None
+    if spec.rows:
         return None
     worker = PeerId(message.worker, message.incarnation)
     sequence, below = message.sequence, message.acknowledged_below
@@ -89,6 +93,7 @@ class SequencedPush(Work):
         message: Push,
         slices: Sequence[Slice],
         gradient: Floats,
+        rows: Sequence[Rows] = (),
     ) -> None:
         """Validate and accept a push. A rejected push changes nothing.
 
@@ -97,6 +102,7 @@ class SequencedPush(Work):
             message: The request.
             slices: The target slices.
             gradient: The slices' concatenated gradient ranges.
+            rows: The gradients of each slice's rows, if the table has row tables.
 
         Raises:
             Evicted: The worker was evicted.
@@ -111,6 +117,8 @@ class SequencedPush(Work):
         self.duplicates = self.in_flight_mask = start = 0
         self.staleness: list[int] = []
         self._changes: list[Change] = []
+        self._rows = dict(zip(slices, rows, strict=False))
+        self._row_update: RowUpdate | None = None
         if table.has_steps:
             raise Rejected(f"table {table.name!r} uses BSP: call push_microbatch() instead")
         sequence, acknowledged_below = message.sequence, message.acknowledged_below
@@ -140,6 +148,10 @@ class SequencedPush(Work):
 
     def prepare(self) -> Job:
         """Return the job that updates the weights."""
+        if self._rows:
+            gradients = [(s, self._rows[s], self._message.scale) for s, _ in self.new]
+            rate = self._message.learning_rate
+            self._row_update = plan_rows(self.table, gradients, rate, may_refuse=True)
         outputs = self.table.buffers.acquire([slice_.size for slice_, _ in self.new])
         self._changes = [
             Change(
@@ -162,6 +174,8 @@ class SequencedPush(Work):
         for staleness in self.staleness:
             table.staleness.add(staleness)
         table.applied += 1
+        if self._row_update is not None:
+            self._row_update.apply()
         for change in self._changes:
             change.slice.publish(change.out, bounded=job.bounded)
         if table.replication is not None:
@@ -176,6 +190,8 @@ class SequencedPush(Work):
             self.table.buffers.release(change.out)
         self.table.rejected += 1
         self._end(())
+        if isinstance(error, ShardFull):
+            return ShardFull(error.text, refused=f"{self._new_mask:x}")
         if isinstance(error, Rejected):
             return super().fail(error)
         kind = NonFinite if isinstance(error, NotFinite) else OutOfMemory

@@ -12,18 +12,21 @@ import numpy as np
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.base.waiting import precise_clock
+from paramserver.cluster.admission import table_bytes
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.positions import positions_of
 from paramserver.errors import BadMessage, NonFinite, NotReady, ParamserverError, WrongAttempt
 from paramserver.shard import snapshots
 from paramserver.shard.applier import Applier
 from paramserver.shard.pushes import SequencedPush, apply_directly
+from paramserver.shard.rows import requests as row_requests
 from paramserver.shard.slice import DEMOTED, Slice, SliceSnapshot
 from paramserver.shard.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.store import SliceStore
 from paramserver.shard.sums import HeldBodies, HeldBody
 from paramserver.shard.table import ShardTable, TableReplication
 from paramserver.shard.vector_ops import ComputeWork
+from paramserver.spec.rows import Rows
 from paramserver.transport.receive_budget import size_class
 from paramserver.transport.requests import (
     Handler,
@@ -45,6 +48,8 @@ from paramserver.wire.messages.shard import (
     InitializeReply,
     Pull,
     PullReply,
+    PullRows,
+    PullRowsReply,
     Push,
     PushedSlice,
     PushReply,
@@ -116,6 +121,13 @@ class Shard:
                 table.restoring = entry.storage is not None and entry.storage.restoring is not None
             else:
                 self._store.drop(name)
+        if any(entry.spec.rows for entry in cluster_map.tables.values()):
+            self._store.memory.dense = sum(
+                table_bytes(entry.spec, entry.replicas)
+                * len(positions_of(cluster_map, name, self._me))
+                // entry.slices
+                for name, entry in cluster_map.tables.items()
+            )
         self._applier.published.notify()
 
     def _table(self, request: AnyRequest, name: str) -> ShardTable:
@@ -203,19 +215,51 @@ class Shard:
     def _pull(self, request: Request[Pull]) -> HandlerResult:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
-        if message.step is not None:
-            table.require_steps()
-        step, replication = message.step or 0, table.replication if message.step is None else None
         uncommitted = (
             message.uncommitted and table.serves_uncommitted and table.spec.combine != "solver"
         )
 
+        def read(ready: bool) -> Response:
+            return _pull_reply(slices if ready else (), message.step, uncommitted=uncommitted)
+
+        return self._read(request, table, slices, message.step, read, uncommitted=uncommitted)
+
+    @handles(PullRows)
+    def _pull_rows(self, request: Request[PullRows]) -> HandlerResult:
+        message = request.message
+        table, slices = self._find(request, message.table, message.slices)
+        keys = row_requests.parse_pull(table, message, slices, request.body)
+        uncommitted = message.in_step and table.serves_uncommitted
+
+        def read(ready: bool) -> Response:
+            if not ready:
+                raise row_requests.not_ready(table, message.step)
+            versions, weights = row_requests.pull(table, message, slices, keys, uncommitted)
+            return Response(PullRowsReply(versions), weights)
+
+        return self._read(request, table, slices, message.step, read, uncommitted=uncommitted)
+
+    def _read(
+        self,
+        request: AnyRequest,
+        table: ShardTable,
+        slices: Sequence[Slice],
+        step: int | None,
+        read: Callable[[bool], Response],
+        *,
+        uncommitted: bool,
+    ) -> HandlerResult:
+        """Call ``read`` once the slices may serve a pull, or with False after the long poll."""
+        if step is not None:
+            table.require_steps()
+        replication = table.replication if step is None else None
+
         def reply(ready: bool) -> HandlerResult:
             if not ready or replication is None or replication.has_read_lease(slices):
-                return _pull_reply(slices if ready else (), message.step, uncommitted=uncommitted)
-            return self._pull_with_lease(request, table, replication, slices)
+                return read(ready)
+            return self._pull_with_lease(request, table, replication, slices, read)
 
-        reached = partial(_has_reached, table, slices, step, uncommitted=uncommitted)
+        reached = partial(_has_reached, table, slices, step or 0, uncommitted=uncommitted)
         return self._reply_when(request, table, reached, reply)
 
     async def _pull_with_lease(
@@ -224,6 +268,7 @@ class Shard:
         table: ShardTable,
         replication: TableReplication,
         slices: Sequence[Slice],
+        read: Callable[[bool], Response],
     ) -> Response:
         """Reply to a pull once all slices hold a read lease. Stopped tables serve pulls too.
 
@@ -234,7 +279,7 @@ class Shard:
         committed = replication.commit_condition(slices)
         ready = await self._wait_for(request, table, lambda: leased() or committed())
         ready = ready and await self._applier.published.until(leased, self._wait)
-        return _pull_reply(slices if ready else (), None, uncommitted=False)
+        return read(ready)
 
     # Pushes
 
@@ -246,12 +291,24 @@ class Shard:
             raise BadMessage(f"the body has {len(request.body)} bytes, expected {expected}")
         return np.frombuffer(request.body, np.float32)
 
+    def _pushed(
+        self,
+        request: AnyRequest,
+        table: ShardTable,
+        slices: Sequence[Slice],
+        counts: Sequence[Sequence[int]],
+    ) -> tuple[Floats, list[list[Rows]]]:
+        """Return the dense part of a push, and the rows of each of its gradients by slice."""
+        if not table.spec.rows and not any(counts):
+            return self._body(request, slices, len(counts)), []
+        return row_requests.parse_push(table, slices, counts, request.body)
+
     @handles(Push)
     def _push(self, request: Request[Push]) -> HandlerResult:
         message = request.message
         table = self._table(request, message.table)
         slices = self._store.find(table, message.slices)
-        gradient = self._body(request, slices)
+        gradient, rows = self._pushed(request, table, slices, [message.rows])
         if table.update_limit is not None:
             table.raise_if_paused(min(slice_.n for slice_ in slices))
         runner = self._applier.inline_runner(table, gradient.size) if len(slices) == 1 else None
@@ -261,7 +318,7 @@ class Shard:
             if slices[0].replicated and slices[0].is_committed:  # a chain of one
                 return response
             return self._after_commit(request, table, slices, lambda: response)
-        push = SequencedPush(table, message, slices, gradient)
+        push = SequencedPush(table, message, slices, gradient, *rows)
         if push.has_job:
             done = self._applier.submit(push, request.keep().release)
             if done.done():
@@ -309,21 +366,26 @@ class Shard:
     @handles(PushSums)
     def _push_sums(self, request: Request[PushSums]) -> HandlerResult:
         message, arrived = request.message, precise_clock()()
-        _, slices = self._find(request, message.table, message.slices)
-        values = self._body(request, slices, len(message.subtrees))
+        table, slices = self._find(request, message.table, message.slices)
+        values, rows = self._pushed(request, table, slices, [s.rows for s in message.subtrees])
         if values.size > MAX_INLINE_NORM_SIZE:
-            return self._push_large_sums(request, values, arrived)
-        return self._accept_sums(request, values, euclidean_norm(values), arrived)
+            return self._push_large_sums(request, values, rows, arrived)
+        return self._accept_sums(request, values, rows, euclidean_norm(values), arrived)
 
     async def _push_large_sums(
-        self, request: Request[PushSums], values: Floats, arrived: float
+        self, request: Request[PushSums], values: Floats, rows: list[list[Rows]], arrived: float
     ) -> Response:
         """Compute the norm of a push in an executor, then accept the push."""
         norm = await asyncio.get_running_loop().run_in_executor(None, euclidean_norm, values)
-        return await await_response(self._accept_sums(request, values, norm, arrived))
+        return await await_response(self._accept_sums(request, values, rows, norm, arrived))
 
     def _accept_sums(
-        self, request: Request[PushSums], values: Floats, norm: float, arrived: float
+        self,
+        request: Request[PushSums],
+        values: Floats,
+        rows: list[list[Rows]],
+        norm: float,
+        arrived: float,
     ) -> HandlerResult:
         """Accept partial sums, and reply once their step has closed."""
         message = request.message
@@ -340,9 +402,9 @@ class Shard:
                 f"{what} of step {message.step} for table {table.name!r}, pushed by "
                 f"{message.worker}, contains NaN or infinity"
             )
-        body = HeldBody(self._bodies, size_class(values.nbytes), request.keep().release)
+        body = HeldBody(self._bodies, size_class(len(request.body)), request.keep().release)
         try:
-            new = accept_sums(table, message, slices, values, norm, body)
+            new = accept_sums(table, message, slices, values, norm, body, rows)
         finally:
             body.release()
         self._advance(table, new)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from paramserver.base.arrays import Floats
 from paramserver.shard.jobs import Copy
 from paramserver.shard.memory import BufferPool
+from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.sums import StepSums
 from paramserver.shard.vectors import Vectors
 
@@ -83,6 +84,7 @@ class Slice:
         squares: With global-norm clipping, the sums of squares of the retained steps' gradients,
             newest first. Slices that have to repeat such a step need them for its norm.
         vectors: The solver vectors.
+        rows: The slice's part of the row tables, if any. It is updated just before `publish`.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
         on_publish: Called after each update, while a checkpoint chooses its version.
@@ -114,6 +116,7 @@ class Slice:
         self.state: tuple[Floats, ...] = ()
         self.squares: tuple[float, ...] = ()
         self.vectors = Vectors()
+        self.rows: RowPartition | None = None
         self.bounded = False
         self.on_publish: Callable[[Slice], None] | None = None
         self._state_pins = 0
@@ -172,6 +175,11 @@ class Slice:
         assert self.current is None
         self.n, self.step, self.state = n, step, state
         self.current = Weights(weights, n, step)
+        if self.rows is not None:
+            self.rows.restore(n)
+            previous = previous[
+                : len(self.rows.log)
+            ]  # a step is retained with its rows or not at all
         self._previous = [Weights(old, n - age, step - age) for age, old in enumerate(previous, 1)]
         if shared:
             self.pin_newest(previous=len(previous))
@@ -196,6 +204,7 @@ class Slice:
             self._retire(old)
         if not self.replicated:
             self.commit(self.current)
+            self.trim_rows(0)
         if self.on_publish is not None:
             self.on_publish(self)
 
@@ -205,6 +214,13 @@ class Slice:
         version.retired = False
         if old is not None and old is not version and not self.has_steps:
             self._retire(old)
+
+    def trim_rows(self, unacknowledged: int) -> None:
+        """Free the logs of the rows that neither a reader nor the successor can need any more."""
+        if self.rows is not None and self.committed is not None:
+            uncommitted = self.n - self.committed.n
+            retained = self.retained_steps if self.has_steps else 0
+            self.rows.trim(max(uncommitted, retained, len(self._previous)), unacknowledged)
 
     def free_oldest(self) -> None:
         """Free the weights that the next step's will displace, once the open step has a push.
@@ -219,7 +235,13 @@ class Slice:
             self._retire(self._previous.pop())
 
     def pin(self, step: int | None = None, *, uncommitted: bool = False) -> Weights:
-        """Pin and return the weights of ``step`` if they are retained, otherwise the newest.
+        """Pin and return the `version` of a step."""
+        version = self.version(step, uncommitted=uncommitted)
+        version.pins += 1
+        return version
+
+    def version(self, step: int | None, *, uncommitted: bool) -> Weights:
+        """Return the weights of ``step`` if they are retained, otherwise the newest.
 
         Only committed weights are considered, unless ``uncommitted`` is True.
         """
@@ -227,7 +249,6 @@ class Slice:
         assert version is not None
         if step is not None and step < version.step:
             version = next((old for old in self._previous if old.step == step), version)
-        version.pins += 1
         return version
 
     def pin_newest(self, *, previous: int) -> list[Weights]:

@@ -19,10 +19,11 @@ from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage, NonFinite, ParamserverError, Rejected, StepNotOpen
 from paramserver.shard.jobs import Clamp, Job, Op, SumSquares
+from paramserver.shard.rows.update import RowUpdate, missing_bytes
 from paramserver.shard.slice import Slice, SliceSnapshot
 from paramserver.shard.sums import HeldBodies, HeldBody, SubtreeSum
 from paramserver.shard.table import ShardTable, Work, record_vectors, require_writable
-from paramserver.shard.update_ops import Change, update_ops
+from paramserver.shard.update_ops import Change, plan_rows, update_ops
 from paramserver.spec.clipping import clip_factor, global_norm
 from paramserver.spec.groups import (
     Groups,
@@ -33,6 +34,7 @@ from paramserver.spec.groups import (
     local_ranges,
 )
 from paramserver.spec.reduction import is_subtree
+from paramserver.spec.rows import Rows
 from paramserver.wire.messages.shard import PushSums
 from paramserver_kernels.errors import NotFinite
 
@@ -44,6 +46,7 @@ def accept_sums(
     values: Floats,
     norm: float,
     body: HeldBody,
+    rows: Sequence[Sequence[Rows]] = (),
 ) -> list[Slice]:
     """Add a push's subtrees to the slices that lack them. A rejected push changes nothing.
 
@@ -54,6 +57,7 @@ def accept_sums(
         values: For each subtree in turn, the slices' concatenated ranges of its sum.
         norm: The Euclidean norm of ``values``.
         body: The memory of ``values``; each sum that is kept takes a reference.
+        rows: For each subtree, the sum for each slice's rows, if the table has row tables.
 
     Returns:
         The slices to which some of the push was new.
@@ -63,6 +67,7 @@ def accept_sums(
             differs from that of earlier pushes, or a step to average has no examples.
         Evicted: The worker was evicted.
         Rejected: The table is stopped or not BSP, or a slice is uninitialized.
+        ShardFull: The rows would not fit.
         StepNotOpen: A slice has not reached the step.
     """
     require_writable(table, slices)
@@ -78,15 +83,19 @@ def accept_sums(
         _missing(table, slice_, message, spans, own)
         for slice_, own in zip(slices, groups, strict=True)
     ]
+    if rows and not message.rows_checked:
+        _require_room(table, [(s, rows[i][at]) for at, s in enumerate(slices) for i in missing[at]])
     start, stride, new = 0, sum([slice_.size for slice_ in slices]), []
-    for slice_, indices, own in zip(slices, missing, groups, strict=True):
+    for at, (slice_, indices, own) in enumerate(zip(slices, missing, groups, strict=True)):
         for i in indices:
             part = values[i * stride + start :][: slice_.size]
-            _, _, examples, weight, unused = message.subtrees[i]
+            _, _, examples, weight, unused, _ = message.subtrees[i]
             if unused:
                 unused = local_ranges(unused, *table.bounds[slice_.index : slice_.index + 2])
             weight = examples if weight is None else weight
             subtree = SubtreeSum(spans[i], examples, weight, unused, norm, part, body.acquire())
+            if rows:
+                subtree.rows = rows[i][at]
             slice_.sums.add(subtree, message.microbatches)
         if indices:
             slice_.sums.learning_rate, slice_.sums.groups = message.learning_rate, own
@@ -98,6 +107,16 @@ def accept_sums(
     table.applied += bool(new)
     table.duplicates += bool(spans) and not new
     return new
+
+
+def _require_room(table: ShardTable, gradients: Sequence[tuple[Slice, Rows]]) -> None:
+    """Raise `ShardFull` unless the new rows fit. Once a step is complete, it is too late to refuse."""
+    parts = [(slice_.rows, rows) for slice_, rows in gradients if slice_.rows is not None]
+    most = sum(
+        len(b.keys) * s.row_bytes for p, rows in parts for b, s in zip(rows, p.stores, strict=False)
+    )
+    if not table.memory.has_room(most):
+        table.memory.require_room(table.name, sum(missing_bytes(*part) for part in parts))
 
 
 def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
@@ -217,6 +236,7 @@ class StepWork(Work):
         self._measuring: dict[Slice, list[float]] = {}
         self._inputs: list[SubtreeSum] = []
         self._changes: list[Change] = []
+        self._row_update: RowUpdate | None = None
         self._gradients: list[tuple[Slice, Floats]] = []
         self._snapshots: list[tuple[Slice, SliceSnapshot]] = []
         for slice_ in slices:
@@ -258,6 +278,9 @@ class StepWork(Work):
                 slice_.sums.leave_requests()  # the total is kept, widened or modified
         for slice_ in closing:
             slice_.writable_state()
+        if closing and table.spec.rows:
+            gradients = [(s, s.sums.rows, 1 / s.sums.divisor) for s in closing]
+            self._row_update = plan_rows(table, gradients, None, may_refuse=False)
         outputs = [slice_.size for slice_ in closing] if combine != "solver" else []
         adding = [slice_.sums for slice_ in (*still_open, *closing)]
         sizes = [size for sums in adding for size in sums.buffer_sizes()]
@@ -312,6 +335,8 @@ class StepWork(Work):
         table = self.table
         for slice_, squares in self._measuring.items():
             slice_.sums.square = math.fsum(squares)
+        if self._row_update is not None:
+            self._row_update.apply()
         for change in self._changes:
             change.slice.publish(change.out, bounded=job.bounded)
         for slice_, snapshot in self._snapshots:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paramserver.errors import BadMessage, Moved, UnknownTable
+from paramserver.shard.rows.partition import RowMemory
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
 from paramserver.spec.table import TableSpec
@@ -12,9 +13,10 @@ from paramserver.wire.messages.shard import PushedSlice, SliceRef
 
 
 class SliceStore:
-    """One shard's tables, by name in ``tables``."""
+    """One shard's tables, by name in ``tables``, and the ``memory`` of their rows."""
 
-    def __init__(self) -> None:
+    def __init__(self, memory: RowMemory | None = None) -> None:
+        self.memory = memory or RowMemory()
         self.tables: dict[str, ShardTable] = {}
 
     def __repr__(self) -> str:
@@ -27,7 +29,7 @@ class SliceStore:
         table = self.tables.get(name)
         if table is None or table.spec != spec or table.attempt != attempt:
             self.drop(name)
-            table = self.tables[name] = ShardTable(name, spec, attempt)
+            table = self.tables[name] = ShardTable(name, spec, attempt, self.memory)
         requested = dict(slices)
         table.buffers.capacity = len(requested)
         for index in set(table.slices) - set(requested):

@@ -18,6 +18,7 @@ from paramserver.shard.jobs import Sum
 from paramserver.shard.memory import BufferPool
 from paramserver.spec.groups import Groups, Ranges, intersection
 from paramserver.spec.reduction import parent
+from paramserver.spec.rows import Rows, add_blocks
 from paramserver.spec.table import Combine
 
 MAX_HELD_BYTES = 32 * 1024 * 1024
@@ -77,6 +78,7 @@ class SubtreeSum:
         body: The request body that contains ``values``, if any.
         buffer: The pooled buffer that contains ``values``, if any.
         operands: The sums that are yet to be added; a single one is copied.
+        rows: The sum for the slice's rows. Unlike ``values``, it is added at once, and owns its memory.
     """
 
     span: Span
@@ -88,6 +90,7 @@ class SubtreeSum:
     body: HeldBody | None = None
     buffer: Floats | None = None
     operands: tuple[SubtreeSum, ...] = ()
+    rows: Rows = ()
 
     def free(self, buffers: BufferPool) -> None:
         """Release the memory of this sum and of its operands."""
@@ -158,6 +161,11 @@ class StepSums:
         """What the gradient of a complete step is divided by: its weight, or 1 if that is 0."""
         return self._held[0].weight or 1.0
 
+    @property
+    def rows(self) -> Rows:
+        """The summed gradients of the rows in a complete step."""
+        return self._held[0].rows
+
     def covers(self, subtree: Span) -> bool:
         """Return True if all microbatches of a subtree have arrived."""
         start = subtree.start
@@ -194,6 +202,7 @@ class StepSums:
                 intersection(new.unused, sibling.unused),
                 new.norm + sibling.norm,
                 operands=(new, sibling),
+                rows=tuple(map(add_blocks, new.rows, sibling.rows)),
             )
         self._hold(new)
 
@@ -215,7 +224,7 @@ class StepSums:
         """Make the next `plan` copy the sums that are still in request bodies."""
         for held in [held for held in self._held.values() if held.body is not None]:
             totals = held.examples, held.weight, held.unused, held.norm
-            self._hold(SubtreeSum(held.span, *totals, operands=(held,)))
+            self._hold(SubtreeSum(held.span, *totals, operands=(held,), rows=held.rows))
 
     def _roots(self) -> Iterable[SubtreeSum]:
         """Return the sums that `plan` computes; the optimizer does a step's last addition."""

@@ -12,6 +12,7 @@ from paramserver.errors import Moved, NotReady, ParamserverError, Quarantined, R
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import BufferPool
+from paramserver.shard.rows.partition import RowMemory, RowPartition
 from paramserver.shard.slice import DEMOTED, Slice
 from paramserver.shard.sums import StepSums
 from paramserver.spec.table import TableSpec, optimizer_spec
@@ -63,7 +64,10 @@ class ShardTable:
         rejected: The number of pushes that were non-finite or failed while being applied.
     """
 
-    def __init__(self, name: str, spec: TableSpec, attempt: int) -> None:
+    def __init__(
+        self, name: str, spec: TableSpec, attempt: int, memory: RowMemory | None = None
+    ) -> None:
+        self.memory = memory or RowMemory()
         self.name = name
         self.spec = spec
         self.attempt = attempt
@@ -72,7 +76,7 @@ class ShardTable:
         self.optimizer = optimizer_spec(spec.optimizer)
         self.optimizers: tuple[OptimizerSpec, ...] = ()
         """The optimizers that this table's jobs use; none if updates are averaged."""
-        if spec.combine == "update":
+        if spec.combine == "update" and spec.size:
             self.optimizers = (self.optimizer, SUBTRACT) if spec.state else (self.optimizer,)
         self.slices: dict[int, Slice] = {}
         self.blocked: dict[int, Slice] = {}
@@ -125,6 +129,8 @@ class ShardTable:
         self.slices[index] = Slice(
             name, index, size, chain_version, self.buffers, sums, has_steps=self.has_steps
         )
+        if self.spec.rows:
+            self.slices[index].rows = RowPartition(self.spec, self.memory)
 
     def remove_slice(self, index: int) -> None:
         """Remove a slice, its partial sums and its deduplication records."""

@@ -6,10 +6,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from paramserver.base.arrays import Doubles, Floats
+from paramserver.errors import OutOfMemory
 from paramserver.shard.jobs import Average, CheckBounded, Copy, Op, Updates
+from paramserver.shard.rows.update import RowGradients, RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
 from paramserver.spec.groups import Groups, ParameterGroup, Ranges, complement, intersection
+from paramserver.spec.rows import Rows
 from paramserver_kernels.engine.magnitude import BOUND
 from paramserver_kernels.optimizer import BOUND_CHECK_INTERVAL, OptimizerSpec, Update
 
@@ -52,6 +55,8 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     """
     if table.spec.combine == "mean":
         return [Average(c.gradient, c.slice.sums.examples, c.out) for c in changes]
+    if not table.spec.size:
+        return []
     optimizer = table.spec.optimizer
     has_state = table.spec.state != 0
     ops: list[Op] = []
@@ -108,6 +113,39 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     if updated or zeroed:
         ops.append(Updates(table.optimizer, measured, updated, zeroed))
     return ops
+
+
+def plan_rows(
+    table: ShardTable,
+    gradients: Iterable[tuple[Slice, Rows, float]],
+    learning_rate: float | None,
+    *,
+    may_refuse: bool,
+) -> RowUpdate | None:
+    """Compute the next update of the slices' rows; return None if the table has no row tables.
+
+    Args:
+        table: The table.
+        gradients: For each slice, the gradients of its rows and their multiplier.
+        learning_rate: The rate that the push asks for; it is for the dense elements if there are any.
+        may_refuse: False if the shard must take new rows even when it is full.
+
+    Raises:
+        NotFinite, OutOfMemory, ShardFull: Nothing was changed.
+    """
+    if not table.spec.rows:
+        return None
+    own = [RowGradients(s.rows, rows, scale) for s, rows, scale in gradients if s.rows is not None]
+    try:
+        update = RowUpdate(own, len(table.bounds) - 1, None if table.spec.size else learning_rate)
+    except MemoryError:
+        raise OutOfMemory(
+            f"out of memory while updating the rows of table {table.name!r}"
+        ) from None
+    if may_refuse:
+        table.memory.require_room(table.name, update.new_bytes)
+    update.reserve()
+    return update
 
 
 def _skipping_ops(update: Update, skipped: Ranges, slice_: Slice) -> list[Op]:

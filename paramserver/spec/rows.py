@@ -30,7 +30,7 @@ LIBRARY_ROWS = "rows"
 DEFAULT_ROW_SLICES = 16
 MAX_ROW_TABLES = 64
 MAX_DIM = 1 << 16
-MAX_EXPIRY = 1 << 28
+MAX_EXPIRY = 1 << 26
 KEY_BYTES = 8
 MAX_PUSH_BYTES = 64 << 20
 """The most bytes of ids and gradients in one push, or in one worker's part of a BSP step."""
@@ -173,7 +173,8 @@ def ids_of(keys: Keys) -> Ids:
     """Return the id of each key: the inverse of `keys_of`."""
     values = (keys ^ keys >> 31 ^ keys >> 62) * _SECOND_INVERSE
     values = (values ^ values >> 27 ^ values >> 54) * _FIRST_INVERSE
-    return ((values ^ values >> 30 ^ values >> 60) - _GOLDEN).view(np.int64)
+    ids: Ids = ((values ^ values >> 30 ^ values >> 60) - _GOLDEN).view(np.int64)
+    return ids
 
 
 @cache
@@ -292,11 +293,15 @@ def coalesce(ids: Ids, values: Floats) -> RowBlock:
     return RowBlock(ascending[starts], sums)
 
 
+def _concatenate(blocks: Sequence[RowBlock]) -> tuple[Keys, Floats]:
+    return np.concatenate([b.keys for b in blocks]), np.concatenate([b.values for b in blocks])
+
+
 def add_blocks(left: RowBlock, right: RowBlock) -> RowBlock:
     """Return the union of two blocks, with the sum for a key that is in both. It is commutative."""
     if not len(left.keys) or not len(right.keys):
         return left if len(left.keys) else right
-    keys, values = map(np.concatenate, zip(left, right, strict=True))
+    keys, values = _concatenate((left, right))
     order = keys.argsort(kind="stable")  # merges the two runs in linear time
     keys = keys.take(order)
     starts = _starts(keys)
@@ -310,7 +315,7 @@ def merge_blocks(blocks: Sequence[RowBlock]) -> RowBlock:
     """Return the union of one or more blocks; a key that is in several has the first one's values."""
     if len(blocks) == 1:
         return blocks[0]
-    keys, values = map(np.concatenate, zip(*blocks, strict=True))
+    keys, values = _concatenate(blocks)
     order = keys.argsort(kind="stable")
     keys = keys.take(order)
     starts = _starts(keys)

@@ -19,15 +19,17 @@ from paramserver.base.spans import Span
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import precise_clock
 from paramserver.client.table import PartialSum, TableClient
-from paramserver.errors import NonFinite, StepNotOpen, UserError
+from paramserver.errors import NonFinite, ParamserverError, StepNotOpen, UserError
 from paramserver.spec.groups import MAX_UNUSED_RANGES, Groups, first_difference, intersection
 from paramserver.spec.reduction import children, subtrees
+from paramserver.spec.rows import Rows, add_blocks
 from paramserver.spec.run import OVERFLOW_LOSS, RunSpec
 from paramserver.spec.window import Window
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
+from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import MAX_SAMPLES, SpeedMeter
 from paramserver.wire.messages.scheduler import (
     AssignedWindow,
@@ -124,6 +126,9 @@ class BspTrainer:
                 except StepNotOpen as error:
                     log.debug("recomputing from step %s: %s", self._floor(self._plan), error)
                     self._step = self._floor(self._plan)
+                except StepPassed:  # pulling the step again tells how far the shards are
+                    self._prefetcher.invalidate()
+                    await asyncio.sleep(MIN_RETRY_DELAY)
                 except _Interrupted:
                     pass
             completed = True
@@ -293,7 +298,7 @@ class BspTrainer:
             raise _Interrupted
         out, index = self._acquire(), subtree.start
         self._to_compute -= 1
-        result, seconds = await self._compute_microbatch(window, step, index, out)
+        result, rows, seconds = await self._compute_microbatch(window, step, index, out)
         self._reporter.pending.record_time(compute=seconds)
         if self._spec.uses_solver and not result.finite:
             out[:] = 0  # the line search overshot and will backtrack
@@ -311,24 +316,35 @@ class BspTrainer:
         rate = result.groups[0].learning_rate if result.groups else None
         done = MicrobatchDone(step, index, result.examples, dict(result.sums), result.weight, rate)
         self._reporter.pending.microbatches.append(done)
-        return PartialSum(subtree, result.examples, out, result.weight, unused)
+        return PartialSum(subtree, result.examples, out, result.weight, unused, rows)
 
     async def _compute_microbatch(
         self, window: Window, step: int, index: int, out: Floats, *, discarded: bool = False
-    ) -> tuple[StepResult, float]:
-        """Compute a microbatch into ``out``; return its result and the seconds that it took."""
+    ) -> tuple[StepResult, Rows, float]:
+        """Compute a microbatch into ``out``; return its result, its rows and the seconds it took."""
         span, examples = window.microbatch(step, index), len(window.minibatch(step))
         assigned = () if discarded else tuple(self._ranges(step))
         info = MicrobatchInfo(step, index, window.microbatches, examples, discarded, assigned)
         # The last step of an epoch has fewer local steps rather than smaller ones.
         batches = span.split(-(-examples * self._spec.local_steps // window.stride))
-        self._meter.start_microbatch(len(span), self._to_compute, self._now())
-        weights = self._prefetcher.weights()
-        result = await self._thread.train(
-            weights, window.epoch, span, batches, step, out, window.learning_rate, info
-        )
+        started, call = self._now(), None
+        self._meter.start_microbatch(len(span), self._to_compute, started)
+        try:
+            if self._spec.table.rows:
+                at = None if discarded else step
+                call = await self._thread.pull_rows("train", window.epoch, span, at, info)
+            pulled, weights = self._now() - started if call else 0.0, self._prefetcher.weights()
+            result, rows = await self._thread.train(
+                weights, window.epoch, span, batches, step, out, window.learning_rate, info, call
+            )
+        except (ParamserverError, StepPassed):
+            if self._spec.table.rows:  # the step starts over, in new buffers
+                await self._release_buffers()
+            raise
+        if pulled and not discarded:
+            self._reporter.pending.record_time(network=pulled)
         typical = examples == min(window.stride, self._spec.examples)
-        return result, self._meter.end_microbatch(self._now(), typical=typical)
+        return result, rows, self._meter.end_microbatch(self._now(), typical=typical) - pulled
 
     async def _push(self, window: Window, step: int, sums: list[PartialSum]) -> None:
         """Push a step's sums, and wait for the next step's weights.
@@ -401,7 +417,8 @@ def _merged(subtree: Span, left: PartialSum, right: PartialSum) -> PartialSum:
     unused = intersection(left.unused, right.unused)
     if len(unused) > MAX_UNUSED_RANGES:
         raise UserError(f"a step has more than {MAX_UNUSED_RANGES} unused ranges")
-    return PartialSum(subtree, left.examples + right.examples, left.values, weight, unused)
+    rows = tuple(map(add_blocks, left.rows, right.rows))
+    return PartialSum(subtree, left.examples + right.examples, left.values, weight, unused, rows)
 
 
 def _add(total: Floats, addend: Floats) -> bool:

@@ -6,15 +6,21 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
-from typing import TypeVar
+from dataclasses import replace
+from functools import partial
+from typing import Literal, TypeVar, cast
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
+from paramserver.client.table import TableClient
 from paramserver.errors import UserError
+from paramserver.scheduler.evaluation import Split
+from paramserver.spec.rows import Rows
 from paramserver.spec.run import RunSpec
-from paramserver.training.task import FULL_BATCH, Compute, MicrobatchInfo, StepResult
+from paramserver.training.task import FULL_BATCH, Compute, MicrobatchInfo, SparseCompute, StepResult
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.results import checked, is_plain
+from paramserver.training.worker.rows import RowCall, RowFetcher
 
 log = logging.getLogger(__name__)
 
@@ -29,20 +35,92 @@ class ComputeThread:
         compute: Does the numerical work.
         executor: The single thread on which ``compute`` is called.
         reporter: Receives the error if a result is not finite.
+        table: The client through which ``compute`` reads rows.
     """
 
     def __init__(
-        self, spec: RunSpec, compute: Compute, executor: Executor, reporter: Reporter
+        self,
+        spec: RunSpec,
+        compute: Compute,
+        executor: Executor,
+        reporter: Reporter,
+        table: TableClient,
     ) -> None:
         self._spec = spec
         self.compute = compute
         self._executor = executor
         self._reporter = reporter
+        self._rows = RowFetcher(spec.table, table) if spec.table.rows else None
+        self._has_reader = False
 
     async def run(self, function: Callable[..., T], *arguments: object) -> T:
         """Run blocking numerical work on the compute thread."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._executor, function, *arguments)
+
+    async def pull_rows(
+        self,
+        split: Split | Literal["train"],
+        epoch: int,
+        span: Span,
+        step: int | None,
+        info: MicrobatchInfo = FULL_BATCH,
+    ) -> RowCall | None:
+        """Pull the rows that examples are known to need, for `train` or `evaluate`.
+
+        Args:
+            split: The examples' split.
+            epoch: Index of the epoch, from 0.
+            span: Positions in the epoch's order, or in the split.
+            step: The BSP step to read at; None for the newest rows.
+            info: The microbatch's position within its BSP step.
+
+        Returns:
+            None if the run has no row tables.
+
+        Raises:
+            StepPassed, ParamserverError: See `RowFetcher.prefetch`.
+        """
+        if (rows := self._rows) is None:
+            return None
+        call, compute = RowCall(step, training=split == "train"), cast(SparseCompute, self.compute)
+
+        def plan() -> None:
+            if not self._has_reader:
+                compute.use_rows(rows)
+                self._has_reader = True
+            rows.plan(call, compute.row_ids(split, epoch, span.start, span.stop, info))
+
+        await self.run(plan)
+        await rows.prefetch(call)
+        return call
+
+    async def _run_with_rows(self, call: RowCall, function: Callable[[], T]) -> T:
+        """Like `run`, but let the work read rows, and raise the error of a read that failed."""
+        assert self._rows is not None
+        try:
+            result: T = await self.run(self._rows.run, call, function)
+        except Exception:
+            if call.error is None:  # else it may have choked on the zeros that it got instead
+                raise
+        finally:
+            call.abandoned = True
+        if call.error is not None:
+            raise call.error
+        return result
+
+    async def evaluate(
+        self, weights: Floats | None, span: Span, split: Split, call: RowCall | None
+    ) -> StepResult:
+        """Return the metrics of some examples; raises like `pull_rows`, whose result is ``call``."""
+        evaluate = partial(self.compute.evaluate, weights, span.start, span.stop, split)
+        return await (self.run(evaluate) if call is None else self._run_with_rows(call, evaluate))
+
+    def _sparse_gradient(self, gradient: Callable[[], StepResult]) -> tuple[StepResult, Rows]:
+        assert self._rows is not None
+        result = gradient()
+        rows = self._rows.gradients(result.rows) if result.finite else None
+        return replace(result, finite=rows is not None, rows={}), rows or ()
 
     async def train(
         self,
@@ -54,7 +132,8 @@ class ComputeThread:
         out: Floats,
         fixed_rate: float | None,
         info: MicrobatchInfo = FULL_BATCH,
-    ) -> StepResult:
+        call: RowCall | None = None,
+    ) -> tuple[StepResult, Rows]:
         """Compute the push for a span of the epoch: its gradient, or the result of local steps.
 
         Args:
@@ -66,20 +145,28 @@ class ComputeThread:
             out: Receives the push, float32 [size].
             fixed_rate: If given, the local steps use it instead of the scheduled learning rate.
             info: The microbatch's position within its BSP step.
+            call: What `pull_rows` returned for the same examples.
+
+        Returns:
+            The metrics, and the gradient of each row table.
 
         Raises:
-            UserError: The result's weight, unused ranges or groups are invalid in this run.
+            UserError: The result's weight, unused ranges, groups or rows are invalid in this run.
+            StepPassed, ParamserverError: A read of rows failed.
         """
         optimizer = self._spec.local_optimizer
-        if optimizer is None:
-            where = epoch, span.start, span.stop, out, info
-            result = await self.run(self.compute.gradient, weights, *where)
+        rows: Rows = ()
+        gradient = partial(self.compute.gradient, weights, epoch, span.start, span.stop, out, info)
+        if call is not None:
+            result, rows = await self._run_with_rows(call, partial(self._sparse_gradient, gradient))
+        elif optimizer is None:
+            result = await self.run(gradient)
         else:
             rate, momentum, _ = optimizer.hyperparameters_at(update, fixed_rate)
             result = await self.run(
                 self.compute.train_locally, weights, epoch, batches, rate, out, momentum
             )
-        return result if info.discarded else self.checked(result, info)
+        return result if info.discarded else self.checked(result, info), rows
 
     def checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:
         """Validate a training result; see `paramserver.training.worker.results.checked`."""

@@ -23,6 +23,7 @@ from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
 from paramserver.errors import DeadlineExceeded, NonFinite
+from paramserver.spec.rows import Rows
 from paramserver.spec.run import RunSpec
 from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import ComputeThread
@@ -42,11 +43,12 @@ class Minibatch(NamedTuple):
 
 
 class Update(NamedTuple):
-    """A computed push: its values, float32 [size], and the slice versions of their weights."""
+    """A computed push: its values, float32 [size], the slice versions of their weights, and rows."""
 
     result: StepResult
     values: Floats
     versions: list[int]
+    rows: Rows = ()
 
 
 def minibatches(work: TrainRange, first_step: int) -> Iterator[Minibatch]:
@@ -168,6 +170,7 @@ class LeaseTrainer:
         out = self._buffers[index]
         size = max(work.batch_size // self._spec.local_steps, 1)
         batches = [Span(at, min(at + size, span.stop)) for at in range(span.start, span.stop, size)]
+        rows: Rows = ()
         if self._downpour is not None:
             result = await self._downpour.train(work.epoch, batches, out, work.learning_rate)
         else:
@@ -175,8 +178,12 @@ class LeaseTrainer:
             if self._prefetches and not self._pushing:  # otherwise `train` starts it after the push
                 prefetcher.prefetch(group, step + 1)
             updates = int(prefetcher.front.versions.min())
+            call = None
+            if self._spec.table.rows:
+                with self._stopwatch.measure("network"):
+                    call = await self._thread.pull_rows("train", work.epoch, span, None)
             with self._stopwatch.measure("compute"):
-                result = await self._thread.train(
+                result, rows = await self._thread.train(
                     prefetcher.weights(),
                     work.epoch,
                     span,
@@ -184,8 +191,9 @@ class LeaseTrainer:
                     updates,
                     out,
                     work.learning_rate,
+                    call=call,
                 )
-        return Update(result, out, prefetcher.front.versions.tolist())
+        return Update(result, out, prefetcher.front.versions.tolist(), rows)
 
     async def _accumulate(self, *arguments: object) -> StepResult:
         with self._stopwatch.measure("compute"):
@@ -229,6 +237,7 @@ class LeaseTrainer:
                     scale=1.0 / examples if self._spec.mode == "gradient" else 1.0,
                     computed_from=update.versions,
                     finite=True,
+                    rows=update.rows,
                     learning_rate=self._spec.shard_rate(fixed_rate),
                     timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
                 )

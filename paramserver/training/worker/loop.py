@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from concurrent.futures import Executor
+from typing import cast
 
+from paramserver.base.spans import Span
 from paramserver.base.timing import LEAVE_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.base.waiting import precise_clock, root_cause
 from paramserver.blobs.client import BlobClient
 from paramserver.client.table import TableClient
 from paramserver.errors import Evicted, NonFinite, ParamserverError, TryAgain
+from paramserver.scheduler.evaluation import Split
 from paramserver.spec.run import RunSpec
 from paramserver.training.task import Compute
 from paramserver.training.worker.bsp import BspTrainer
@@ -19,6 +22,7 @@ from paramserver.training.worker.leases import LeaseTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.results import checked
+from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.wire.messages.scheduler import (
     Calibrate,
@@ -58,7 +62,7 @@ class RunWorker:
         self._spec = spec
         self._table = table
         self._compute = compute
-        self._thread = ComputeThread(spec, compute, executor, reporter)
+        self._thread = ComputeThread(spec, compute, executor, reporter, table)
         self._reporter = reporter
         wait_for_permit = self._wait_for_permit if spec.table.consistency == "ssp" else None
         self._stopwatch = Stopwatch(
@@ -211,9 +215,12 @@ class RunWorker:
         elif self._eval_pass != work.pass_id:
             await self._prefetcher.pull_latest()
         self._eval_pass = work.pass_id
-        result = await self._thread.run(
-            self._compute.evaluate, self._prefetcher.weights(), work.start, work.stop, work.split
-        )
+        span, split = Span(work.start, work.stop), cast(Split, work.split)
+        try:
+            rows = await self._thread.pull_rows(split, 0, span, work.step)
+            result = await self._thread.evaluate(self._prefetcher.weights(), span, split, rows)
+        except StepPassed:
+            return
         result = checked(result, self._spec, f"{work.split} examples {work.start} to {work.stop}")
         self._reporter.pending.evaluated.append(
             RangeEvaluated(work.lease, result.examples, dict(result.sums), result.weight)

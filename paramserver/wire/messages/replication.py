@@ -16,6 +16,8 @@ EXPIRED_WATERMARK, EVICTED_WATERMARK = -2, -3
 """Special `DedupEntry.sequence` values: the highest expired active or evicted incarnation."""
 VECTORS_CHANGED = -4
 """Special `DedupEntry.sequence`: solver vectors changed; the last field is their revision."""
+SNAPSHOT_ROWS = -1
+"""Special `RowPiece.update`: the rows are part of a snapshot, not of an update's log."""
 
 
 class DedupEntry(NamedTuple):
@@ -52,6 +54,32 @@ class VectorsState(NamedTuple):
     vectors: list[VectorInfo]
 
 
+class RowPiece(NamedTuple):
+    """A block of ``rows`` records for one store of a slice, from the log of a batch's ``update``."""
+
+    update: Annotated[int, Field(ge=SNAPSHOT_ROWS)]
+    store: Count
+    rows: Count
+
+
+class RowsBatch(NamedTuple):
+    """The rows of a `SliceBatch`; see `paramserver.replication.rows`.
+
+    Attributes:
+        snapshot: True if they replace the slice's rows; the logs are then undo logs, else redo logs.
+        updates: The number of latest updates whose logs it has.
+        pieces: The blocks in the message's body.
+        transfer: The ID under which further pieces were sent ahead, in `StageRows`.
+        staged: Their number.
+    """
+
+    snapshot: bool
+    updates: Annotated[int, Field(ge=0, le=1 << 16)]
+    pieces: list[RowPiece]
+    transfer: Count = 0
+    staged: Count = 0
+
+
 class SliceBatch(NamedTuple):
     """A `paramserver.cluster.chain.Batch` for one slice, in wire format.
 
@@ -70,6 +98,7 @@ class SliceBatch(NamedTuple):
         step: The BSP step that the weights are for.
         vectors: The solver vectors' metadata, or None if they are unchanged.
         squares: See `paramserver.shard.slice.Slice`; valid if the payload has weights.
+        rows: The changes of its rows, if the table has row tables and the payload has weights.
     """
 
     slice: int
@@ -83,6 +112,7 @@ class SliceBatch(NamedTuple):
     step: Count
     vectors: VectorsState | None
     squares: tuple[Magnitude, ...] = ()
+    rows: RowsBatch | None = None
 
 
 @message(193)
@@ -94,10 +124,27 @@ class ReplicateSlicesReply:
 
 @message(192)
 class ReplicateSlices(RequestMessage[ReplicateSlicesReply]):
-    """Send slice changes to the successor in a chain. Body: the arrays of each batch."""
+    """Send slice changes to the successor in a chain. Body: all arrays, then all blocks of rows."""
 
     table: str
     batches: list[SliceBatch]
+
+
+@message(201)
+class StageRowsReply:
+    """Reply to `StageRows`: the piece is kept until its batch arrives."""
+
+
+@message(200)
+class StageRows(RequestMessage[StageRowsReply]):
+    """Send piece number ``position`` of a batch's rows ahead of the batch. Body: the block."""
+
+    table: str
+    slice: int
+    chain_version: int
+    transfer: Count
+    position: Count
+    piece: RowPiece
 
 
 @message(197)

@@ -1,7 +1,8 @@
 """Messages between clients and shards: pulls, pushes and checkpoints. Kinds 64 to 94.
 
 A request lists each slice that it touches with that slice's chain version. A body concatenates the
-slices' float32 data in the order of ``slices``. Out-of-range values are rejected during decoding.
+slices' float32 data in the order of ``slices``; in a push, a block of rows for each row table follows
+(`paramserver.spec.rows.read_blocks`). Out-of-range values are rejected during decoding.
 """
 
 from __future__ import annotations
@@ -12,10 +13,13 @@ from pydantic import Field
 
 from paramserver.spec.groups import BoundedGroups, BoundedRanges
 from paramserver.spec.rates import RateValue
+from paramserver.spec.rows import MAX_ROW_TABLES
 from paramserver.wire.handshake import MAX_NAME
 from paramserver.wire.registry import RequestMessage, message
 
 FLOAT32_MAX = 3.4028234663852886e38
+MAX_PULL_BYTES = 32 << 20
+"""The most bytes of keys and weights in one `PullRows` and its reply."""
 
 Count = Annotated[int, Field(ge=0, le=1 << 53)]
 """A count of updates, steps or examples, limited to what float64 represents exactly."""
@@ -24,6 +28,8 @@ Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_
 Seconds = Annotated[float, Field(allow_inf_nan=False, ge=0)]
 Magnitude = Annotated[float, Field(ge=0, le=1e200)]
 """A norm or a sum of squares of float32 values, or a sum of weights."""
+RowCounts = Annotated[tuple[Count, ...], Field(max_length=MAX_ROW_TABLES)]
+"""The number of rows of each row table, in the order of `TableSpec.row_tables`."""
 
 
 class SliceRef(NamedTuple):
@@ -57,6 +63,7 @@ class Subtree(NamedTuple):
     examples: Count
     weight: Magnitude | None = None
     unused: BoundedRanges = ()
+    rows: RowCounts = ()
 
 
 class CapturedVersion(NamedTuple):
@@ -107,6 +114,32 @@ class Pull(RequestMessage[PullReply]):
     uncommitted: bool = False
 
 
+@message(78)
+class PullRowsReply:
+    """Reply to `PullRows`: the version of each slice. Body: the weights of each row table."""
+
+    versions: list[SliceVersion]
+
+
+@message(77)
+class PullRows(RequestMessage[PullRowsReply]):
+    """Request rows; in BSP, as of the start of ``step`` if that is retained. Body: the ascending keys.
+
+    Attributes:
+        zeros: True to read a key without a row as zeros, not as its initial value.
+        in_step: True if a worker is about to compute a microbatch of ``step``. The rows may then be
+            uncommitted, and a slice at an earlier step replies `StepNotOpen`. A full shard refuses new
+            keys here rather than in the push, so that no slice can close the step.
+    """
+
+    table: str
+    slices: list[SliceRef]
+    counts: RowCounts
+    step: Count | None
+    zeros: bool = False
+    in_step: bool = False
+
+
 @message(71)
 class PushReply:
     """Reply to `Push`.
@@ -134,7 +167,9 @@ class Push(RequestMessage[PushReply]):
         first: True if this push cannot have been applied before. A shard expires long-idle workers
             and rejects their pushes as possible retries; if that happens to a first attempt, the
             worker resends it with this flag.
-        learning_rate: If given, it replaces the scheduled rate for this update.
+        learning_rate: If given, it replaces the scheduled rate for this update, which is the dense
+            elements' rate if the table has any.
+        rows: The rows in the body.
     """
 
     table: str
@@ -146,6 +181,7 @@ class Push(RequestMessage[PushReply]):
     slices: list[PushedSlice]
     first: bool = False
     learning_rate: RateValue | None = None
+    rows: RowCounts = ()
 
 
 @message(70)
@@ -174,6 +210,8 @@ class PushSumsReply:
 class PushSums(RequestMessage[PushSumsReply]):
     """Push partial sums of a BSP step, and wait for the step. Body: each subtree's sum in turn.
 
+    Each subtree's rows follow all the dense sums.
+
     Attributes:
         microbatches: The number of microbatches in the step.
         subtrees: Disjoint subtrees in ascending order; see `paramserver.spec.reduction`. Empty to
@@ -188,6 +226,7 @@ class PushSums(RequestMessage[PushSumsReply]):
         learning_rate: If given, it replaces the scheduled rate; the same in all pushes of a step.
         groups: If given, they replace the table's hyperparameters and ``learning_rate``. They cover
             at least the trainable part of ``slices``, and are the same in all pushes of a step.
+        rows_checked: True if the rows were pulled with `PullRows.in_step`, so a full shard takes them.
     """
 
     lends_body = True
@@ -206,6 +245,7 @@ class PushSums(RequestMessage[PushSumsReply]):
     norm: Magnitude | None = None
     learning_rate: RateValue | None = None
     groups: BoundedGroups = ()
+    rows_checked: bool = False
 
 
 @message(73)

@@ -1,0 +1,110 @@
+"""Pulls rows, and lays out the rows of a push; shared by sparse tables and the workers of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.client.retry import Deadline, RetryState, send_to_all
+from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.cluster.map import TableEntry
+from paramserver.errors import BadMessage, UserError
+from paramserver.spec.rows import KEY_BYTES, MAX_PUSH_BYTES, Keys, Rows, slice_offsets
+from paramserver.transport.pool import ConnectionPool
+from paramserver.wire.messages.shard import MAX_PULL_BYTES, PullRows, SliceVersion
+
+
+@dataclass(slots=True)
+class PulledRows:
+    """The outcome of `pull_rows`.
+
+    Attributes:
+        weights: For each row table, float32 [keys, dim].
+        versions: The oldest version that was read of each slice, by slice index.
+    """
+
+    weights: list[Floats]
+    versions: dict[int, SliceVersion]
+
+
+async def pull_rows(
+    pool: ConnectionPool,
+    router: Router,
+    table: str,
+    keys: Sequence[Keys],
+    *,
+    step: int | None,
+    zeros: bool,
+    in_step: bool,
+    timeout: float,
+) -> PulledRows:
+    """Pull the rows of ascending distinct ``keys``, given for each row table.
+
+    See `PullRows` for the options. A large pull takes several requests per shard, between which an
+    asynchronous table may change.
+
+    Raises:
+        RequestFailed, NotReady: A primary did not respond, or did not reach ``step``, in time.
+        ShardFull, StepNotOpen: Only with ``in_step``.
+    """
+    spec = router.route()[0].spec
+    dims = [rows.dim for _, rows in spec.row_tables]
+    offsets = [slice_offsets(own, spec.slices) for own in keys]
+    weights = [np.empty((len(own), dim), np.float32) for own, dim in zip(keys, dims, strict=True)]
+    pulled = PulledRows(weights, {})
+
+    async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
+        spans = [(own[group.indices[0]], own[group.indices[-1] + 1]) for own in offsets]
+        size = sum((b - a) * (KEY_BYTES + 4 * dim) for (a, b), dim in zip(spans, dims, strict=True))
+        count = size // (MAX_PULL_BYTES // 4) + 1  # leaves room for rounding
+        for i in range(count):
+            parts = [
+                slice(a + (b - a) * i // count, a + (b - a) * (i + 1) // count) for a, b in spans
+            ]
+            counts = tuple([part.stop - part.start for part in parts])
+            reply = await pool.request(
+                group.member.address,
+                PullRows(table, slice_refs(entry, group), counts, step, zeros, in_step),
+                [k[p].data.cast("B") for k, p, n in zip(keys, parts, counts, strict=True) if n],
+                timeout=retry.remaining,
+                on_progress=retry.on_progress,
+                into=[
+                    w[p].data.cast("B") for w, p, n in zip(weights, parts, counts, strict=True) if n
+                ],
+                attempt=entry.attempt,
+            )
+            if len(reply.versions) != len(group.indices):
+                raise BadMessage(f"{group.member.name} replied for other slices of table {table!r}")
+            for index, version in zip(group.indices, reply.versions, strict=True):
+                if step is not None or not i:  # a later request may have missed the step
+                    pulled.versions[index] = version
+            retry.deadline.restart()
+
+    await send_to_all(router, send_group, Deadline(timeout))
+    return pulled
+
+
+class RowPayload:
+    """The gradients of rows in a push to a table of ``slices`` slices.
+
+    Raises:
+        UserError: They are larger than `MAX_PUSH_BYTES`.
+    """
+
+    def __init__(self, table: str, rows: Rows, slices: int) -> None:
+        if (size := sum([block.nbytes for block in rows])) > MAX_PUSH_BYTES:
+            raise UserError(
+                f"a push to table {table!r} has {size / 2**20:,.0f} MiB of distinct ids and their "
+                f"gradients, but the limit is {MAX_PUSH_BYTES >> 20}: use smaller batches"
+            )
+        self._rows = [(block, slice_offsets(block.keys, slices)) for block in rows]
+
+    def of(self, group: SliceGroup) -> tuple[tuple[int, ...], list[memoryview]]:
+        """Return a group's number of rows in each row table, and their bytes."""
+        first, last = group.indices[0], group.indices[-1]
+        parts = [block.part(offsets[first], offsets[last + 1]) for block, offsets in self._rows]
+        buffers = [buffer for part in parts if len(part.keys) for buffer in part.buffers()]
+        return tuple([len(part.keys) for part in parts]), buffers

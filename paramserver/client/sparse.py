@@ -1,0 +1,235 @@
+"""The handle to a sparse table: rows that are addressed by any 64-bit id."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.client.push_result import PushResult
+from paramserver.client.table import TableClient
+from paramserver.client.values import as_array, check_integer
+from paramserver.errors import NonFinite, ShardFull, UserError
+from paramserver.spec.rows import (
+    LIBRARY_ROWS,
+    Ids,
+    RowBlock,
+    RowsSpec,
+    SparseOptimizer,
+    coalesce,
+    distinct_keys,
+    ids_of,
+    slice_offsets,
+)
+from paramserver.spec.table import Optimizer, TableSpec, parse_table_spec
+from paramserver_kernels.engine.magnitude import is_finite
+
+_NO_ELEMENTS = np.empty(0, np.float32)
+
+
+def sparse_table_spec(
+    name: str, rows: Mapping[str, object], slices: int, microbatches: int | None
+) -> TableSpec:
+    """Validate the arguments of `Client.create_sparse_table`; ``rows`` are fields of `RowsSpec`.
+
+    Raises:
+        UserError: A value is invalid; the message names the argument.
+    """
+    rows = {key: value for key, value in rows.items() if value is not None}
+    if isinstance(optimizer := rows.get("optimizer"), Optimizer):
+        raise UserError(
+            f"table {name!r}: a sparse table takes a {SparseOptimizer.__name__}, not an Optimizer"
+        )
+    if isinstance(optimizer, str):
+        rows["optimizer"] = {"name": optimizer}
+    fields: dict[str, object] = {"size": 0, "rows": {LIBRARY_ROWS: rows}, "row_slices": slices}
+    if microbatches is not None:
+        fields |= {"consistency": "bsp", "microbatches": microbatches}
+    try:
+        return parse_table_spec(name, fields)
+    except UserError as error:
+        text = (
+            str(error).replace(f": rows.{LIBRARY_ROWS}.", ": ").replace(": row_slices", ": slices")
+        )
+        raise UserError(text) from None
+
+
+def as_ids(table: str, ids: object) -> Ids:
+    """Convert integers of any shape to int64. A uint64 keeps its bits, so 2**64 - 1 is the id -1.
+
+    Raises:
+        UserError: ``ids`` are not 64-bit integers.
+    """
+    prefix = f"table {table!r} expects 64-bit integer ids"
+    tensor: Any = getattr(sys.modules.get("torch"), "Tensor", ())
+    try:
+        array = np.asarray(ids.numpy(force=True) if isinstance(ids, tensor) else ids)
+    except Exception as error:  # each array library raises its own type when conversion fails
+        reason = next(iter(str(error).splitlines()), type(error).__name__)
+        raise UserError(f"{prefix}, not this {type(ids).__name__}: {reason:.200}") from error
+    if isinstance(ids, np.ma.MaskedArray):
+        raise UserError(f"{prefix}, not a masked array: fill it first")
+    if isinstance(ids, list | tuple) and array.dtype.kind in "fO":
+        exact = np.array(ids, object)  # NumPy makes floats of a list with both -1 and 2**63
+        if all(type(id_) is int and -(1 << 63) <= id_ < 1 << 64 for id_ in exact.flat):
+            array = (exact % (1 << 64)).astype(np.uint64)
+    if array.dtype.kind not in "iu":
+        hint = ": hash strings to integers first" if array.dtype.kind in "SU" else ""
+        raise UserError(f"{prefix}, not {array.dtype.name}{hint}")
+    return array.astype(np.int64, copy=False)
+
+
+class SparseTableClient:
+    """A handle to a sparse table: pull rows by id, and push their gradients.
+
+    Get one from `Client.create_sparse_table` or `Client.open_sparse_table`. Ids are integer arrays of
+    any shape: NumPy, PyTorch or JAX arrays, or lists. A uint64 and the int64 with the same bits are one
+    id. The guarantees are those of `TableClient`.
+
+    Attributes:
+        name: The table's name.
+        spec: The rows' width, optimizer, admission and expiry.
+
+    Example:
+        ```python
+        table = await client.create_sparse_table("users", dim=16, optimizer="rowwise_adagrad")
+        for ids, y in minibatches:
+            rows = await table.pull(ids)
+            await table.push(ids, gradient(rows, y))
+        ```
+    """
+
+    def __init__(self, table: TableClient, spec: TableSpec) -> None:
+        self._table = table
+        self._slices = spec.slices
+        self.name = table.name
+        self.spec: RowsSpec = spec.rows[LIBRARY_ROWS]
+
+    def __repr__(self) -> str:
+        return f"<SparseTableClient {self.name!r}, dim={self.dim}>"
+
+    @property
+    def dim(self) -> int:
+        """The number of weights in a row."""
+        return self.spec.dim
+
+    @property
+    def step(self) -> int:
+        """The BSP step that the table was at in the last `pull`; see `TableClient.step`."""
+        return self._table.step
+
+    async def pull(self, ids: object, *, step: int | None = None, training: bool = True) -> Floats:
+        """Pull the rows of ids. This never stores a row.
+
+        Args:
+            ids: Integers of any shape; they may repeat.
+            step: In BSP, wait until this step has started, that is, all earlier steps are complete.
+            training: If True, an id without a row reads as the value that its first push will start
+                from, or as zeros while it awaits admission. If False, it always reads as zeros.
+
+        Returns:
+            float32 [*ids.shape, dim].
+
+        Raises:
+            UserError: ``ids`` are not 64-bit integers.
+            RequestFailed, NotReady: A primary did not respond, or did not reach ``step``, in time.
+            UnknownTable: The table was dropped.
+        """
+        array = as_ids(self.name, ids)
+        keys, positions = distinct_keys(array.reshape(-1))
+        step = check_integer(step) if step is not None else None
+        pulled = await self._table.pull_rows([keys], step=step, zeros=not training)
+        return pulled.weights[0].take(positions, axis=0).reshape(*array.shape, self.dim)
+
+    async def push(
+        self,
+        ids: object,
+        gradients: object,
+        *,
+        scale: float = 1.0,
+        learning_rate: float | None = None,
+    ) -> PushResult:
+        """Send the gradients of rows, and wait until the optimizer has applied them on every shard.
+
+        The gradients of an id that repeats are summed first. Failed requests are retried under the same
+        ID, so one call applies them at most once.
+
+        Args:
+            ids: Integers of any shape. The distinct ids and their gradients may take up to 64 MiB.
+            gradients: [*ids.shape, dim]; cast to float32.
+            scale: A multiplier applied to the gradients before the optimizer step.
+            learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
+
+        Returns:
+            Staleness (in updates) and duplicates, summed over slices.
+
+        Raises:
+            UserError: The ids, a shape, ``scale`` or ``learning_rate`` is invalid; nothing was sent.
+            NonFinite: The gradients contain NaN or infinity, and nothing was sent; or the update would,
+                and each primary that detected this applied none of it.
+            ShardFull: A shard has no room for new rows, and applied none of its part. The error's
+                ``detail["ids"]`` are the ids of that part; all others were applied.
+            RequestFailed: The outcome is unknown; calling again may apply the gradients twice.
+        """
+        block = self._gradients(ids, gradients)
+        try:
+            return await self._table.push(
+                _NO_ELEMENTS, rows=(block,), scale=scale, learning_rate=learning_rate
+            )
+        except ShardFull as error:
+            offsets = slice_offsets(block.keys, self._slices)
+            keys = [block.keys[offsets[i] : offsets[i + 1]] for i in error.detail["slices"]]
+            raise ShardFull(error.text, ids=np.sort(ids_of(np.concatenate(keys)))) from None
+
+    async def push_microbatch(
+        self, ids: object, gradients: object, *, step: int, microbatch: int, examples: int = 1
+    ) -> PushResult:
+        """Push the gradients of one microbatch of a BSP step, and wait until the step completes.
+
+        The optimizer then applies each id's sum over all microbatches, divided by their total number of
+        examples. The result does not depend on the order in which they arrive.
+
+        Args:
+            ids: Integers of any shape; may be empty.
+            gradients: [*ids.shape, dim], summed over ``examples`` examples.
+            step: The step, counted from 0.
+            microbatch: The index of the microbatch within the step, counted from 0.
+            examples: The number of examples in the microbatch.
+
+        Returns:
+            The outcome, summed over slices.
+
+        Raises:
+            UserError, NonFinite: As in `push`; nothing was sent.
+            ShardFull: A shard has no room for new rows. Push the microbatch again once it has.
+            DeadlineExceeded: Other microbatches are still missing. Push this one again: it is not
+                replicated until the step completes, and duplicates are ignored.
+        """
+        rows = (self._gradients(ids, gradients),)
+        return await self._table.push_microbatch(
+            _NO_ELEMENTS, rows=rows, step=step, microbatch=microbatch, examples=examples
+        )
+
+    async def checkpoint(self) -> None:
+        """Save the rows with their optimizer state and counters; see `TableClient.checkpoint`."""
+        await self._table.checkpoint()
+
+    def _gradients(self, ids: object, gradients: object) -> RowBlock:
+        array, values = as_ids(self.name, ids), as_array(self.name, "", gradients)
+        if values.shape != (*array.shape, self.dim) and (array.size or values.size):
+            raise UserError(
+                f"table {self.name!r} expects gradients of shape {[*array.shape, self.dim]} for ids of "
+                f"shape {[*array.shape]}, not {[*values.shape]}"
+            )
+        with np.errstate(over="ignore"):
+            values = values.astype(np.float32, copy=False).reshape(-1, self.dim)
+        block = coalesce(array.reshape(-1), values)
+        if not is_finite(block.values.reshape(-1)):
+            first = ids_of(block.keys[~np.isfinite(block.values).all(axis=1)]).min()
+            raise NonFinite(
+                f"the gradient of id {first} for table {self.name!r} contains NaN or infinity: not sent"
+            )
+        return block

@@ -1,0 +1,1 @@
+"""Row tables on a shard: their storage, versions and optimizers."""

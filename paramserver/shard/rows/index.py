@@ -1,0 +1,108 @@
+"""A hash index from keys to slots, probed for a whole array of keys at a time. No I/O.
+
+It uses linear probing, and stores only 4-byte slot numbers: the keys are in the slots. So an entry
+whose slot was reused for another key is a tombstone, and deleting needs no work here. It grows by
+incremental rehashing, as Redis does, because all slices of a table reach each size at once.
+"""
+
+from __future__ import annotations
+
+import secrets
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.spec.rows import Keys
+
+Slots = npt.NDArray[np.intp]
+
+MISSING = 0
+"""The slot of a key that is not in the index. It never holds a row."""
+MIN_CAPACITY = 64
+REHASH_LOAD, MAX_LOAD = 0.4, 0.6
+"""The load factors at which a larger table is begun, and at which it must be finished at once."""
+REHASH_RATE = 8
+"""The slots that are moved to the larger table for each key that is added."""
+_WINDOW = np.arange(1, 9)
+"""The positions after a collision that one pass probes; a pass costs more than the extra probes."""
+
+
+class _Table:
+    """An open-addressing table with room for ``entries`` at a load factor of `REHASH_LOAD`."""
+
+    def __init__(self, entries: int) -> None:
+        bits = (max(int(entries / REHASH_LOAD), MIN_CAPACITY) - 1).bit_length()
+        self.cells = np.zeros(1 << bits, np.uint32)
+        self.used = 0
+        self._shift = np.uint64(64 - bits)
+        # Keys are a public function of ids, which may come from an adversary.
+        self._factor = np.uint64(secrets.randbits(64) | 1)
+
+    def _positions(self, keys: Keys) -> Slots:
+        return (keys * self._factor >> self._shift).view(np.intp)
+
+    def find(self, keys: Keys, stored: Keys) -> Slots:
+        positions = self._positions(keys)
+        slots = self.cells.take(positions).astype(np.intp)
+        (pending,) = np.logical_and(slots, stored.take(slots) != keys).nonzero()
+        positions = positions.take(pending)[:, np.newaxis]
+        while len(pending):
+            window = self.cells.take(positions + _WINDOW, mode="wrap")
+            ends = stored.take(window) == keys.take(pending)[:, np.newaxis]
+            ends |= window == MISSING
+            first = ends.argmax(axis=1) + np.arange(0, ends.size, len(_WINDOW))
+            slots[pending] = window.take(first)
+            goes_on = ~ends.take(first)
+            pending, positions = pending[goes_on], positions[goes_on] + len(_WINDOW)
+        return slots
+
+    def insert(self, keys: Keys, slots: Slots) -> None:
+        cells, positions = self.cells, self._positions(keys)
+        self.used += len(slots)
+        while len(slots):
+            free = cells.take(positions) == MISSING
+            cells[positions[free]] = slots[free]  # of several keys for one cell, one wins
+            lost = cells.take(positions) != slots
+            positions, slots = positions[lost] + 1 & len(cells) - 1, slots[lost]
+
+
+class KeyIndex:
+    """Finds the slots of keys. ``stored`` is always the key of each slot in use, from slot 0."""
+
+    def __init__(self) -> None:
+        self._table = _Table(0)
+        self._next: _Table | None = None
+        self._moved = 1  # the slots below this one are in `_next`
+
+    def find(self, keys: Keys, stored: Keys) -> Slots:
+        """Return the slot of each key, or `MISSING`."""
+        return self._table.find(keys, stored)
+
+    def reserve(self, count: int, stored: Keys) -> None:
+        """Make room for ``count`` more keys, in time proportional to ``count``.
+
+        Raises:
+            MemoryError: A larger table could not be allocated; the index is unchanged.
+        """
+        load = (self._table.used + count) / len(self._table.cells)
+        if load <= REHASH_LOAD:
+            return
+        entries = len(stored) + count
+        if (
+            self._next is None
+            or self._next.used + entries > MAX_LOAD * len(self._next.cells) + self._moved
+        ):
+            self._next, self._moved = _Table(entries + entries // 2), 1
+        stop = (
+            len(stored) if load > MAX_LOAD else min(self._moved + REHASH_RATE * count, len(stored))
+        )
+        self._next.insert(stored[self._moved : stop], np.arange(self._moved, stop))
+        self._moved = stop
+        if stop == len(stored):
+            self._table, self._next = self._next, None
+
+    def insert(self, keys: Keys, slots: Slots) -> None:
+        """Add distinct keys that are not in the index, after `reserve`."""
+        self._table.insert(keys, slots)
+        if self._next is not None and (reused := slots < self._moved).any():
+            self._next.insert(keys[reused], slots[reused])

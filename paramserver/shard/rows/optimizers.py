@@ -1,0 +1,91 @@
+"""The sparse optimizers, on the records of the rows that have a gradient.
+
+They run in NumPy: a table stays in host memory, and gathering its rows costs more than this
+arithmetic. Every operation is correctly rounded and confined to one row, so a result depends neither
+on the CPU nor on which rows are updated together.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.spec.rows import Keys, RowsSpec, initial_rows
+
+_F = np.float32
+
+
+def new_records(spec: RowsSpec, keys: Keys) -> Floats:
+    """Return the records that rows start with, float32 [n, width]."""
+    records, dim, optimizer = np.zeros((len(keys), spec.width), _F), spec.dim, spec.optimizer
+    records[:, :dim] = initial_rows(spec, keys)
+    if optimizer.initial_accumulator:
+        columns = min(optimizer.state_columns(dim), dim)
+        records[:, dim : dim + columns] = optimizer.initial_accumulator
+    return records
+
+
+def optimize(spec: RowsSpec, records: Floats, gradient: Floats, rate: float, step: int) -> None:
+    """Take one step in place. An overflow leaves NaN or infinity, without a warning.
+
+    Args:
+        spec: The row table.
+        records: float32 [n, width].
+        gradient: float32 [n, dim]; it is overwritten.
+        rate: The learning rate.
+        step: The number of the table's update, from 1.
+    """
+    dim, optimizer = spec.dim, spec.optimizer
+    # NumPy is several times faster on contiguous arrays than on short strided rows.
+    weights = records[:, :dim].copy()
+    columns = optimizer.state_columns(dim)
+    state = [records[:, at : at + min(columns, dim)] for at in range(dim, dim + columns, dim)]
+    with np.errstate(all="ignore"):
+        if optimizer.weight_decay:
+            gradient += _F(optimizer.weight_decay) * weights
+        if optimizer.name == "ftrl":
+            if rate:
+                records[:, :dim] = _ftrl(spec, weights, state, gradient, _F(rate))
+            return
+        if optimizer.name == "adam":
+            rate *= math.sqrt(1 - optimizer.beta2**step) / (1 - optimizer.beta1**step)
+            gradient = _adam(spec, state, gradient)
+        elif optimizer.name != "sgd":
+            squares = gradient * gradient
+            if optimizer.name == "rowwise_adagrad":
+                squares = squares.sum(axis=1, keepdims=True) / _F(dim)
+            squares += state[0]
+            state[0][...] = squares
+            gradient /= np.sqrt(squares, out=squares) + _F(optimizer.epsilon)
+        gradient *= _F(rate)
+        weights -= gradient
+        records[:, :dim] = weights
+
+
+def _adam(spec: RowsSpec, state: list[Floats], gradient: Floats) -> Floats:
+    """Update both moments; return the step before the rate and the bias correction."""
+    first, second = (moment.copy() for moment in state)
+    first += (gradient - first) * _F(1 - spec.optimizer.beta1)
+    second += (gradient * gradient - second) * _F(1 - spec.optimizer.beta2)
+    state[0][...], state[1][...] = first, second
+    first /= np.sqrt(second) + _F(spec.optimizer.epsilon)
+    return first
+
+
+def _ftrl(
+    spec: RowsSpec, weights: Floats, state: list[Floats], gradient: Floats, alpha: np.float32
+) -> Floats:
+    """Update the sums ``n`` and ``z`` of McMahan et al.'s Algorithm 1; return the new weights."""
+    optimizer, (n, z) = spec.optimizer, (sums.copy() for sums in state)
+    squares, old_root = gradient * gradient, np.sqrt(n)
+    n += squares
+    root = np.sqrt(n)
+    roots = root + old_root
+    sigma = np.where(roots > 0, squares / roots, _F(0)) / alpha  # root - old_root would cancel
+    z += gradient - sigma * weights
+    state[0][...], state[1][...] = n, z
+    shrunk = np.copysign(_F(optimizer.l1), z) - z
+    divisor = (root + _F(optimizer.beta)) / alpha + _F(optimizer.l2)
+    return np.where(np.abs(z) <= _F(optimizer.l1), _F(0), shrunk / divisor)

@@ -1,0 +1,120 @@
+"""Validates the rows in pulls and pushes, and answers pulls. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected, StepNotOpen
+from paramserver.shard.rows.update import read_rows, split_rows
+from paramserver.shard.slice import Slice
+from paramserver.shard.table import ShardTable
+from paramserver.spec.rows import KEY_BYTES, Rows, read_blocks
+from paramserver.wire.messages.shard import MAX_PULL_BYTES, PullRows, SliceVersion
+from paramserver_kernels.engine.magnitude import is_finite
+
+
+def _dims(table: ShardTable, counts: Sequence[int]) -> list[int]:
+    if len(counts) != len(table.spec.rows) or not counts:
+        raise Rejected(
+            f"table {table.name!r} has {len(table.spec.rows)} row tables, the request {len(counts)}"
+        )
+    return [rows.dim for _, rows in table.spec.row_tables]
+
+
+def parse_push(
+    table: ShardTable, slices: Sequence[Slice], counts: Sequence[Sequence[int]], body: memoryview
+) -> tuple[Floats, list[list[Rows]]]:
+    """Split the body of a push.
+
+    Args:
+        table: The table.
+        slices: The request's slices.
+        counts: For each gradient in the push, its number of rows in each row table.
+        body: The dense part of each gradient, then the rows of each.
+
+    Returns:
+        A view of the dense parts, and a copy of each gradient's rows, divided among the slices.
+
+    Raises:
+        BadMessage, Rejected: The body or ``counts`` do not match the table and the slices.
+        NonFinite: The gradient of a row contains NaN or infinity.
+    """
+    size = 4 * len(counts) * sum([slice_.size for slice_ in slices])
+    if len(body) < size:
+        raise BadMessage(f"the body has {len(body)} bytes, expected {size} or more")
+    shapes = [shape for own in counts for shape in zip(own, _dims(table, own), strict=True)]
+    blocks, tables = read_blocks(body[size:], shapes), len(table.spec.rows)
+    if not all(is_finite(block.values.reshape(-1)) for block in blocks):
+        table.rejected += 1
+        raise NonFinite(f"a row's gradient for table {table.name!r} contains NaN or infinity")
+    indices, total = [slice_.index for slice_ in slices], len(table.bounds) - 1
+    rows = [
+        split_rows(blocks[at : at + tables], indices, total) for at in range(0, len(blocks), tables)
+    ]
+    return np.frombuffer(body[:size], np.float32), rows
+
+
+def parse_pull(
+    table: ShardTable, message: PullRows, slices: Sequence[Slice], body: memoryview
+) -> list[Rows]:
+    """Return the keys that a pull asks of each slice, as blocks without columns.
+
+    Raises:
+        BadMessage, Rejected: The request does not match the table, or its reply would be too large.
+        StepNotOpen: A failover has undone the step before a worker's.
+    """
+    counts = zip(message.counts, _dims(table, message.counts), strict=True)
+    if sum([count * (KEY_BYTES + 4 * dim) for count, dim in counts]) > MAX_PULL_BYTES:
+        raise BadMessage(f"a pull of rows may take at most {MAX_PULL_BYTES} bytes")
+    blocks = read_blocks(body, [(count, 0) for count in message.counts])
+    behind = min(slices, key=lambda slice_: slice_.step)
+    if message.in_step and behind.step < (message.step or 0):
+        raise StepNotOpen(
+            f"cannot pull the rows of step {message.step} from slice {behind.name}, which is at step "
+            f"{behind.step}",
+            step=behind.step,
+        )
+    return split_rows(blocks, [slice_.index for slice_ in slices], len(table.bounds) - 1)
+
+
+def not_ready(table: ShardTable, step: int | None) -> NotReady:
+    """Return the error for a pull whose long poll has timed out."""
+    if step:
+        return NotReady(
+            f"table {table.name!r} has not reached step {step}: the previous step is missing "
+            "microbatches, or is not replicated yet"
+        )
+    return NotReady(f"table {table.name!r} is not initialized, or its backups are not responding")
+
+
+def pull(
+    table: ShardTable,
+    message: PullRows,
+    slices: Sequence[Slice],
+    keys: Sequence[Rows],
+    uncommitted: bool,
+) -> tuple[list[SliceVersion], list[memoryview]]:
+    """Return the version of each slice, and the weights of each row table that has keys.
+
+    Raises:
+        ShardFull: A worker's open step would add rows that do not fit.
+    """
+    versions = [slice_.version(message.step, uncommitted=uncommitted) for slice_ in slices]
+    body, new_bytes = [], 0
+    for index in [index for index, count in enumerate(message.counts) if count]:
+        parts = [
+            (slice_.rows, own[index].keys, version.n)
+            for slice_, own, version in zip(slices, keys, versions, strict=True)
+            if slice_.rows is not None and len(own[index].keys)
+        ]
+        weights, size = read_rows(index, parts, zeros=message.zeros)
+        body.append(weights.data.cast("B"))
+        new_bytes += size
+    # A step that some slice has closed must be completed, or the run could not be checkpointed.
+    if message.in_step and all(slice_.closed_steps == message.step for slice_ in slices):
+        table.memory.require_room(table.name, new_bytes)
+    pairs = zip(slices, versions, strict=True)
+    return [SliceVersion(slice_.chain_version, v.n, v.step) for slice_, v in pairs], body

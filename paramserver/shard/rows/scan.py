@@ -1,0 +1,40 @@
+"""Reads all pinned rows in key order, in chunks between which the event loop serves requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+
+import numpy as np
+
+from paramserver.shard.rows.partition import RowPin
+from paramserver.spec.rows import KEY_BYTES, Keys, RowBlock
+
+CHUNK_BYTES = 2 << 20
+"""The size of a chunk; reading one takes about 10 ms."""
+MAX_INLINE_SORT = 1 << 16
+
+
+async def read_pinned(pin: RowPin, store: int) -> AsyncGenerator[RowBlock]:
+    """Yield the pinned records of a store as blocks that are not empty, in ascending order.
+
+    The result depends only on the version, not on the replica. It holds 8 bytes per row meanwhile.
+    """
+    keys = pin.keys(store)
+    if len(keys) > MAX_INLINE_SORT:
+        keys = await asyncio.get_running_loop().run_in_executor(None, _sorted_distinct, keys)
+    else:
+        keys = _sorted_distinct(keys)
+    rows = max(CHUNK_BYTES // (KEY_BYTES + 4 * pin.partition.widths[store]), 1)
+    for start in range(0, len(keys), rows):
+        if start:
+            await asyncio.sleep(0)
+        block = pin.read(store, keys[start : start + rows])
+        if len(block.keys):
+            yield block
+
+
+def _sorted_distinct(keys: Keys) -> Keys:
+    keys.sort()
+    repeats = np.flatnonzero(keys[1:] == keys[:-1])
+    return np.delete(keys, repeats) if len(repeats) else keys

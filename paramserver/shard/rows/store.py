@@ -1,0 +1,186 @@
+"""The records of one row table in one slice, by key. No I/O.
+
+A record is a float32 vector. One whose first value is NaN stands for "no row", in the store and in
+every block that is read from it or written to it. No stored weight is ever NaN.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import mmap
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.base.arrays import Floats
+from paramserver.errors import OutOfMemory
+from paramserver.shard.rows.index import MISSING, KeyIndex, Slots
+from paramserver.spec.rows import KEY_BYTES, Keys, RowBlock
+
+Mask = npt.NDArray[np.bool_]
+
+INDEX_BYTES = 16
+"""The index's typical bytes per row; it takes from 10 to 20."""
+MAX_SLOTS = (1 << 32) - 1
+MIN_MAPPED_BYTES = 1 << 20
+MIN_HUGE_PAGES_BYTES = 16 << 20
+"""From this size, an array asks for huge pages: random access is then limited by TLB misses."""
+MAX_UNUSED = 1 / 8
+"""The fraction of slots that may be unused before new rows search for them."""
+
+
+def is_absent(records: Floats) -> Mask:
+    """Mark the records, float32 [n, width], that stand for "no row"."""
+    return np.isnan(records[:, 0])
+
+
+class _GrowingArray:
+    """An array whose first axis grows. A large one is remapped, not copied, where Linux can.
+
+    No view of ``array`` may be kept, or growing has to copy it.
+    """
+
+    def __init__(self, dtype: npt.DTypeLike, *shape: int) -> None:
+        self.array: npt.NDArray[Any] = np.zeros((1, *shape), dtype)
+        self._memory: mmap.mmap | None = None
+
+    def reserve(self, length: int, used: int) -> None:
+        """Grow to at least ``length``, keeping the first ``used`` items. Pages are touched later."""
+        if length <= len(self.array):
+            return
+        dtype, shape = self.array.dtype, (max(length, 2 * used), *self.array.shape[1:])
+        size = dtype.itemsize * math.prod(shape)
+        if self._memory is not None and self._remap(self._memory, size):
+            return
+        memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE) if size >= MIN_MAPPED_BYTES else None
+        array = np.empty(shape, dtype) if memory is None else _view(memory, dtype, shape[1:])
+        array[:used] = self.array[:used]
+        self.array, self._memory = array, memory
+
+    def _remap(self, memory: mmap.mmap, size: int) -> bool:
+        dtype, shape = self.array.dtype, self.array.shape[1:]
+        del self.array
+        try:
+            memory.resize(size)
+        except (BufferError, SystemError):  # a view is alive, or the system has no mremap
+            return False
+        finally:
+            self.array = _view(memory, dtype, shape)
+        return True
+
+
+def _view(memory: mmap.mmap, dtype: np.dtype[Any], shape: tuple[int, ...]) -> npt.NDArray[Any]:
+    if len(memory) >= MIN_HUGE_PAGES_BYTES:
+        with contextlib.suppress(AttributeError, OSError):  # only Linux has them
+            memory.madvise(mmap.MADV_HUGEPAGE)
+    return np.frombuffer(memory, dtype).reshape(-1, *shape)
+
+
+class RowStore:
+    """Records of ``width`` float32 values by key. ``len`` is the number of rows.
+
+    Which slot a row gets depends on the history of this replica, and must never affect a result.
+    """
+
+    def __init__(self, width: int) -> None:
+        self.width = width
+        self.row_bytes = KEY_BYTES + 4 * width + INDEX_BYTES
+        self._keys = _GrowingArray(np.uint64)
+        self._records = _GrowingArray(np.float32, width)
+        self._records.array[MISSING] = np.nan
+        self._index = KeyIndex()
+        self._end = 1  # the slots from here on have never been used
+        self._rows = self._reserved = 0
+        self._reuse_at = self._sweep_at = 1
+
+    def __len__(self) -> int:
+        return self._rows
+
+    def __repr__(self) -> str:
+        return f"<RowStore of {self._rows} x {self.width} in {self._end} slots>"
+
+    def find(self, keys: Keys) -> Slots:
+        """Return the slots of keys. They stay valid until the next `write`."""
+        return self._index.find(keys, self._keys.array)
+
+    def take(self, slots: Slots) -> Floats:
+        """Return a copy of the records in slots, float32 [n, width]."""
+        return self._records.array.take(slots, axis=0)
+
+    def keys(self) -> Keys:
+        """Return the keys of all rows, and of some deleted ones: distinct, in no order."""
+        return self._keys.array[1 : self._end].copy()
+
+    def reserve(self, count: int) -> None:
+        """Allocate what a `write` of ``count`` keys without a slot needs.
+
+        Raises:
+            OutOfMemory: An allocation failed; no row was changed.
+        """
+        if count <= self._reserved:
+            return
+        try:
+            if self._end + count > MAX_SLOTS:
+                raise MemoryError
+            self._keys.reserve(self._end + count, self._end)
+            self._records.reserve(self._end + count, self._end)
+            self._index.reserve(count, self._keys.array[: self._end])
+        except (MemoryError, OSError):
+            raise OutOfMemory(
+                f"this peer cannot allocate {count} more rows beside the {self._rows} of a slice: "
+                "start another shard to spread the slices"
+            ) from None
+        self._reserved = count
+
+    def write(self, block: RowBlock, slots: Slots) -> None:
+        """Replace, add or delete the rows of a block, whose keys `find` has given ``slots``."""
+        keys, records = block
+        absent = is_absent(records)
+        before = np.count_nonzero(np.isnan(self._records.array[slots, 0]))
+        if not before:
+            self._records.array[slots] = records
+        else:
+            known = slots != MISSING
+            new = ~(known | absent)
+            self.reserve(count := int(np.count_nonzero(new)))
+            self._records.array[slots[known]] = records[
+                known
+            ]  # first, so that none counts as unused
+            if count:
+                self._add(keys[new], records[new])
+        self._rows += int(before - np.count_nonzero(absent))
+
+    def _add(self, keys: Keys, records: Floats) -> None:
+        slots = self._unused_slots(len(keys))
+        start, self._end = self._end, self._end + len(keys) - len(slots)
+        slots = np.concatenate((slots, np.arange(start, self._end)))
+        self._keys.array[slots], self._records.array[slots] = keys, records
+        self._index.insert(keys, slots)
+        self._reserved -= len(keys)
+
+    def _unused_slots(self, count: int) -> Slots:
+        """Return up to ``count`` slots of deleted rows, if there are enough to search for."""
+        slots = np.empty(0, np.intp)
+        if self._end - 1 - self._rows <= MAX_UNUSED * self._end:
+            return slots
+        start, length, left = self._reuse_at, 2 * count, self._end - 1
+        while len(slots) < count and left:
+            start = start if start < self._end else 1
+            stop = min(start + min(length, left), self._end)
+            found = np.flatnonzero(is_absent(self._records.array[start:stop])) + start
+            slots = np.concatenate((slots, found[: count - len(slots)]))
+            start, length, left = stop, 2 * length, left - (stop - start)
+        self._reuse_at = int(slots[-1]) + 1 if len(slots) else start
+        return slots
+
+    def sweep(self, count: int, is_expired: Callable[[Floats], Mask]) -> None:
+        """Examine the next ``count`` slots, in a cycle, and delete the rows that have expired."""
+        start = self._sweep_at if self._sweep_at < self._end else 1
+        self._sweep_at = min(start + count, self._end)
+        records = self._records.array[start : self._sweep_at]
+        expired = is_expired(records) & ~is_absent(records)
+        records[expired, 0] = np.nan
+        self._rows -= int(np.count_nonzero(expired))

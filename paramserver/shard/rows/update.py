@@ -1,0 +1,241 @@
+"""Reads and updates the rows of several slices at once. No I/O.
+
+Only the index lookups are done slice by slice: NumPy's cost per call would otherwise dominate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.errors import BadMessage
+from paramserver.shard.rows.index import MISSING, Slots
+from paramserver.shard.rows.optimizers import new_records, optimize
+from paramserver.shard.rows.partition import RowPartition, ages, lacks_row, stamp
+from paramserver.shard.rows.store import Mask, RowStore, is_absent
+from paramserver.spec.rates import rate_at
+from paramserver.spec.rows import Keys, RowBlock, Rows, RowsSpec, initial_rows, slice_offsets
+from paramserver_kernels.engine.magnitude import is_finite
+from paramserver_kernels.errors import NotFinite
+
+
+def split_rows(rows: Sequence[RowBlock], indices: Sequence[int], slices: int) -> list[Rows]:
+    """Divide a request's blocks among its slices.
+
+    Args:
+        rows: The blocks.
+        indices: The request's slices.
+        slices: The table's number of slices.
+
+    Returns:
+        For each of ``indices``, its part of each block.
+
+    Raises:
+        BadMessage: A key belongs to another slice, or the slices do not ascend.
+    """
+    parts = []
+    for block in rows:
+        offsets = slice_offsets(block.keys, slices)
+        parts.append([block.part(offsets[index], offsets[index + 1]) for index in indices])
+        if sum([offsets[index + 1] - offsets[index] for index in indices]) != len(block.keys):
+            raise BadMessage("the request has a row of a slice that it does not list")
+    if any(first >= second for first, second in pairwise(indices)):
+        raise BadMessage("a request with rows must list its slices in ascending order")
+    return [*zip(*parts, strict=True)]
+
+
+def read_rows(
+    table: int, parts: Sequence[tuple[RowPartition, Keys, int]], *, zeros: bool
+) -> tuple[Floats, int]:
+    """Read weights without storing a row.
+
+    Args:
+        table: The position of the row table in `TableSpec.row_tables`.
+        parts: Each slice's partition, its ascending keys, and the update count to read at.
+        zeros: True if a key without a row reads as zeros even where it would be admitted at once.
+
+    Returns:
+        The weights of all keys in turn, float32 [n, dim], and the bytes that the missing rows need.
+    """
+    spec, store = parts[0][0].tables[table], parts[0][0].stores[table]
+    records = [partition.read(table, keys, n) for partition, keys, n in parts]
+    weights = np.concatenate([part[:, : spec.dim] for part in records])
+    if spec.expire_after is None:
+        missing = is_absent(weights)
+    else:
+        masks = [lacks_row(spec, part, n) for part, (_, _, n) in zip(records, parts, strict=True)]
+        missing = np.concatenate(masks)
+    count = int(np.count_nonzero(missing))
+    if count and (zeros or spec.admit_after > 1):
+        weights[missing] = 0
+    elif count:
+        weights[missing] = initial_rows(spec, np.concatenate([k for _, k, _ in parts])[missing])
+    return weights, count * store.row_bytes
+
+
+def missing_bytes(partition: RowPartition, rows: Rows) -> int:
+    """Return the bytes that the rows of a gradient need, as far as the partition lacks them."""
+    size = 0
+    for store, block in zip(partition.stores, rows, strict=False):
+        size += store.row_bytes * int(is_absent(store.take(store.find(block.keys))).sum())
+    return size
+
+
+class RowGradients(NamedTuple):
+    """The gradients of one slice's rows, and their multiplier."""
+
+    partition: RowPartition
+    rows: Rows
+    scale: float
+
+
+class _Write(NamedTuple):
+    """The new records for one store, their keys' slots, and the records that they replace."""
+
+    after: RowBlock
+    slots: Slots
+    before: Floats
+
+
+class RowUpdate:
+    """The next update of some slices' rows. Nothing changes before `apply`.
+
+    Args:
+        gradients: One entry per slice. No other update of these slices may come before `apply`.
+        slices: The table's number of slices.
+        learning_rate: If given, it replaces the scheduled rates.
+
+    Attributes:
+        new_bytes: The memory that the new rows will take.
+
+    Raises:
+        NotFinite: A row would contain NaN or infinity.
+    """
+
+    def __init__(
+        self, gradients: Sequence[RowGradients], slices: int, learning_rate: float | None = None
+    ) -> None:
+        self.new_bytes = 0
+        self._slices = slices
+        self._learning_rate = learning_rate
+        self._writes: dict[RowPartition, dict[int, _Write]] = {}
+        alike: dict[tuple[int, float], list[RowGradients]] = {}
+        for entry in gradients:
+            self._writes[entry.partition] = {}
+            alike.setdefault((entry.partition.n, entry.scale), []).append(entry)
+        for (n, scale), entries in alike.items():
+            tables = entries[0].partition.tables
+            counters = len(tables)
+            for index, spec in enumerate(tables):
+                blocks = [(entry.partition, entry.rows[index]) for entry in entries]
+                self._plan(spec, index, counters, blocks, n, scale)
+                counters += spec.admit_after > 1
+
+    def _plan(
+        self,
+        spec: RowsSpec,
+        index: int,
+        counters: int,
+        blocks: Sequence[tuple[RowPartition, RowBlock]],
+        n: int,
+        scale: float,
+    ) -> None:
+        """Compute the new records of one row table, in slices that are all at update count ``n``."""
+        found = []
+        for partition, block in blocks:
+            slots = partition.stores[index].find(block.keys)
+            write = _Write(block, slots, partition.stores[index].take(slots))
+            if spec.admit_after > 1:
+                write = self._admit(spec, partition, counters, write)
+            found.append(write)
+        records = np.concatenate([write.before for write in found])
+        new = lacks_row(spec, records, n)
+        if new.any():
+            self.new_bytes += int(is_absent(records).sum()) * blocks[0][0].stores[index].row_bytes
+            records[new] = new_records(spec, np.concatenate([w.after.keys for w in found])[new])
+        gradient = np.concatenate([write.after.values for write in found])
+        if scale != 1:
+            with np.errstate(all="ignore"):
+                gradient *= np.float32(scale)
+        rate = self._learning_rate
+        if rate is None:
+            rate = rate_at(spec.optimizer.learning_rate, n, spec.optimizer.warmup)
+        optimize(spec, records, gradient, rate, n + 1)
+        if spec.expire_after is not None:
+            stamp(records, n + 1)
+        if not is_finite(records.reshape(-1)):
+            raise NotFinite(
+                f"the {spec.optimizer.name} update of a row would write NaN or infinity"
+            )
+        spans = pairwise(accumulate([len(write.slots) for write in found], initial=0))
+        for (partition, _), (block, slots, before), (a, b) in zip(
+            blocks, found, spans, strict=True
+        ):
+            self._writes[partition][index] = _Write(
+                RowBlock(block.keys, records[a:b]), slots, before
+            )
+
+    def _admit(
+        self, spec: RowsSpec, partition: RowPartition, counters: int, write: _Write
+    ) -> _Write:
+        """Count a sighting of each key without a row; return the write without those not admitted."""
+        store, n = partition.stores[counters], partition.n
+        waiting = lacks_row(spec, write.before, n)
+        keys = write.after.keys[waiting]
+        slots = store.find(keys)
+        before = store.take(slots)
+        after = np.empty_like(before)
+        after[:, 0] = np.where(is_absent(before), 1, before[:, 0] + 1)
+        stamp(after, n + 1)
+        admitted = after[:, 0] >= spec.admit_after
+        after[admitted, 0] = np.nan
+        counted = _Write(RowBlock(keys, after), slots, before)
+        if len(store) + int(is_absent(before).sum()) > max(spec.max_candidates // self._slices, 1):
+            counted = _forgetting_older_half(store, counted, n)
+        self._writes[partition][counters] = counted
+        kept = ~waiting
+        kept[waiting] = admitted
+        return _select(write, kept)
+
+    def reserve(self) -> None:
+        """Allocate the new rows, so that `apply` cannot fail; raises like `RowStore.reserve`."""
+        for partition, writes in self._writes.items():
+            for index, write in writes.items():
+                partition.stores[index].reserve(int((write.slots == MISSING).sum()))
+
+    def apply(self) -> None:
+        """Write the new records, and advance each partition's update count."""
+        for partition, writes in self._writes.items():
+            ordered = [writes[index] for index in range(len(writes))]
+            partition.apply([w.after for w in ordered], [(w.slots, w.before) for w in ordered])
+
+
+def _select(write: _Write, which: Mask | Slots) -> _Write:
+    (keys, values), slots, before = write
+    return _Write(RowBlock(keys[which], values[which]), slots[which], before[which])
+
+
+def _forgetting_older_half(store: RowStore, counted: _Write, n: int) -> _Write:
+    """Add to a write of counters the deletion of the others whose age is the median or more."""
+    keys = store.keys()
+    slots = np.arange(MISSING + 1, MISSING + 1 + len(keys))
+    records = store.take(slots)
+    others = ~is_absent(records)
+    others[counted.slots[counted.slots != MISSING] - 1] = False
+    if not others.any():
+        return counted
+    age = ages(records, n)
+    old = others & (age >= np.median(age[others]))
+    both = _Write(
+        RowBlock(
+            np.concatenate((counted.after.keys, keys[old])),
+            np.concatenate((counted.after.values, np.full_like(records[old], np.nan))),
+        ),
+        np.concatenate((counted.slots, slots[old])),
+        np.concatenate((counted.before, records[old])),
+    )
+    return _select(both, both.after.keys.argsort())

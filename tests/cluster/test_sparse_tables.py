@@ -1,0 +1,169 @@
+"""Sparse tables of the library, over real connections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pytest
+
+from paramserver import Optimizer, SparseOptimizer
+from paramserver.client import rows as client_rows
+from paramserver.client.connect import Client, open_client
+from paramserver.errors import NonFinite, ShardFull, TableExists, UserError
+from paramserver.replication import rows as replication_rows
+from paramserver.shard.rows import scan
+from tests.cluster.test_replication import is_fully_replicated, start_shard
+from tests.harness.cluster import SECRET, Cluster, cluster, until
+
+SUMS: dict[str, Any] = {
+    "optimizer": SparseOptimizer(name="sgd", learning_rate=1.0),
+    "init_scale": 0,
+}
+
+
+@asynccontextmanager
+async def connected(**options: Any) -> AsyncIterator[tuple[Cluster, Client]]:
+    async with (
+        cluster(**options) as running,
+        open_client(
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=30.0
+        ) as client,
+    ):
+        yield running, client
+
+
+def stored_rows(running: Cluster, name: str) -> int:
+    tables = [peer.store.tables[name] for peer in running.peers if name in peer.store.tables]
+    return sum(s.rows.counts[0] for table in tables for s in table.slices.values() if s.rows)
+
+
+async def test_pull_and_push_any_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_rows, "MAX_PULL_BYTES", 4000)
+    async with connected(shards=3, replicas=2) as (running, client):
+        table = await client.create_sparse_table("t", dim=3, optimizer=SUMS["optimizer"])
+        ids = [[0, 2**63], [-1, 2**64 - 1]]
+        initial = await table.pull(ids)
+        assert initial.shape == (2, 2, 3)
+        assert initial.all()
+        assert (initial[1, 0] == initial[1, 1]).all()
+        assert not (await table.pull(ids, training=False)).any()
+        many = await table.pull(np.arange(2000, dtype=np.uint16))
+        assert (many[0] == initial[0, 0]).all()
+        assert len(np.unique(many, axis=0)) == 2000
+        assert stored_rows(running, "t") == 0
+        await table.push(ids, np.ones((2, 2, 3)), scale=0.5)
+        await table.push([], [])
+        assert (await table.pull([])).shape == (0, 3)
+        again = await client.open_sparse_table("t")
+        assert (await again.pull(ids) == initial - np.array([[[0.5]], [[1]]], np.float32)).all()
+        assert stored_rows(running, "t") == 3
+        await client.create_sparse_table("t", dim=3, optimizer=SUMS["optimizer"], exist_ok=True)
+        with pytest.raises(TableExists):
+            await client.create_sparse_table("t", dim=4, exist_ok=True)
+        with pytest.raises(UserError, match="open_sparse_table"):
+            await client.open_table("t")
+
+
+async def test_bad_input_changes_nothing() -> None:
+    async with connected(shards=1) as (running, client):
+        options: dict[str, Any]
+        for options, problem in [
+            ({"dim": 0}, "'t': dim"),
+            ({"dim": 1, "slices": 0}, "'t': slices"),
+            ({"dim": 1, "optimizer": "lion"}, "rowwise_adagrad"),
+            ({"dim": 1, "optimizer": Optimizer()}, "SparseOptimizer"),
+        ]:
+            with pytest.raises(UserError, match=problem):
+                await client.create_sparse_table("t", **options)
+        table = await client.create_sparse_table("t", dim=2, **SUMS)
+        for ids in [1.0, 2.0], ["a", "b"], [True, False], [1, 2**64], [1, None], [[1], [2, 3]]:
+            with pytest.raises(UserError, match="64-bit integer ids"):
+                await table.push(ids, np.ones((2, 2)))
+        with pytest.raises(UserError, match=r"shape \[2, 2\] for ids of shape \[2\], not \[4\]"):
+            await table.push([1, 2], np.ones(4))
+        for gradients in [[0, 0], [0, np.nan]], [[0, 0], [1e39, 0]]:
+            with pytest.raises(NonFinite, match="id 2"):
+                await table.push([1, 2], gradients)
+        with pytest.raises(NonFinite):
+            await table.push([1, 2], np.full((2, 2), 1e30), scale=1e30)
+        assert stored_rows(running, "t") == 0
+
+
+async def test_bsp_step_applies_the_mean_and_earlier_steps_stay_readable() -> None:
+    async with connected(shards=2, replicas=2) as (_, client):
+        table = await client.create_sparse_table("t", dim=1, microbatches=2, **SUMS)
+        for step in range(3):
+            await asyncio.gather(
+                table.push_microbatch([1, 2], [[-4], [-4]], step=step, microbatch=1, examples=3),
+                table.push_microbatch([2, 3], [[-4], [-8]], step=step, microbatch=0),
+            )
+        for step in 3, 2:
+            assert (await table.pull([1, 2, 3], step=step)).T.tolist() == [
+                [step, 2 * step, 2 * step]
+            ]
+
+
+async def test_full_shard_refuses_new_rows_and_serves_the_rest() -> None:
+    async with connected(shards=2) as (running, client):
+        table = await client.create_sparse_table("t", dim=1, **SUMS)
+        steps = await client.create_sparse_table("s", dim=1, microbatches=1, **SUMS)
+        ids, ones = np.arange(200), -np.ones((200, 1))
+        await table.push(ids[:100], ones[:100])
+        memory = running.peers[0].store.memory
+        limit, memory.limit = memory.limit, memory.used
+        with pytest.raises(ShardFull, match=r"shard-0 has no room.*cluster.shard_memory") as full:
+            await table.push(ids, ones)
+        refused = full.value.detail["ids"]
+        assert 0 < len(refused) < 200
+        await table.push(ids[:100], ones[:100])
+        with pytest.raises(ShardFull):
+            await steps.push_microbatch(ids, ones, step=0, microbatch=0)
+        memory.limit = limit
+        await table.push(refused, ones[: len(refused)])
+        assert (await table.pull(ids)).T.tolist() == [[3] * 100 + [1] * 100]
+        await steps.push_microbatch(ids, ones, step=0, microbatch=0)
+        assert (await steps.pull(ids, step=1) == 1).all()
+
+
+@pytest.mark.parametrize("microbatches", [None, 1])
+async def test_sums_are_exact_while_all_shards_are_replaced(
+    microbatches: int | None, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Snapshots are sent in pieces while the rows change, and some logs are too large for a batch."""
+    monkeypatch.setattr(replication_rows, "MAX_INLINE_BYTES", 2000)
+    monkeypatch.setattr(scan, "CHUNK_BYTES", 1000)
+    sightings, step = np.zeros(3000), 0
+    async with connected(replicas=2) as (running, client):
+        shards = [await start_shard(running, f"shard-{at}") for at in range(3)]
+        table = await client.create_sparse_table(
+            "t", dim=2, slices=4, admit_after=2, microbatches=microbatches, **SUMS
+        )
+
+        async def push() -> None:
+            nonlocal step
+            ids = rng.permutation(3000)[: 1000 if step % 10 == 0 else 50]
+            if microbatches:
+                await table.push_microbatch(ids, -np.ones((len(ids), 2)), step=step, microbatch=0)
+            else:
+                await table.push(ids, -np.ones((len(ids), 2)))
+            sightings[ids] += 1
+            step += 1
+
+        for life in range(3):
+            await push()
+            await shards.pop(0).aclose()
+            shards.append(await start_shard(running, f"shard-{3 + life}"))
+            repaired = asyncio.create_task(
+                until(partial(is_fully_replicated, running, f"shard-{life}"))
+            )
+            while not repaired.done():
+                await push()
+            await repaired
+        assert (np.maximum(sightings - 1, 0) == (await table.pull(np.arange(3000))).T).all()
+        while shards:
+            await shards.pop().aclose()
