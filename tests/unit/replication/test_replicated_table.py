@@ -77,8 +77,8 @@ class Peer:
         assert self.replicas is not None
         body = np.concatenate([np.empty(0, np.float32), *(a for one in batches for a in one.body)])
         messages = [one.message for one in batches]
-        for batch, arrays in zip(messages, self.replicas.split_body(messages, body), strict=True):
-            assert self.replicas.receive(batch, arrays)()
+        for batch, payload in zip(messages, self.replicas.split_body(messages, body), strict=True):
+            assert self.replicas.receive(batch, *payload)()
         body.fill(np.nan)  # the receive buffer is reused
 
 
