@@ -46,6 +46,7 @@ nav:
       - how-to/tracking.md
       - how-to/packaging.md
       - how-to/library.md
+      - how-to/sparse-tables.md
       - how-to/durable-tables.md
       - how-to/custom-task.md
       - how-to/from-deeplearning4j.md
@@ -55,6 +56,7 @@ nav:
       - concepts/scaling.md
       - concepts/failures.md
       - concepts/replication.md
+      - concepts/sparse-tables.md
       - concepts/durability.md
       - concepts/data-delivery.md
       - concepts/performance.md

@@ -75,11 +75,20 @@ def test_readme_training_example(tmp_path: Path) -> None:
     assert float(out.split()[0]) > 0.8
 
 
+LINE = re.escape("weights [3.0, -2.0, 1.0]")
+
+
 @pytest.mark.parametrize(
-    ("document", "instances"),
-    [("README.md", 2), pytest.param("docs/how-to/custom-task.md", 1, marks=pytest.mark.long)],
+    ("document", "instances", "result"),
+    [
+        ("README.md", 2, LINE),
+        pytest.param("docs/how-to/custom-task.md", 1, LINE, marks=pytest.mark.long),
+        pytest.param(
+            "docs/how-to/sparse-tables.md", 2, r"squared error 0\.0\d?", marks=pytest.mark.long
+        ),
+    ],
 )
-def test_linear_regression_example(tmp_path: Path, document: str, instances: int) -> None:
+def test_client_example(tmp_path: Path, document: str, instances: int, result: str) -> None:
     with Running(
         "paramserver", "start", "--embedded", "--listen", "127.0.0.1:0", cwd=tmp_path
     ) as peer:
@@ -89,7 +98,7 @@ def test_linear_regression_example(tmp_path: Path, document: str, instances: int
         for script in [start_python(code, tmp_path) for _ in range(instances)]:
             out, _ = script.communicate(timeout=60)
             assert script.returncode == 0
-            assert out.splitlines()[-1] == "weights [3.0, -2.0, 1.0]"
+            assert re.fullmatch(result, out.splitlines()[-1])
         peer.process.terminate()
         assert peer.process.wait(60) != 0
 
