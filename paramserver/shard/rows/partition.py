@@ -175,7 +175,7 @@ class RowPartition:
         for store, block, (slots, records) in zip(self.stores, after, found, strict=True):
             before.append(RowBlock(block.keys, records))
             if len(slots):
-                store.write(block, slots)
+                store.write(block, slots, records)
         self.n += 1
         self._append(before, after)
         for pin in self.pins:

@@ -26,7 +26,7 @@ INDEX_BYTES = 16
 """The index's typical bytes per row; it takes from 10 to 20."""
 MAX_SLOTS = (1 << 32) - 1
 MIN_MAPPED_BYTES = 1 << 20
-MIN_HUGE_PAGES_BYTES = 16 << 20
+MIN_HUGE_PAGES_BYTES = 4 << 20
 """From this size, an array asks for huge pages: random access is then limited by TLB misses."""
 MAX_UNUSED = 1 / 8
 """The fraction of slots that may be unused before new rows search for them."""
@@ -91,6 +91,7 @@ class RowStore:
         self._keys = _GrowingArray(np.uint64)
         self._records = _GrowingArray(np.float32, width)
         self._records.array[MISSING] = np.nan
+        self._item = np.dtype((np.void, 4 * width))
         self._index = KeyIndex()
         self._end = 1  # the slots from here on have never been used
         self._rows = self._reserved = 0
@@ -135,29 +136,41 @@ class RowStore:
             ) from None
         self._reserved = count
 
-    def write(self, block: RowBlock, slots: Slots) -> None:
-        """Replace, add or delete the rows of a block, whose keys `find` has given ``slots``."""
+    def write(self, block: RowBlock, slots: Slots, current: Floats | None = None) -> None:
+        """Replace, add or delete the rows of a block.
+
+        Args:
+            block: The new records.
+            slots: What `find` returns for its keys.
+            current: What `take` returns for these slots, if the caller has it.
+        """
         keys, records = block
         absent = is_absent(records)
-        before = np.count_nonzero(np.isnan(self._records.array[slots, 0]))
+        before = np.count_nonzero(is_absent(self.take(slots) if current is None else current))
         if not before:
-            self._records.array[slots] = records
+            self._put(slots, records)
         else:
             known = slots != MISSING
             new = ~(known | absent)
             self.reserve(count := int(np.count_nonzero(new)))
-            self._records.array[slots[known]] = records[
-                known
-            ]  # first, so that none counts as unused
+            # First, so that none of them counts as unused.
+            self._put(slots[known], records[known])
             if count:
                 self._add(keys[new], records[new])
         self._rows += int(before - np.count_nonzero(absent))
+
+    def _put(self, slots: Slots, records: Floats) -> None:
+        """Scatter whole records as opaque items, several times faster than as rows of floats."""
+        self._records.array.view(self._item).put(
+            slots, np.ascontiguousarray(records).view(self._item)
+        )
 
     def _add(self, keys: Keys, records: Floats) -> None:
         slots = self._unused_slots(len(keys))
         start, self._end = self._end, self._end + len(keys) - len(slots)
         slots = np.concatenate((slots, np.arange(start, self._end)))
-        self._keys.array[slots], self._records.array[slots] = keys, records
+        self._keys.array[slots] = keys
+        self._put(slots, records)
         self._index.insert(keys, slots)
         self._reserved -= len(keys)
 
