@@ -16,6 +16,11 @@ from paramserver.spec.rows import KEY_BYTES, MAX_PUSH_BYTES, Keys, Rows, slice_o
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import MAX_PULL_BYTES, PullRows, SliceVersion
 
+MAX_REQUEST_BYTES = 4 << 20
+"""Rows beyond this go in several requests, if they are in several slices: a shard updates rows on its
+event loop, where this many new ones take about 50 ms.
+"""
+
 
 @dataclass(slots=True)
 class PulledRows:
@@ -101,6 +106,13 @@ class RowPayload:
                 f"gradients, but the limit is {MAX_PUSH_BYTES >> 20}: use smaller batches"
             )
         self._rows = [(block, slice_offsets(block.keys, slices)) for block in rows]
+
+    def halves(self, group: SliceGroup, bounds: Sequence[int]) -> list[SliceGroup]:
+        """Split a group that has more than `MAX_REQUEST_BYTES` of rows; otherwise return nothing."""
+        indices, middle = group.indices, len(group.indices) // 2
+        size = sum([b.part(at[indices[0]], at[indices[-1] + 1]).nbytes for b, at in self._rows])
+        parts = (indices[:middle], indices[middle:]) if middle and size > MAX_REQUEST_BYTES else ()
+        return [SliceGroup(group.member, p, bounds[p[0]], bounds[p[-1] + 1]) for p in parts]
 
     def of(self, group: SliceGroup) -> tuple[tuple[int, ...], list[memoryview]]:
         """Return a group's number of rows in each row table, and their bytes."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import astuple
 from typing import Any
 
 from paramserver.base.identity import PeerId, new_identity
@@ -375,6 +376,12 @@ class TableClient:
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> PushReply:
             """Send the push. If the shard has no record of this worker, resend it as a first try."""
+            if payload is not None and (halves := payload.halves(group, entry.spec.bounds)):
+                replies = [await send_group(entry, half, retry) for half in halves]
+                retry.deadline.restart()
+                return PushReply(
+                    True, *map(sum, zip(*(astuple(r)[1:] for r in replies), strict=True))
+                )
             is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices
             sent.update(group.indices)
             first, chains = False, entry.chain_versions

@@ -13,7 +13,7 @@ from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map import TableEntry
-from paramserver.errors import BadMessage, Moved, Rejected
+from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
 from paramserver.replication.rows import IncomingRows
 from paramserver.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.memory import Recycler
@@ -204,7 +204,7 @@ class ReplicatedTable:
         Raises:
             BadMessage: The body does not match the message.
             Moved: This replica is in another version of the chain.
-            OutOfMemory: The rows could not be allocated.
+            OutOfMemory: The rows could not be allocated, or would overfill a joining shard.
             Rejected: An earlier piece is missing.
         """
         local, transfer = self._local(message.slice), (message.chain_version, message.transfer)
@@ -214,6 +214,14 @@ class ReplicatedTable:
             )
         (block,) = self._read_pieces([message.piece], body)
         rows, local.staged = self._staged(local, transfer, message.position), None
+        joining = local.replica.position.role is ReplicaRole.JOINING
+        if joining and not self._memory.has_room(
+            block.nbytes
+        ):  # a repair must not kill the survivors
+            raise OutOfMemory(
+                f"{self._memory.shard} has no room for a replica of slice {self.name}/{message.slice}: "
+                "add a shard, or raise its cluster.shard_memory"
+            )
         rows.add(message.piece, block)
         local.staged = rows
 

@@ -14,8 +14,9 @@ import pytest
 from paramserver import Optimizer, SparseOptimizer
 from paramserver.client import rows as client_rows
 from paramserver.client.connect import Client, open_client
-from paramserver.errors import NonFinite, ShardFull, TableExists, UserError
+from paramserver.errors import NonFinite, OutOfMemory, ShardFull, TableExists, UserError
 from paramserver.replication import rows as replication_rows
+from paramserver.replication.replicated_table import ReplicatedTable
 from paramserver.shard.rows import scan
 from tests.cluster.test_replication import is_fully_replicated, start_shard
 from tests.harness.cluster import SECRET, Cluster, cluster, until
@@ -137,6 +138,7 @@ async def test_sums_are_exact_while_all_shards_are_replaced(
     """Snapshots are sent in pieces while the rows change, and some logs are too large for a batch."""
     monkeypatch.setattr(replication_rows, "MAX_INLINE_BYTES", 2000)
     monkeypatch.setattr(scan, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr(client_rows, "MAX_REQUEST_BYTES", 2000)
     sightings, step = np.zeros(3000), 0
     async with connected(replicas=2) as (running, client):
         shards = [await start_shard(running, f"shard-{at}") for at in range(3)]
@@ -167,3 +169,29 @@ async def test_sums_are_exact_while_all_shards_are_replaced(
         assert (np.maximum(sightings - 1, 0) == (await table.pull(np.arange(3000))).T).all()
         while shards:
             await shards.pop().aclose()
+
+
+async def test_a_replica_is_not_placed_on_a_shard_without_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(replication_rows, "MAX_INLINE_BYTES", 2000)
+    refusals, stage = [], ReplicatedTable.stage
+
+    def observed(table: ReplicatedTable, *arguments: Any) -> None:
+        try:
+            stage(table, *arguments)
+        except OutOfMemory as error:
+            refusals.append(str(error))
+            raise
+
+    monkeypatch.setattr(ReplicatedTable, "stage", observed)
+    async with connected(replicas=2) as (running, client), await start_shard(running, "large"):
+        table = await client.create_sparse_table("t", dim=1, slices=1, **SUMS)
+        await table.push(np.arange(5000), -np.ones((5000, 1)))
+        monkeypatch.setattr("paramserver.peer.peer.default_shard_memory", lambda: 10_000)
+        async with await start_shard(running, "small"):
+            await until(lambda: bool(refusals))
+            assert "small has no room for a replica of slice t/0" in refusals[0]
+            await table.push(np.arange(5000), -np.ones((5000, 1)))
+            assert (await table.pull(np.arange(5000)) == 2).all()
+            assert not is_fully_replicated(running)
