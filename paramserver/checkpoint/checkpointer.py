@@ -5,14 +5,25 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from paramserver.base.arrays import Floats
 from paramserver.base.waiting import gather_or_cancel
-from paramserver.checkpoint.files import Checkpoint, write
+from paramserver.checkpoint.files import (
+    MODEL_FILE,
+    STATE_FILE,
+    WRITE_ERRORS,
+    Checkpoint,
+    PartialCheckpoint,
+    write,
+)
+from paramserver.checkpoint.row_state import warm_rows, write_rows
+from paramserver.checkpoint.rows import MappedRows
 from paramserver.client.capture import CaptureClient, TableState
+from paramserver.client.row_transfer import RowLease, RowSource
 from paramserver.errors import (
     NonFinite,
     NotReady,
@@ -45,10 +56,12 @@ class Snapshot:
     Attributes:
         run: The scheduler's state.
         table: The weights and the optimizer state.
+        rows: The rows, which are still on the shards; None if the run has none.
     """
 
     run: dict[str, object]
     table: TableState
+    rows: RowLease | None = None
 
 
 class Checkpointer:
@@ -84,12 +97,15 @@ class Checkpointer:
         self._keep = keep
         self._ahead = MIN_STEPS_AHEAD
 
-    async def take_snapshot(self) -> Snapshot:
+    async def take_snapshot(self, rows: RowLease | None = None) -> Snapshot:
         """Take a consistent snapshot without pausing training.
 
         In BSP, the scheduler and the shards each copy their state at the start of the same step, a
         few steps ahead, however long that takes. If the request arrives after that step, a later one
         is tried. If the run has ended or has no workers, the current state is taken.
+
+        Args:
+            rows: Pins the rows of a run that has some.
 
         Returns:
             The snapshot.
@@ -105,7 +121,7 @@ class Checkpointer:
             try:
                 reply = await self._request(TakeSnapshot(run=self._spec.name, ahead=self._ahead))
                 if reply.state is not None:
-                    snapshot = await self._snapshot_now(reply)
+                    snapshot = await self._snapshot_now(reply, rows)
                     if snapshot is not None:
                         return snapshot
                     inconsistent = True
@@ -114,7 +130,7 @@ class Checkpointer:
                     )  # pushes may be in flight, or a worker may return
                     continue
                 assert reply.step is not None
-                snapshot = await self._snapshot_at(reply.step)
+                snapshot = await self._snapshot_at(reply.step, rows)
                 self._ahead = max(self._ahead // 2, MIN_STEPS_AHEAD)
                 return snapshot
             except (RequestFailed, NotReady):
@@ -139,7 +155,7 @@ class Checkpointer:
             f"run {self._spec.name} passed the snapshot's step {MAX_ATTEMPTS} times: try again"
         )
 
-    async def _snapshot_at(self, step: int) -> Snapshot:
+    async def _snapshot_at(self, step: int, rows: RowLease | None) -> Snapshot:
         """Take the snapshot at the start of ``step``, however long the run takes to get there.
 
         The scheduler reaches the step after the shards, so from then on their wait is bounded.
@@ -153,13 +169,13 @@ class Checkpointer:
             deadline = now() + 2 * timeout
             return state
 
-        capture = self._client.capture(step, overdue=lambda: now() > deadline)
+        capture = self._client.capture(step, overdue=lambda: now() > deadline, rows=rows)
         state, table = await gather_or_cancel([scheduler_state(), capture])
         assert isinstance(state, dict)
         assert isinstance(table, TableState)
-        return Snapshot(state, table)
+        return Snapshot(state, table, rows)
 
-    async def _snapshot_now(self, now: SnapshotAt) -> Snapshot | None:
+    async def _snapshot_now(self, now: SnapshotAt, rows: RowLease | None) -> Snapshot | None:
         """Take a snapshot of a run that is not advancing; return None if its slices' steps differ.
 
         In BSP, the shards may have committed steps that the last worker never reported. The
@@ -168,38 +184,62 @@ class Checkpointer:
         assert now.state is not None
         # A deposed primary would lack pushes that the scheduler's state counts.
         await self._client.wait_for_chain_version(now.chain_version)
-        table = await self._client.capture(None)
+        table = await self._client.capture(None, rows=rows)
         steps = {int(step) for step in table.versions[:, 1]}
         if now.step is None or steps == {now.step}:
-            return Snapshot(now.state, table)
+            return Snapshot(now.state, table, rows)
         if len(steps) > 1 or min(steps) < now.step:
             return None
         updated = await self._request(
             TakeSnapshot(run=self._spec.name, ahead=self._ahead, committed=min(steps))
         )
-        return Snapshot(updated.state, table) if updated.state and {updated.step} == steps else None
+        if not updated.state or {updated.step} != steps:
+            return None
+        return Snapshot(updated.state, table, rows)
 
     async def write(self, snapshot: Snapshot) -> Path:
         """Write a snapshot as a checkpoint, and return its directory.
 
         Raises:
             NotReady: The checkpoint cannot be written; earlier checkpoints are kept.
+            RequestFailed: A shard has lost the snapshot's rows.
         """
+        if snapshot.rows is not None:
+            return await self._write_with_rows(snapshot, snapshot.rows)
         return await asyncio.get_running_loop().run_in_executor(None, self._write, snapshot)
 
-    async def restore(self, checkpoint: Checkpoint, table: TableState) -> None:
-        """Upload a checkpoint's weights and optimizer state, and resume the run from its state."""
-        await self._client.restore(table, timeout=self._spec.recovery_timeout)
+    async def _write_with_rows(self, snapshot: Snapshot, rows: RowLease) -> Path:
+        run = partial(asyncio.get_running_loop().run_in_executor, None)
+        files = PartialCheckpoint(self._parent, self._spec, snapshot.run, snapshot.table)
+        model, state = files.directory / MODEL_FILE, files.directory / STATE_FILE
+        while True:
+            try:
+                if await run(files.begin, lambda path: self._write_model(path, snapshot)):
+                    await write_rows(rows, self._spec.table, model, model, state)
+                    await run(files.commit, self._keep)
+                return files.final
+            except WRITE_ERRORS as error:
+                await run(files.make_room, error)
+            except ParamserverError:
+                await run(files.discard)
+                raise
+
+    async def restore(
+        self, checkpoint: Checkpoint, table: TableState, rows: Sequence[RowSource]
+    ) -> None:
+        """Upload a checkpoint's table and rows, and resume the run from its state."""
+        await self._client.restore(table, rows, timeout=self._spec.recovery_timeout)
         resume = ResumeRun(run=self._spec.name, state=dict(checkpoint.run), updates=table.updates)
         await self._pool.request(self._run_address(), resume, timeout=self._spec.timeout)
 
-    async def warm_start(self, weights: Floats) -> None:
-        """Start the run from the given weights (float32 [size]) instead of random ones."""
+    async def warm_start(self, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
+        """Start the run from the given weights (float32 [size]) and rows instead of random ones."""
         table = TableState.empty(self._spec.table)
         for array in table.arrays:
             array[...] = 0
         table.weights[...] = weights
-        await self._client.restore(table, timeout=self._spec.recovery_timeout)
+        sources = warm_rows(self._spec.table, rows)
+        await self._client.restore(table, sources, timeout=self._spec.recovery_timeout)
         fresh = Run(self._spec, 0.0).progress(0.0)
         resume = ResumeRun(run=self._spec.name, state=fresh, updates=0)
         await self._pool.request(self._run_address(), resume, timeout=self._spec.timeout)

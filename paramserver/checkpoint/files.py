@@ -7,6 +7,8 @@ A checkpoint is a directory named after the run, attempt and step (server update
     state.safetensors    the optimizer state: float32 [size] tensors ``state.0``, ``state.1``, …
     model.safetensors    the weights, as a model file (`nodes.models.file`)
 
+The last two also have the run's rows, if any: see `paramserver.checkpoint.row_state`.
+
 It is written under a hidden temporary name; all files and the directory are fsynced, and then the
 directory is renamed. A crash at any point therefore leaves the earlier checkpoints intact.
 """
@@ -35,7 +37,9 @@ from safetensors.numpy import save_file
 from paramserver.base.arrays import Floats
 from paramserver.base.files import open_file, regular_file_size
 from paramserver.base.histogram import Count
+from paramserver.checkpoint.row_state import saved_rows
 from paramserver.client.capture import TableState
+from paramserver.client.row_transfer import RowSource
 from paramserver.errors import BadCheckpoint, NotReady
 from paramserver.scheduler.progress import Progress
 from paramserver.spec.models import FrozenModel
@@ -49,6 +53,7 @@ STATE_FILE = "state.safetensors"
 MODEL_FILE = "model.safetensors"
 CHECKPOINTS_DIR = "checkpoints"
 MAX_MANIFEST_BYTES = 32 << 20
+WRITE_ERRORS = OSError, SafetensorError, ValueError, NotReady
 _NAME = re.compile(r"[^.].*-([0-9]{1,10})-([0-9]{9,18})")
 
 
@@ -112,6 +117,14 @@ class Checkpoint:
         with safe_open(self.directory / STATE_FILE, "numpy") as file:
             return tuple(file.get_tensor(name) for name in names)
 
+    def rows(self) -> list[RowSource]:
+        """Map the records of each store of rows, which stay readable if the checkpoint is deleted.
+
+        Raises:
+            BadCheckpoint: The tensors do not match the run's row tables.
+        """
+        return saved_rows(self.spec.table, self.directory / MODEL_FILE, self.directory / STATE_FILE)
+
 
 def write(
     parent: Path,
@@ -140,27 +153,58 @@ def write(
     Raises:
         NotReady: The disk is full, or ``parent`` is not writable; the newest checkpoint is kept.
     """
-    step = int(run["step"] if run["consistency"] == "bsp" else run["steps"])
-    final = parent / f"{spec.name}-{spec.attempt}-{step:09d}"
-    partial = parent / f".{final.name}.part"
-    try:
-        parent.mkdir(parents=True, exist_ok=True)
-        _remove_partial(parent)
-        if final.exists():
-            return final  # written by this attempt, with no training since
-        partial.mkdir()
+    partial = PartialCheckpoint(parent, spec, run, table)
+    while True:
+        try:
+            if partial.begin(write_model):
+                partial.commit(keep)
+            return partial.final
+        except WRITE_ERRORS as error:
+            partial.make_room(error)
+
+
+class PartialCheckpoint:
+    """The stages of `write`, for a caller that adds to the files between them. All block.
+
+    They raise `WRITE_ERRORS`.
+
+    Attributes:
+        directory: Where the files are until `commit`.
+        final: The checkpoint's directory.
+    """
+
+    def __init__(
+        self, parent: Path, spec: RunSpec, run: Mapping[str, Any], table: TableState
+    ) -> None:
+        self._parent, self._spec, self._run, self._table = parent, spec, run, table
+        self._step = int(run["step"] if run["consistency"] == "bsp" else run["steps"])
+        self.final = parent / f"{spec.name}-{spec.attempt}-{self._step:09d}"
+        self.directory = parent / f".{self.final.name}.part"
+
+    def begin(self, write_model: Callable[[Path], None]) -> bool:
+        """Write the dense tensors; return False if the checkpoint exists already."""
+        self._parent.mkdir(parents=True, exist_ok=True)
+        _remove_partial(self._parent)
+        if self.final.exists():
+            return False  # written by this attempt, with no training since
+        self.directory.mkdir()
         save_file(
-            {f"state.{index}": values for index, values in enumerate(table.states)},
-            partial / STATE_FILE,
+            {f"state.{index}": values for index, values in enumerate(self._table.states)},
+            self.directory / STATE_FILE,
         )
-        write_model(partial / MODEL_FILE)
+        write_model(self.directory / MODEL_FILE)
+        return True
+
+    def commit(self, keep: int) -> None:
+        """Complete the checkpoint, and delete all but the newest ``keep``."""
+        partial = self.directory
         manifest = {
             "format": FORMAT,
-            "step": step,
+            "step": self._step,
             "written": time.time(),
-            "spec": spec.model_dump(mode="json"),
-            "run": dict(run),
-            "versions": table.versions.tolist(),
+            "spec": self._spec.model_dump(mode="json"),
+            "run": dict(self._run),
+            "versions": self._table.versions.tolist(),
             "files": {
                 name: {"bytes": regular_file_size(partial / name), "xxh3": _digest(partial / name)}
                 for name in (STATE_FILE, MODEL_FILE)
@@ -170,19 +214,27 @@ def write(
         (partial / MANIFEST).write_text(text + "\n", encoding="utf-8")
         for path in (*partial.iterdir(), partial):
             _fsync(path)
-        partial.rename(final)
-        _fsync(parent)
-    except (OSError, SafetensorError, ValueError, NotReady) as error:
-        shutil.rmtree(partial, ignore_errors=True)
-        if _free_space(parent):
-            return write(parent, spec, run, table, write_model, keep=keep)
-        reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-        raise NotReady(f"cannot write the checkpoint {final}: {reason}") from error
-    with contextlib.suppress(OSError):
-        for old in list_checkpoints(parent)[keep:]:
-            if old != final:
-                shutil.rmtree(old, ignore_errors=True)
-    return final
+        partial.rename(self.final)
+        _fsync(self._parent)
+        with contextlib.suppress(OSError):
+            for old in list_checkpoints(self._parent)[keep:]:
+                if old != self.final:
+                    shutil.rmtree(old, ignore_errors=True)
+
+    def discard(self) -> None:
+        """Delete the incomplete files."""
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def make_room(self, error: Exception) -> None:
+        """After a stage has failed, `discard`, and delete an older checkpoint if the disk is full.
+
+        Raises:
+            NotReady: Beginning again would not help.
+        """
+        self.discard()
+        if not _free_space(self._parent):
+            reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+            raise NotReady(f"cannot write the checkpoint {self.final}: {reason}") from error
 
 
 def _free_space(parent: Path) -> bool:
@@ -230,7 +282,7 @@ def load(directory: Path) -> Checkpoint:
                 f"written with {expected.bytes}, {expected.xxh3})"
             )
     _check_tensors(directory, manifest.spec.table)
-    return Checkpoint(
+    checkpoint = Checkpoint(
         directory,
         manifest.spec,
         manifest.step,
@@ -238,6 +290,8 @@ def load(directory: Path) -> Checkpoint:
         manifest.run.to_dict(),
         np.array(manifest.versions, np.int64),
     )
+    checkpoint.rows()
+    return checkpoint
 
 
 def load_latest(path: Path, warn: Callable[[str], None], since: int = 0) -> Checkpoint:
@@ -318,7 +372,10 @@ def _check_tensors(directory: Path, table: TableSpec) -> list[str]:
         BadCheckpoint: A file does not match the table's size or optimizer.
     """
     names = [f"state.{index}" for index in range(state_count(table.optimizer.name))]
-    if _float_tensors(directory / STATE_FILE) != {name: [table.size] for name in names}:
+    found = _float_tensors(directory / STATE_FILE)
+    if table.rows:  # `Checkpoint.rows` checks the others
+        found = {name: shape for name, shape in found.items() if name.startswith("state.")}
+    if found != {name: [table.size] for name in names}:
         raise BadCheckpoint(f"checkpoint {directory}: {STATE_FILE} does not match the run's table")
     _float_tensors(directory / MODEL_FILE)  # only the run's task knows which tensors it must have
     return names

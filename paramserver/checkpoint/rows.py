@@ -8,6 +8,7 @@ Beside its dense tensors, the file has two for each row table:
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -16,7 +17,7 @@ import numpy as np
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.tensors import MappedTensors, TensorInfo, extend_safetensors
 from paramserver.errors import BadCheckpoint
-from paramserver.spec.rows import Ids, Keys, RowBlock, keys_of
+from paramserver.spec.rows import Ids, Keys, RowBlock, keys_of, slice_offsets
 
 ROWS_PREFIX = "rows."
 """The start of the names of all row tensors. Readers of dense weights skip those."""
@@ -55,15 +56,16 @@ class MappedRows:
         dim: The number of weights in a row.
     """
 
-    def __init__(self, file: MappedTensors, name: str) -> None:
-        keys, weights = (file.tensors.get(t(name)) for t in (keys_tensor, weights_tensor))
+    def __init__(self, file: MappedTensors, name: str, keys_name: str, values_name: str) -> None:
+        keys, weights = file.tensors.get(keys_name), file.tensors.get(values_name)
         self._file, self.name = file, name
+        self._keys_name, self._values_name = keys_name, values_name
         if weights is None or len(weights.shape) != 2 or not weights.shape[1]:
             raise self._corrupt("its weights are missing, or are not a matrix")
         rows, self.dim = weights.shape
         if (keys, weights) != tuple(row_tensors(name, rows, self.dim).values()):
             raise self._corrupt(f"it needs U64 keys [{rows}] and F32 weights")
-        self._keys, self._weights = file.view(keys_tensor(name)), file.view(weights_tensor(name))
+        self._keys, self._weights = file.view(keys_name), file.view(values_name)
         self._check_order(self._keys[:: 1 if rows <= SMALL_TABLE else rows // CHECKED_KEYS])
 
     @classmethod
@@ -85,7 +87,7 @@ class MappedRows:
             for tensor in file.tensors
             if tensor.startswith(ROWS_PREFIX) and tensor.endswith((".keys", ".weights"))
         }
-        return {name: cls(file, name) for name in sorted(names)}
+        return {n: cls(file, n, keys_tensor(n), weights_tensor(n)) for n in sorted(names)}
 
     def __len__(self) -> int:
         """Return the number of stored rows."""
@@ -107,6 +109,10 @@ class MappedRows:
             rows[order[found]] = self._weights[positions[found]]
         return self._check_finite(rows)
 
+    def offsets(self, slices: int) -> list[int]:
+        """Return the positions at which the rows divide among the slices of a table."""
+        return slice_offsets(self._keys, slices)
+
     def read(self, start: int, stop: int) -> RowBlock:
         """Return a copy of the rows at positions ``[start, stop)`` in the order of their keys.
 
@@ -114,9 +120,9 @@ class MappedRows:
             BadCheckpoint: The keys do not ascend, or a row contains NaN or infinity.
         """
         before = min(start, 1)  # the order must hold between blocks too
-        keys = self._file.read(keys_tensor(self.name), start - before, stop)
+        keys = self._file.read(self._keys_name, start - before, stop)
         self._check_order(keys)
-        weights = self._file.read(weights_tensor(self.name), start, stop)
+        weights = self._file.read(self._values_name, start, stop)
         return RowBlock(keys[before:], self._check_finite(weights))
 
     def blocks(self) -> Iterator[RowBlock]:
@@ -138,13 +144,27 @@ class MappedRows:
         return BadCheckpoint(f"{self._file.path}: row table {self.name!r} is corrupt: {reason}")
 
 
-def add_rows(path: Path, tables: Mapping[str, RowBlock | MappedRows]) -> None:
+@contextlib.contextmanager
+def dense_part(model: Path) -> Iterator[Path]:
+    """Yield a temporary name for a model's dense tensors, so that ``model`` never lacks its rows."""
+    path = model.with_name(f".{model.name}.dense")
+    try:
+        yield path
+    finally:
+        with contextlib.suppress(OSError):
+            path.unlink()
+
+
+def add_rows(
+    path: Path, tables: Mapping[str, RowBlock | MappedRows], target: Path | None = None
+) -> None:
     """Atomically add row tables to a model file, replacing those of the same names.
 
     Args:
         path: A safetensors file, such as one that `paramserver.training.task.Task.save` wrote.
         tables: The rows by table name: in memory, from `paramserver.spec.rows.coalesce`, or those
             of another model file, which are copied a few megabytes at a time.
+        target: If given, this file is written, and ``path`` stays as it is.
 
     Raises:
         BadCheckpoint: One of the files is corrupt.
@@ -154,7 +174,7 @@ def add_rows(path: Path, tables: Mapping[str, RowBlock | MappedRows]) -> None:
     for name, rows in tables.items():
         shape = (len(rows), rows.dim) if isinstance(rows, MappedRows) else rows.values.shape
         added |= row_tensors(name, *shape)
-    with extend_safetensors(path, path, added) as writer:
+    with extend_safetensors(path, target or path, added) as writer:
         for name, rows in tables.items():
             for block in rows.blocks() if isinstance(rows, MappedRows) else (rows,):
                 writer.append(keys_tensor(name), block.keys)

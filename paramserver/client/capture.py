@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import Floats, aligned
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import SliceGroup, slice_refs
+from paramserver.client.row_transfer import RowLease, RowSource, RowUpload
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import NotReady
@@ -54,11 +58,30 @@ class TableState:
 class CaptureClient(TableClient):
     """A `TableClient` that can also snapshot and restore the table, with its optimizer state."""
 
+    _leases = 0
+
     def _arrays_per_request(self, entry: TableEntry) -> int:
         return 1 + state_count(entry.spec.optimizer.name)
 
+    @contextlib.asynccontextmanager
+    async def lease_rows(self) -> AsyncIterator[RowLease]:
+        """Yield a lease for `capture`, whose rows stay pinned until the block or this process ends."""
+        self._leases += 1
+        name = f"{self._me.incarnation}-{self._leases}-{self.name}-{self._router.attempt}"
+        lease = RowLease(self._pool, self._router, name, self._timeout)
+        keeping = asyncio.create_task(lease.keep())
+        try:
+            yield lease
+        finally:
+            await cancel_and_wait(keeping)
+            await lease.release()
+
     async def capture(
-        self, step: int | None, *, overdue: Callable[[], bool] = lambda: False
+        self,
+        step: int | None,
+        *,
+        overdue: Callable[[], bool] = lambda: False,
+        rows: RowLease | None = None,
     ) -> TableState:
         """Take a snapshot of the weights and the optimizer state.
 
@@ -67,6 +90,7 @@ class CaptureClient(TableClient):
                 as the shards respond. If None, each slice is captured in its current state.
             overdue: Returns True once the shards should have reached ``step``. A transfer that is in
                 progress is not interrupted.
+            rows: Pins the table's rows at the same version, in place of any that it had.
 
         Returns:
             The snapshot.
@@ -81,9 +105,11 @@ class CaptureClient(TableClient):
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
             into = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
+            if rows is not None:
+                rows.holders[group.member] = None
             reply = await self._pool.request(
                 group.member.address,
-                Capture(table=self.name, slices=slice_refs(entry, group), step=step),
+                Capture(self.name, slice_refs(entry, group), step, rows.id if rows else None),
                 timeout=retry.remaining,
                 on_progress=retry.on_progress,
                 into=into,
@@ -92,6 +118,9 @@ class CaptureClient(TableClient):
             if reply.ready:
                 state.versions[list(group.indices)] = reply.versions
                 pending.difference_update(group.indices)
+                if rows is not None:
+                    for index, version in zip(group.indices, reply.versions, strict=True):
+                        rows.pins[index] = group.member, version.n
             elif step is None:
                 raise NotReady(
                     f"{group.member.name} has not finished its snapshot of table {self.name!r} yet"
@@ -110,15 +139,33 @@ class CaptureClient(TableClient):
                 raise NotReady(f"the shards of table {self.name!r} did not reach step {step}")
         return state
 
-    async def restore(self, state: TableState, *, timeout: float) -> None:
+    async def restore(
+        self, state: TableState, rows: Sequence[RowSource | None] = (), *, timeout: float
+    ) -> None:
         """Upload a snapshot to a table that has no weights yet.
 
         Args:
             state: The snapshot.
+            rows: The records of each of its stores of rows; None for one without any.
             timeout: Seconds without progress for which failed requests are retried.
+
+        Raises:
+            ShardFull: The rows exceed ``cluster.shard_memory``.
+            BadCheckpoint: A source of rows is corrupt.
         """
+        loop, slices = asyncio.get_running_loop(), len(state.versions)
+        offsets = [
+            await loop.run_in_executor(None, source.offsets, slices)
+            if source is not None
+            else [0] * (slices + 1)
+            for source in rows
+        ]
+        upload = RowUpload(self._pool, self.name, rows, offsets, self._timeout)
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
+            for index in group.indices:
+                await upload.send(entry, group.member, index, retry)
+            counts = tuple(map(upload.count, group.indices)) if rows else ()
             parts = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
             versions = [
                 CapturedVersion(int(n), int(step))
@@ -126,7 +173,7 @@ class CaptureClient(TableClient):
             ]
             await self._pool.request(
                 group.member.address,
-                Restore(table=self.name, slices=slice_refs(entry, group), versions=versions),
+                Restore(self.name, slice_refs(entry, group), versions, counts),
                 parts,
                 timeout=min(retry.remaining, self._timeout),
                 on_progress=retry.on_progress,

@@ -107,6 +107,11 @@ class Router:
         self._arrays = arrays
         self._routed: dict[int, tuple[ClusterMap, tuple[TableEntry, list[SliceGroup]]]] = {}
 
+    @property
+    def attempt(self) -> int:
+        """The ``attempt`` of the table's entry."""
+        return self._attempt
+
     def record_progress(self, size: int) -> None:
         """Add ``size`` bytes to `transferred`."""
         self.transferred += size

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import assert_never
 
 from paramserver.base.identity import PeerId
-from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError
+from paramserver.errors import NotReady, ParamserverError, ShardFull, TryAgain, UserError
 from paramserver.scheduler import assignment, controls
 from paramserver.scheduler.commands.events import (
     Disconnected,
@@ -271,6 +271,8 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
         run.evict(worker.id, f"quarantined: {report.non_finite_error}", now, ban=True)
         if error is not None:
             run.fail(error, ParamserverError.exit_code, now)
+    if report.full_shard is not None:
+        run.fail(report.full_shard, ShardFull.exit_code, now)
     if report.fatal_error is not None:
         _evict_failed(run, worker.id, report.fatal_error, now)
 

@@ -11,6 +11,7 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
+from paramserver.base.timing import LONG_POLL_FRACTION
 from paramserver.base.waiting import precise_clock
 from paramserver.cluster.admission import table_bytes
 from paramserver.cluster.map import ClusterMap
@@ -20,13 +21,14 @@ from paramserver.shard import snapshots
 from paramserver.shard.applier import Applier
 from paramserver.shard.pushes import SequencedPush, apply_directly
 from paramserver.shard.rows import requests as row_requests
+from paramserver.shard.rows.leases import LEASE_TIMEOUTS, RowLeases
 from paramserver.shard.slice import DEMOTED, Slice, SliceSnapshot
 from paramserver.shard.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.store import SliceStore
 from paramserver.shard.sums import HeldBodies, HeldBody
 from paramserver.shard.table import ShardTable, TableReplication
 from paramserver.shard.vector_ops import ComputeWork
-from paramserver.spec.rows import Rows
+from paramserver.spec.rows import Rows, read_blocks
 from paramserver.transport.receive_budget import size_class
 from paramserver.transport.requests import (
     Handler,
@@ -38,6 +40,7 @@ from paramserver.transport.requests import (
     handles,
 )
 from paramserver.wire.messages.replication import EVICTED, DedupEntry
+from paramserver.wire.messages.row_checkpoints import LoadRows, LoadRowsReply
 from paramserver.wire.messages.shard import (
     Capture,
     CapturedVersion,
@@ -87,6 +90,7 @@ class Shard:
         self._store = store
         self._wait = wait
         self._bodies = HeldBodies()
+        self._leases = RowLeases(LEASE_TIMEOUTS * wait / LONG_POLL_FRACTION)
         applier.published.subscribe(self._apply_unblocked_steps)
 
     def __repr__(self) -> str:
@@ -95,7 +99,7 @@ class Shard:
     @property
     def handlers(self) -> dict[type, Handler]:
         """This service's request handlers by message type."""
-        return collect_handlers(self)
+        return collect_handlers(self) | self._leases.handlers
 
     def apply_map(self, cluster_map: ClusterMap) -> None:
         """Serve exactly the slices whose primary is this peer in ``cluster_map``.
@@ -121,6 +125,7 @@ class Shard:
                 table.restoring = entry.storage is not None and entry.storage.restoring is not None
             else:
                 self._store.drop(name)
+        self._leases.retain({(name, entry.attempt) for name, entry in cluster_map.tables.items()})
         if any(entry.spec.rows for entry in cluster_map.tables.values()):
             self._store.memory.dense = sum(
                 table_bytes(entry.spec, entry.replicas)
@@ -488,12 +493,22 @@ class Shard:
     async def _capture(self, request: Request[Capture]) -> Response:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
-        work = snapshots.SnapshotWork(table, slices, message.step)
+        work = snapshots.SnapshotWork(table, slices, message.step, rows=message.lease is not None)
         pending = work.snapshots
 
         def done() -> bool:
             table.raise_if_moved(slices)
             return all(snapshot.done for snapshot in pending)
+
+        def reply(ready: bool) -> Response:
+            if ready and message.lease is not None:
+                pins = {
+                    s.index: one.rows for s, one in zip(slices, pending, strict=True) if one.rows
+                }
+                self._leases.hold(message.lease, (table.name, table.attempt), pins)
+                for snapshot in pending:
+                    snapshot.rows = None
+            return _capture_reply(pending if ready else (), ready=ready)
 
         try:
             if work.has_job:
@@ -502,15 +517,28 @@ class Shard:
                 request,
                 table,
                 done,
-                lambda ready: self._after_commit(
-                    request,
-                    table,
-                    slices,
-                    lambda: _capture_reply(pending if ready else (), ready=ready),
-                ),
+                lambda ready: self._after_commit(request, table, slices, partial(reply, ready)),
             )
         finally:
             work.cancel()
+
+    @handles(LoadRows)
+    def _load_rows(self, request: Request[LoadRows]) -> Response:
+        message = request.message
+        table, (slice_,) = self._find(request, message.table, [message.slice])
+        if slice_.rows is None or message.store >= len(slice_.rows.stores):
+            raise BadMessage(
+                f"table {table.name!r} has no store of rows with index {message.store}"
+            )
+        table.raise_if_restoring([slice_])
+        if slice_.current is not None:
+            return Response(LoadRowsReply(None))
+        store = slice_.rows.stores[message.store]
+        if message.offset == len(store):
+            (block,) = read_blocks(request.body, [(message.rows, store.width)])
+            table.memory.require_room(table.name, message.rows * store.row_bytes)
+            snapshots.load_rows(table, slice_.index, slice_.rows, message.store, block)
+        return Response(LoadRowsReply(len(store)))
 
     @handles(Restore)
     def _restore(self, request: Request[Restore]) -> HandlerResult:
@@ -523,6 +551,9 @@ class Shard:
                 f"the body has {len(request.body)} bytes and {len(message.versions)} versions, for "
                 f"{len(slices)} slices of {size} elements with {arrays - 1} states"
             )
+        if len(message.rows) not in (0, len(slices)):
+            raise BadMessage(f"{len(message.rows)} counts of rows for {len(slices)} slices")
+        snapshots.require_rows(slices, message.rows)
         values = np.frombuffer(request.body, dtype=np.float32).reshape(arrays, size)
         count = snapshots.restore(table, slices, values, message.versions)
         self._applier.published.notify()

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from paramserver.base.arrays import Floats
 from paramserver.shard.jobs import Copy
 from paramserver.shard.memory import BufferPool
-from paramserver.shard.rows.partition import RowPartition
+from paramserver.shard.rows.partition import RowPartition, RowPin
 from paramserver.shard.sums import StepSums
 from paramserver.shard.vectors import Vectors
 
@@ -55,12 +55,16 @@ class SliceSnapshot:
         arrays: The weights, followed by the optimizer state.
         n: The number of updates applied.
         done: True once the arrays are filled.
+        wants_rows: True if the slice's rows are to be pinned then.
+        rows: That pin, until somebody takes it over.
     """
 
     step: int
     arrays: tuple[Floats, ...]
     n: int = 0
     done: bool = False
+    wants_rows: bool = False
+    rows: RowPin | None = None
 
 
 class Slice:
@@ -297,9 +301,18 @@ class Slice:
         self._snapshot_request = snapshot
 
     def cancel_snapshot(self, snapshot: SliceSnapshot) -> None:
-        """Cancel the request for ``snapshot`` if it is still pending."""
+        """Cancel the request for ``snapshot`` if it is still pending, and unpin its rows."""
         if self._snapshot_request is snapshot:
             self._snapshot_request = None
+        snapshot.wants_rows = False  # the job that fills it may be running
+        if snapshot.rows is not None:
+            snapshot.rows.release()
+
+    def complete_snapshot(self, snapshot: SliceSnapshot) -> None:
+        """Note that ``snapshot`` has the arrays of the current version, and pin the rows."""
+        snapshot.n, snapshot.done = self.n, True
+        if snapshot.wants_rows and self.rows is not None:
+            snapshot.rows = self.rows.pin()
 
     def requested_snapshot(self) -> SliceSnapshot | None:
         """Return the snapshot requested for the start of the next step, if any."""

@@ -7,11 +7,13 @@ from collections.abc import Sequence
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.errors import BadMessage, NonFinite, Rejected
+from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import allocate
+from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.slice import Slice, SliceSnapshot
 from paramserver.shard.table import ShardTable, Work
+from paramserver.spec.rows import RowBlock, slice_offsets
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.optimizer import state_count
 
@@ -19,10 +21,13 @@ from paramserver_kernels.optimizer import state_count
 class SnapshotWork(Work):
     """Snapshots the weights and optimizer state of slices: at the start of a BSP step, or now.
 
-    Slices that have not reached the step are snapshotted by the update that starts it.
+    Slices that have not reached the step are snapshotted by the update that starts it. With ``rows``,
+    their rows are pinned at the same moment.
     """
 
-    def __init__(self, table: ShardTable, slices: Sequence[Slice], step: int | None) -> None:
+    def __init__(
+        self, table: ShardTable, slices: Sequence[Slice], step: int | None, *, rows: bool = False
+    ) -> None:
         """Allocate the snapshots, and register them with the slices that are not at ``step`` yet.
 
         Raises:
@@ -39,6 +44,7 @@ class SnapshotWork(Work):
             SliceSnapshot(
                 slice_.closed_steps if step is None else step,
                 tuple(allocate(slice_.size) for _ in range(1 + len(slice_.state))),
+                wants_rows=rows,
             )
             for slice_ in slices
         ]
@@ -68,7 +74,32 @@ class SnapshotWork(Work):
     def finish(self, job: Job) -> None:
         """Mark the copied snapshots as done."""
         for slice_, snapshot in self._immediate:
-            snapshot.n, snapshot.done = slice_.n, True
+            slice_.complete_snapshot(snapshot)
+
+
+def load_rows(
+    table: ShardTable, index: int, partition: RowPartition, store: int, block: RowBlock
+) -> None:
+    """Add records from a checkpoint to the rows that slice ``index`` will be restored with.
+
+    Raises:
+        BadMessage: A key belongs to another slice.
+        NonFinite, OutOfMemory: See `restore`.
+    """
+    offsets = slice_offsets(block.keys, len(table.bounds) - 1)
+    if offsets[index + 1] - offsets[index] != len(block.keys):
+        raise BadMessage(f"cannot load slice {table.name}/{index}: a row belongs to another slice")
+    if not np.isfinite(block.values).all():
+        raise NonFinite(f"cannot load table {table.name!r}: its rows contain NaN or infinity")
+    partition.load(store, block)
+
+
+def require_rows(slices: Sequence[Slice], counts: Sequence[int]) -> None:
+    """Raise `NotReady` unless each uninitialized slice has loaded its count of records."""
+    for slice_, count in zip(slices, counts or [0] * len(slices), strict=True):
+        loaded = sum(map(len, slice_.rows.stores)) if slice_.rows is not None else 0
+        if slice_.current is None and loaded != count:
+            raise NotReady(f"slice {slice_.name} has received {loaded} of {count} rows: retry")
 
 
 def restore(

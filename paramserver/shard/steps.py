@@ -340,7 +340,7 @@ class StepWork(Work):
         for change in self._changes:
             change.slice.publish(change.out, bounded=job.bounded)
         for slice_, snapshot in self._snapshots:
-            snapshot.n, snapshot.done = slice_.n, True
+            slice_.complete_snapshot(snapshot)
         if table.replication is not None:
             table.replication.record([change.slice for change in self._changes], None)
         for slice_, gradient in self._gradients:

@@ -12,7 +12,8 @@ import math
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.spec.rows import Keys, RowsSpec, initial_rows
+from paramserver.spec.rates import rate_at
+from paramserver.spec.rows import Keys, RowBlock, RowsSpec, initial_rows
 
 _F = np.float32
 
@@ -24,6 +25,17 @@ def new_records(spec: RowsSpec, keys: Keys) -> Floats:
     if optimizer.initial_accumulator:
         columns = min(optimizer.state_columns(dim), dim)
         records[:, dim : dim + columns] = optimizer.initial_accumulator
+    return records
+
+
+def warm_records(spec: RowsSpec, block: RowBlock) -> Floats:
+    """Return the records of rows that start from given weights, float32 [n, width]."""
+    records, dim, optimizer = new_records(spec, block.keys), spec.dim, spec.optimizer
+    records[:, :dim] = weights = block.values
+    if optimizer.name == "ftrl" and (alpha := rate_at(optimizer.learning_rate, 0, 0)):
+        # FTRL derives the weights from z, so its first step would otherwise forget them.
+        divisor = (math.sqrt(optimizer.initial_accumulator) + optimizer.beta) / alpha + optimizer.l2
+        records[:, 2 * dim : 3 * dim] = -weights * divisor - np.sign(weights) * optimizer.l1
     return records
 
 

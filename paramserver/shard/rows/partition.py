@@ -178,8 +178,8 @@ class RowPartition:
                 store.write(block, slots, records)
         self.n += 1
         self._append(before, after)
-        for pin in self.pins:
-            pin.record(before)
+        if self.pins:
+            self.pins[-1].record(before)
         for index, table in enumerate(self.tables):
             if table.expire_after is not None:
                 self._sweep(
@@ -223,33 +223,45 @@ class RowPartition:
 class RowPin:
     """The rows of a partition at update count ``n``; see `paramserver.shard.rows.scan`.
 
-    It keeps the old record of each row that changes later, so it never outgrows the partition.
+    It keeps the old record of each row that changes until the next pin is taken. So it never outgrows
+    the partition, and the many pins with which a checkpoint begins cost no more than one.
+
+    Attributes:
+        sizes: The number of records in each store, including expired ones that were not freed yet.
     """
 
     def __init__(self, partition: RowPartition) -> None:
         self.partition = partition
         self.n = partition.n
+        self.sizes = [*map(len, partition.stores)]
         self._undo: list[list[RowBlock]] = [[] for _ in partition.stores]  # oldest first
 
     def record(self, before: Sequence[RowBlock]) -> None:
         """Add the undo log of a later update. Blocks of similar size merge, as in an LSM tree."""
         for blocks, block in zip(self._undo, before, strict=True):
             blocks.append(block)
-            while len(blocks) > 1 and 2 * len(blocks[-1].keys) >= len(blocks[-2].keys):
-                blocks[-2:] = [merge_blocks(blocks[-2:])]
+            first, size = len(blocks) - 1, len(block.keys)
+            while first and 2 * size >= len(blocks[first - 1].keys):
+                first -= 1
+                size += len(blocks[first].keys)
+            blocks[first:] = [merge_blocks(blocks[first:])]
+
+    def _changes(self, store: int) -> list[RowBlock]:
+        """Return the undo logs of all updates since this version, oldest first."""
+        pins = self.partition.pins
+        return [block for pin in pins[pins.index(self) :] for block in pin._undo[store]]
 
     def keys(self, store: int) -> Keys:
         """Return a new array with the keys of all pinned rows, and others: repeated, in no order."""
-        changed = [block.keys for block in self._undo[store]]
+        changed = [block.keys for block in self._changes(store)]
         keys = self.partition.stores[store].keys()
         return np.concatenate([keys, *changed]) if changed else keys
 
     def read(self, store: int, keys: Keys) -> RowBlock:
         """Return the pinned records of those ascending distinct keys that have a row."""
         partition = self.partition
-        assert self in partition.pins
         records = partition.read(store, keys, partition.n)
-        for block in reversed(self._undo[store]):
+        for block in reversed(self._changes(store)):
             _undo(keys, records, block)
         if store < len(partition.tables):
             present = ~lacks_row(partition.tables[store], records, self.n)
@@ -261,8 +273,12 @@ class RowPin:
 
     def release(self) -> None:
         """Unpin the version. Idempotent."""
-        if self in self.partition.pins:
-            self.partition.pins.remove(self)
+        pins = self.partition.pins
+        if self in pins:
+            if position := pins.index(self):
+                for earlier, own in zip(pins[position - 1]._undo, self._undo, strict=True):
+                    earlier += own
+            del pins[position]
             self._undo.clear()
 
 

@@ -20,18 +20,28 @@ async def read_pinned(pin: RowPin, store: int) -> AsyncGenerator[RowBlock]:
 
     The result depends only on the version, not on the replica. It holds 8 bytes per row meanwhile.
     """
-    keys = pin.keys(store)
-    if len(keys) > MAX_INLINE_SORT:
-        keys = await asyncio.get_running_loop().run_in_executor(None, _sorted_distinct, keys)
-    else:
-        keys = _sorted_distinct(keys)
-    rows = max(CHUNK_BYTES // (KEY_BYTES + 4 * pin.partition.widths[store]), 1)
+    keys, rows = await sorted_keys(pin, store), chunk_rows(pin.partition.widths[store])
     for start in range(0, len(keys), rows):
         if start:
             await asyncio.sleep(0)
         block = pin.read(store, keys[start : start + rows])
         if len(block.keys):
             yield block
+
+
+def chunk_rows(width: int) -> int:
+    """Return the number of records of ``width`` columns in a chunk."""
+    return max(CHUNK_BYTES // (KEY_BYTES + 4 * width), 1)
+
+
+def sorted_keys(pin: RowPin, store: int) -> asyncio.Future[Keys]:
+    """Return the ascending distinct keys of all pinned records of a store, and of some others."""
+    loop, keys = asyncio.get_running_loop(), pin.keys(store)
+    if len(keys) > MAX_INLINE_SORT:
+        return loop.run_in_executor(None, _sorted_distinct, keys)
+    done: asyncio.Future[Keys] = loop.create_future()
+    done.set_result(_sorted_distinct(keys))
+    return done
 
 
 def _sorted_distinct(keys: Keys) -> Keys:

@@ -11,13 +11,15 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
 
-from paramserver.base.files import regular_file_size, write_atomic
+from paramserver.base.files import open_atomic, regular_file_size
 from paramserver.base.wording import echo
 from paramserver.checkpoint.files import Checkpoint
+from paramserver.errors import NotReady
 
 BEST_FILE = "best.safetensors"
 PINNED_FILE = f".{BEST_FILE}"
@@ -67,7 +69,24 @@ def link(source: Path, target: Path) -> None:
         except FileNotFoundError:
             raise
         except OSError:  # the file system has no hard links
-            write_atomic(target, source.read_bytes())
+            with source.open("rb") as original, open_atomic(target) as copy:
+                shutil.copyfileobj(original, copy)
+
+
+def replace(source: Path, target: Path) -> None:
+    """Like `link`, but atomically replace any ``target``.
+
+    Raises:
+        NotReady: The file cannot be written.
+    """
+    staged = target.with_name(f".{target.name}.link")
+    try:
+        staged.unlink(missing_ok=True)
+        link(source, staged)
+        staged.replace(target)
+        staged.unlink(missing_ok=True)  # renaming does nothing if both are the same file
+    except OSError as error:
+        raise NotReady(f"cannot write {target}: {error.strerror}") from error
 
 
 def restore_best(checkpoint: Checkpoint, origin: Path, directory: Path) -> None:

@@ -20,6 +20,7 @@ from paramserver.errors import (
     BadVersion,
     ParamserverError,
     RequestFailed,
+    ShardFull,
     SlicesLost,
     StoreError,
     TryAgain,
@@ -213,9 +214,16 @@ class Driver:
             if not fallback and trained and not self._spec.validation_examples:
                 advice += ": set data.validation = 0.1 to keep the best model"
             result.error = f"{result.error}; {advice}"
-        elif result.steps and result.exit_code == TryAgain.exit_code:  # e.g. no workers are left
+        elif result.steps and self._can_resume(result):
             directory, _ = await saver.checkpoint()
             result.checkpoint = str(directory) if directory is not None else None
+
+    def _can_resume(self, result: Result) -> bool:
+        """Return True if a failed run is worth a checkpoint: it lacks workers, or room for rows."""
+        if result.exit_code != ShardFull.exit_code:
+            return result.exit_code == TryAgain.exit_code
+        # A checkpoint counts as progress, after which a detached run gets more tries.
+        return self.plan.resume is None or result.steps > self.plan.resume.checkpoint.run["steps"]
 
     def _final_timeout(self) -> float:
         """Return the seconds to wait for unreachable peers when saving the final model."""

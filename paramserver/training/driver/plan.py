@@ -6,7 +6,8 @@ import re
 import secrets
 import shlex
 import time
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -18,8 +19,12 @@ from paramserver.checkpoint.files import (
     list_checkpoints,
     next_attempt,
 )
+from paramserver.checkpoint.rows import MappedRows
 from paramserver.client.capture import TableState
+from paramserver.client.row_transfer import RowSource
+from paramserver.errors import BadCheckpoint
 from paramserver.spec.run import RunSpec
+from paramserver.spec.table import TableSpec
 from paramserver.training.task import Task
 
 T = TypeVar("T", bound=Task, covariant=True)
@@ -42,6 +47,7 @@ class Resume:
         attempt: The number of the attempt that resumes from it.
         batch_size: The minibatch size to continue with.
         overrides: Settings that differ from the checkpoint's, as ``key=value`` for ``--set``.
+        rows: Its rows, which are mapped, not loaded.
     """
 
     checkpoint: Checkpoint
@@ -49,6 +55,7 @@ class Resume:
     attempt: int
     batch_size: int
     overrides: tuple[str, ...] = ()
+    rows: Sequence[RowSource] = ()
 
     @classmethod
     def load(cls, checkpoint: Checkpoint, task: Task, output: Path) -> Resume:
@@ -61,7 +68,8 @@ class Resume:
         weights[:] = task.load(checkpoint.directory / MODEL_FILE)
         table = TableState(weights, checkpoint.states(), checkpoint.versions)
         attempt = next_attempt(output / CHECKPOINTS_DIR, checkpoint)
-        return cls(checkpoint, table, attempt, int(checkpoint.run["batch_size"]))
+        batch_size = int(checkpoint.run["batch_size"])
+        return cls(checkpoint, table, attempt, batch_size, rows=checkpoint.rows())
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +83,7 @@ class Plan(Generic[T]):
         keep_checkpoints: Number of checkpoints to retain.
         resume: The checkpoint to resume from, if any.
         weights: Initial weights of a new run, shape [table size]; None lets a worker create them.
+        rows: With ``weights``, the initial rows by row table. Those of another dimension are ignored.
         cluster_options: Command-line options that a resume command needs to reach the cluster.
         url: Where the run's directory is uploaded to, if anywhere.
         script: The path and arguments of the run's script, as its user gave them; empty for a recipe.
@@ -90,6 +99,7 @@ class Plan(Generic[T]):
     keep_checkpoints: int
     resume: Resume | None = None
     weights: Floats | None = None
+    rows: Mapping[str, MappedRows] = field(default_factory=dict)
     cluster_options: tuple[str, ...] = ()
     url: str | None = None
     script: tuple[str, ...] = ()
@@ -131,7 +141,7 @@ class Plan(Generic[T]):
         return old.model_copy(
             update={
                 **{key: getattr(spec, key) for key in MUTABLE_ON_RESUME},
-                "table": old.table.model_copy(update={"optimizer": spec.table.optimizer}),
+                "table": _with_optimizers(self.resume.checkpoint, spec.table),
                 "batch_size": self.resume.batch_size,
                 "attempt": self.resume.attempt,
                 "resumed": True,
@@ -168,6 +178,28 @@ class Plan(Generic[T]):
         for override in overrides:
             command += ["--set", override] if override.partition("=")[0] not in given else []
         return shlex.join([*command, *options, *self.script])
+
+
+def _with_optimizers(checkpoint: Checkpoint, new: TableSpec) -> TableSpec:
+    """Return a checkpoint's table with the hyperparameters of the resumed run.
+
+    Raises:
+        BadCheckpoint: The saved rows do not fit the new table.
+    """
+
+    def layout(table: TableSpec) -> object:
+        return [
+            (name, rows.dim, rows.optimizer.name, rows.admit_after > 1, rows.expire_after is None)
+            for name, rows in table.row_tables
+        ]
+
+    old = checkpoint.spec.table
+    if layout(old) != layout(new):
+        raise BadCheckpoint(
+            f"checkpoint {checkpoint.directory}: its row tables have other names, dimensions or "
+            "optimizers, or differ in admission or expiry: resume with the same, or start a new run"
+        )
+    return old.model_copy(update={"optimizer": new.optimizer, "rows": new.rows})
 
 
 def new_run_name(prefix: str) -> str:

@@ -6,18 +6,29 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from paramserver.base.arrays import Floats
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.checkpointer import Checkpointer, Snapshot
 from paramserver.checkpoint.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints
+from paramserver.checkpoint.row_state import write_rows
+from paramserver.checkpoint.rows import dense_part
 from paramserver.client.capture import CaptureClient
+from paramserver.client.row_transfer import RowLease
 from paramserver.client.table import PulledTable
-from paramserver.errors import NotReady, ParamserverError, RequestFailed, TryAgain
+from paramserver.errors import (
+    NotReady,
+    ParamserverError,
+    Rejected,
+    RequestFailed,
+    TryAgain,
+    UnknownTable,
+)
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
 from paramserver.training.driver import best_model
@@ -29,6 +40,9 @@ from paramserver.training.task import RunSolver, Task
 from paramserver.wire.messages.scheduler import BestModelSaved, BestWeights, CheckpointDone
 
 log = logging.getLogger(__name__)
+
+MAX_FINAL_READS = 10
+"""How often the final rows are read from the start, because a shard failed meanwhile."""
 
 
 class RunSaver:
@@ -68,23 +82,27 @@ class RunSaver:
     def _scheduler(self) -> str:
         return self._peer.runs.address(self._spec.name)
 
+    def _lease_rows(self) -> contextlib.AbstractAsyncContextManager[RowLease | None]:
+        return self._client.lease_rows() if self._spec.table.rows else contextlib.nullcontext()
+
     async def restore(self, *, initializing: bool) -> None:
         """Upload the attempt's starting weights or checkpoint if the run is ``initializing``.
 
         The run's directory keeps the previous attempt's result until this has succeeded.
         """
         if self._weights is not None and initializing:
-            await self._checkpointer.warm_start(self._weights)
+            await self._checkpointer.warm_start(self._weights, self._plan.rows)
             self._weights = None
         if self._resume is None:
             return
         checkpoint = self._resume.checkpoint
         if initializing:
-            await self._checkpointer.restore(checkpoint, self._resume.table)
+            await self._checkpointer.restore(checkpoint, self._resume.table, self._resume.rows)
         self._resume = None
         self._saved_at = self._loop.time()
         (self._output / RESULT_FILE).unlink(missing_ok=True)
-        best_model.restore_best(checkpoint, run_directory("", checkpoint), self._output)
+        paths = run_directory("", checkpoint), self._output
+        await self._loop.run_in_executor(None, best_model.restore_best, checkpoint, *paths)
 
     def maybe_checkpoint(self, number: int, *, requested: bool, group: asyncio.TaskGroup) -> None:
         """Start checkpoint ``number`` in ``group`` if it is due or requested, and none is in progress.
@@ -118,19 +136,20 @@ class RunSaver:
             The checkpoint's directory and None, or None and the reason for the failure.
         """
         try:
-            snapshot = await self._snapshot()
-            has_diverged = self._plan.task.has_diverged
-            if await self._loop.run_in_executor(None, has_diverged, snapshot.table.weights):
-                raise NotReady("the loss has exploded; keeping the earlier checkpoints")
-            return await self._checkpointer.write(snapshot), None
+            async with self._lease_rows() as rows:
+                snapshot = await self._snapshot(rows)
+                has_diverged = self._plan.task.has_diverged
+                if await self._loop.run_in_executor(None, has_diverged, snapshot.table.weights):
+                    raise NotReady("the loss has exploded; keeping the earlier checkpoints")
+                return await self._checkpointer.write(snapshot), None
         except ParamserverError as error:
             log.warning("checkpoint skipped: %s", error)
             return None, str(error)
 
-    async def _snapshot(self) -> Snapshot:
+    async def _snapshot(self, rows: RowLease | None) -> Snapshot:
         """Capture the run's state and weights; an interrupted solver contributes its best weights."""
         await self._pin_best(None)
-        snapshot = await self._checkpointer.take_snapshot()
+        snapshot = await self._checkpointer.take_snapshot(rows)
         await self._pin_best(_best_validation(snapshot))
         if self._solver is not None and self._solver.weights is not None:
             snapshot.table.weights[:] = self._solver.weights
@@ -147,37 +166,64 @@ class RunSaver:
         pass_id, step, validation = best
         if pass_id == self._best_pass:
             return
-        table = PulledTable(self._spec.table)
+        metadata = {best_model.VALIDATION_KEY: json.dumps(validation)}
         reporting = asyncio.create_task(self._report_download(pass_id))
         try:
-            if not await self._client.pull_into(table, step=step, timeout=self._spec.timeout):
-                return
+            async with self._lease_rows() as rows:
+                if (weights := await self._pull_best(step, rows)) is None:
+                    return
+                try:
+                    await self._write_model(self._output / BEST_FILE, weights, rows, metadata)
+                except NotReady as error:
+                    log.warning("best model not saved: %s", error)
         finally:
             await cancel_and_wait(reporting)
-        if step is not None and not table.is_at_step(step):
-            log.warning("best model not saved: training continued before it was pulled")
-            return
-        path, metadata = (
-            self._output / BEST_FILE,
-            {best_model.VALIDATION_KEY: json.dumps(validation)},
-        )
-        try:
-            await self._loop.run_in_executor(
-                None, self._plan.task.save, path, table.weights, metadata
-            )
-        except NotReady as error:
-            log.warning("best model not saved: %s", error)
         saved = BestModelSaved(self._spec.name, pass_id)
         await self._peer.pool.request(self._scheduler(), saved, timeout=self._spec.timeout)
         self._best_pass = pass_id
 
+    async def _pull_best(self, step: int | None, rows: RowLease | None) -> Floats | None:
+        """Return the weights at ``step``, and pin the rows; None if the table is not at that step."""
+        if rows is None:
+            table = PulledTable(self._spec.table)
+            if not await self._client.pull_into(table, step=step, timeout=self._spec.timeout):
+                return None
+            if step is None or table.is_at_step(step):
+                return table.weights
+        else:
+            try:
+                return (await self._client.capture(step, overdue=lambda: True, rows=rows)).weights
+            except UnknownTable:
+                raise
+            except Rejected as error:
+                log.debug("cannot capture step %s: %s", step, error)
+        log.warning("best model not saved: training continued before it was pulled")
+        return None
+
+    async def _write_model(
+        self, path: Path, weights: Floats, rows: RowLease | None, metadata: Mapping[str, str]
+    ) -> None:
+        """Write a model file atomically; raises like `write_rows`."""
+        save = self._plan.task.save
+        if rows is None:
+            await self._loop.run_in_executor(None, save, path, weights, metadata)
+            return
+        with dense_part(path) as dense:
+            await self._loop.run_in_executor(None, save, dense, weights, metadata)
+            await write_rows(rows, self._spec.table, dense, path)
+
     async def _report_download(self, pass_id: int) -> None:
         """Ask the scheduler to keep training paused for as long as a slow download progresses."""
         pool, message = self._peer.pool, BestModelSaved(self._spec.name, pass_id, in_progress=True)
+        # Rows take long enough for a failover to interrupt them, and for their file to sync slowly.
+        patience = self._spec.recovery_timeout if self._spec.table.rows else 0.0
+        progressed = self._loop.time()
         while True:
             before = self._client.transferred
             await asyncio.sleep(self._spec.heartbeat_interval)
-            if self._client.transferred > before:
+            now = self._loop.time()
+            progressed = now if self._client.transferred > before else progressed
+            if now - progressed <= patience:
                 with contextlib.suppress(ParamserverError):
                     await pool.request(self._scheduler(), message, timeout=self._spec.timeout)
 
@@ -191,12 +237,29 @@ class RunSaver:
         Raises:
             TryAgain: The peers stayed unreachable.
         """
+        for remaining in reversed(range(MAX_FINAL_READS)):
+            async with self._lease_rows() as rows:
+                snapshot = await self._final_snapshot(rows, timeout)
+                # The shards may have committed steps that the last worker did not live to report.
+                counts: Any = snapshot.run
+                result.steps, result.examples = counts["steps"], counts["examples"]
+                result.epochs = counts["epochs_done"]
+                try:
+                    await self._write_final(result, snapshot)
+                    return
+                except RequestFailed as error:
+                    if not remaining:
+                        raise TryAgain(f"the run's final rows are unreachable: {error}") from error
+                    log.warning("reading the run's final rows again: %s", error)
+
+    async def _final_snapshot(
+        self, rows: RowLease | None, timeout: Callable[[], float]
+    ) -> Snapshot:
         started, warned = self._loop.time(), False
         clock = PauseAwareClock(started, 2 * self._spec.timeout)
         while True:
             try:
-                snapshot = await self._snapshot()
-                break
+                return await self._snapshot(rows)
             except (RequestFailed, NotReady) as error:
                 if clock.read(self._loop.time()) - started >= timeout():
                     raise TryAgain(f"the run's final weights are unreachable: {error}") from error
@@ -204,16 +267,26 @@ class RunSaver:
                     log.warning("waiting for the run's final weights: %s", error)
                 warned = True
                 await asyncio.sleep(MIN_RETRY_DELAY)
-        # The shards may have committed steps that the last worker did not live to report.
-        counts: Any = snapshot.run
-        result.steps, result.examples = counts["steps"], counts["examples"]
-        result.epochs = counts["epochs_done"]
-        path, save = self._output / MODEL_FILE, self._plan.task.save
-        try:
-            await self._loop.run_in_executor(None, save, path, snapshot.table.weights, {})
+
+    async def _write_final(self, result: Result, snapshot: Snapshot) -> None:
+        """Write the model and the checkpoint. A nearly full disk may have room for one of the two."""
+        path, weights, rows = self._output / MODEL_FILE, snapshot.table.weights, snapshot.rows
+        if rows is None:
+            try:
+                await self._write_model(path, weights, None, {})
+                result.model_file = str(path)
+            finally:
+                result.checkpoint = str(await self._checkpointer.write(snapshot))
+            return
+        try:  # the checkpoint's model is the same file, so the rows are read only once
+            checkpoint = await self._checkpointer.write(snapshot)
+        except NotReady:
+            await self._write_model(path, weights, rows, {})
             result.model_file = str(path)
-        finally:  # a nearly full disk may still have room for one of the two
-            result.checkpoint = str(await self._checkpointer.write(snapshot))
+            raise
+        result.checkpoint = str(checkpoint)
+        await self._loop.run_in_executor(None, best_model.replace, checkpoint / MODEL_FILE, path)
+        result.model_file = str(path)
 
     def save_fallback(self, result: Result) -> str | None:
         """After divergence, make the best model, or else the last checkpoint's, the run's model.

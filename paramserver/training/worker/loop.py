@@ -12,7 +12,7 @@ from paramserver.base.timing import LEAVE_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DE
 from paramserver.base.waiting import precise_clock, root_cause
 from paramserver.blobs.client import BlobClient
 from paramserver.client.table import TableClient
-from paramserver.errors import Evicted, NonFinite, ParamserverError, TryAgain
+from paramserver.errors import Evicted, NonFinite, ParamserverError, ShardFull, TryAgain
 from paramserver.scheduler.evaluation import Split
 from paramserver.spec.run import RunSpec
 from paramserver.training.task import Compute
@@ -117,6 +117,8 @@ class RunWorker:
                 return await self._work()
             except NonFinite as error:  # the sum of a step's microbatches overflowed
                 self._reporter.pending.non_finite_error = str(error)
+            except ShardFull as error:  # not this worker's fault, and no other could do better
+                self._reporter.pending.full_shard = error.text[:MAX_ERROR_CHARS]
             except TRANSIENT_ERRORS as error:
                 if str(error) != last_error:
                     last_error = str(error)

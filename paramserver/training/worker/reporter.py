@@ -73,6 +73,7 @@ class PendingReport:
     non_finite_error: str | None = None
     transient_error: str | None = None
     fatal_error: str | None = None
+    full_shard: str | None = None
 
     def range_done(self, done: RangeDone, chain_version: int) -> None:
         """Add progress within a lease; ``chain_version`` is the table's from after the push."""
@@ -195,6 +196,7 @@ class Reporter:
             non_finite_error=done.non_finite_error,
             transient_error=done.transient_error,
             fatal_error=done.fatal_error,
+            full_shard=done.full_shard,
             kind=self._kind,
             chain_version=done.chain_version,
         )

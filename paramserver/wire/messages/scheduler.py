@@ -246,6 +246,7 @@ class Report(RequestMessage[Ack | Work]):
             applied.
         non_finite_error: Describes a result that was NaN or infinite.
         fatal_error: Why the worker cannot work on this run at all.
+        full_shard: The error with which a shard has refused new rows.
         transient_error: Why its last attempt at a task failed, such as an unreachable shard.
         kind: Device kind. Devices of the same kind produce bit-identical results.
         chain_version: Newest chain version of the table that the worker knew after the last of
@@ -277,6 +278,7 @@ class Report(RequestMessage[Ack | Work]):
     transient_error: str | None = None
     kind: str = ""
     chain_version: int = 0
+    full_shard: str | None = None
 
 
 @message(97)

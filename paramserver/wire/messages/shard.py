@@ -24,6 +24,7 @@ MAX_PULL_BYTES = 32 << 20
 Count = Annotated[int, Field(ge=0, le=1 << 53)]
 """A count of updates, steps or examples, limited to what float64 represents exactly."""
 Name = Annotated[str, Field(max_length=MAX_NAME)]
+LeaseId = Annotated[str, Field(max_length=400)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 Seconds = Annotated[float, Field(allow_inf_nan=False, ge=0)]
 Magnitude = Annotated[float, Field(ge=0, le=1e200)]
@@ -284,17 +285,23 @@ class Capture(RequestMessage[CaptureReply]):
     """Request a consistent snapshot of the weights and optimizer state of slices.
 
     In BSP it is taken at the start of ``step``, which must not have passed; otherwise immediately.
+    With a ``lease``, the rows are pinned under that name; see `row_checkpoints`.
     """
 
     table: str
     slices: list[SliceRef]
     step: Count | None
+    lease: LeaseId | None = None
 
 
 @message(76)
 class Restore(RequestMessage[InitializeReply]):
-    """Load a checkpoint into slices that have no weights yet. Body: as in `CaptureReply`."""
+    """Load a checkpoint into slices that have no weights yet. Body: as in `CaptureReply`.
+
+    In a table with rows, ``rows`` is the number of records that `LoadRows` has sent to each slice.
+    """
 
     table: str
     slices: list[SliceRef]
     versions: list[CapturedVersion]
+    rows: tuple[Count, ...] = ()
