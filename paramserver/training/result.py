@@ -135,7 +135,8 @@ class Result:
         """
         if self.status == "stopped":
             hint = f"resume with `{self.resume}`" if self.resume else "it has no checkpoint"
-            raise TryAgain(f"the run was stopped: {self.stopped_because}; {hint}")
+            how = f"stopped: {self.stopped_because}" if self.stopped_because else self.error
+            raise TryAgain(f"the run was {how or 'stopped'}; {hint}")
 
     def dump(self) -> dict[str, object]:
         """Return the fields that ``--json`` prints: all except the exit code."""

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.errors import NotReady
+from paramserver.training.detached.client import StoredRuns
 from paramserver.training.detached.host import MAX_FAILURES
 from paramserver.training.detached.stored import Claim, RunState, open_runs, part_of
 from tests.harness.simulation.cluster import Member
@@ -80,3 +82,27 @@ def test_no_shard_takes_over_a_run_that_is_being_released(tmp_path: Path) -> Non
     finally:
         unwind(loop)
         loop.close()
+
+
+def test_a_client_says_once_that_it_waits_for_the_storage(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    spec, loop = DetachedScenario.generate(0).spec, SimulatedLoop(0)
+
+    async def scenario() -> None:
+        world = DetachedCluster(spec, loop, Trace(), tmp_path)
+        world.storage.full = True
+        world.cluster.host.start()
+        peer = await world.cluster.host.running()
+        world.cluster.members[0].start()
+        await world.cluster.members[0].running()
+        submit = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster).submit("run", {}, {})
+        with pytest.raises(NotReady, match="cannot reach the cluster's storage"):
+            await loop.create_task(submit, context=world.cluster.host.process.context.copy())
+
+    try:
+        loop.run_until_complete(scenario())
+    finally:
+        unwind(loop)
+        loop.close()
+    assert capsys.readouterr().err.count("s for the cluster's storage") == 1

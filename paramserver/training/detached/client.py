@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import math
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -15,6 +16,7 @@ from paramserver.base.files import open_atomic
 from paramserver.base.identity import new_identity
 from paramserver.base.timing import MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.base.waiting import gather_or_cancel
+from paramserver.base.wording import echo
 from paramserver.config.sections import ClusterConfig
 from paramserver.coordination.connecting import connect_observer
 from paramserver.coordination.coordinator import Coordinator
@@ -54,6 +56,8 @@ from paramserver.wire.messages.detached import (
 )
 from paramserver.wire.registry import RequestMessage
 
+NOTICE_AFTER = 3.0
+"""Seconds after which a failing request is reported; trying another shard takes less."""
 MAX_TRANSFERS = 4
 MAX_STALE_READS = 10
 """Tries to read a run whose driver keeps replacing its parts."""
@@ -229,6 +233,7 @@ class StoredRuns:
         """Send a request to the shard that replied last, and then to the others in turn."""
         now, cluster = asyncio.get_running_loop().time, self._cluster
         deadline, delay = now() + cluster.recovery_timeout, MIN_RETRY_DELAY
+        notice_at = now() + NOTICE_AFTER
         while True:
             try:
                 address = self._address = self._address or await self._next_host()
@@ -238,6 +243,11 @@ class StoredRuns:
             except (RequestFailed, NotReady, Unsupported, Unavailable) as error:
                 if now() > deadline or isinstance(error, AuthenticationFailed | VersionMismatch):
                     raise NotReady(f"cannot reach the cluster's storage: {error}") from error
+                if now() > notice_at:
+                    notice_at = math.inf
+                    echo(
+                        f"waiting up to {deadline - now():.0f} s for the cluster's storage: {error}"
+                    )
                 self._failed.update(filter(None, [self._address]))
                 self._address = None
                 await asyncio.sleep(delay)
