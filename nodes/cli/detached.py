@@ -260,7 +260,8 @@ def download(
 ) -> None:
     """Copy a detached run's directory from the cluster, and print its path.
 
-    A run that has not ended has no model yet, but its last checkpoint has one.
+    A run that has not ended has no model yet, and the weights of its periodic checkpoints stay in
+    the cluster's storage.
     """
     directory = output or RUNS / run
 

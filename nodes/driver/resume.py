@@ -14,10 +14,12 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from nodes.data.blocks.manifest import Manifest
 from nodes.data.config import PATH_KEYS, SOURCE_KEYS
 from nodes.data.readers.arrays import SAVED_DATA_FILES
+from nodes.data.schema import Schema
 from nodes.driver.task import RecipeTask
-from nodes.models.file import read_model
+from nodes.models.file import read_model, read_table_schema
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import (
     ENV_ALIASES,
@@ -29,6 +31,7 @@ from paramserver.base.wording import echo
 from paramserver.checkpoint.files import (
     MANIFEST,
     MODEL_FILE,
+    MODEL_INFO_FILE,
     Checkpoint,
     load_latest,
 )
@@ -117,9 +120,24 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
     if task.recipe.train.batch_size != saved.train.batch_size:
         resume = replace(resume, batch_size=task.recipe.train.batch_size)
     # Data passed as arrays lacks the column and class names that the saved model has.
-    dataset = replace(task.dataset, schema=read_model(checkpoint.directory / MODEL_FILE).schema)
+    dataset = replace(task.dataset, schema=_schema(checkpoint))
     task = RecipeTask(task.recipe, dataset)
-    return replace(plan, task=task, resume=replace(resume, overrides=overrides))
+    resume = replace(resume, overrides=overrides)
+    return replace(plan, task=task, resume=resume, model_info=task.model_info)
+
+
+def _schema(checkpoint: Checkpoint) -> Schema:
+    if checkpoint.stored is None:
+        return read_model(checkpoint.directory / MODEL_FILE).schema
+    return Manifest.from_bytes((checkpoint.directory / MODEL_INFO_FILE).read_bytes()).data_schema
+
+
+def table_schema(checkpoint: Checkpoint) -> Schema | None:
+    """Return the schema of a checkpoint's model if that is trained on a table, otherwise None."""
+    if checkpoint.stored is None:
+        return read_table_schema(checkpoint.directory / MODEL_FILE)
+    schema = _schema(checkpoint)
+    return schema if schema.table is not None else None
 
 
 def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, object]) -> Recipe:

@@ -20,12 +20,11 @@ from paramserver.base.wording import pluralize
 from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
 from paramserver.spec.rates import CosineDecay
 from paramserver.spec.rows import Ids
+from paramserver.training.task import MAX_PROBED_PARAMETERS
 from paramserver.wire.messages.run_document import RunDocument, epoch_ends
 
 SAMPLE_ROWS = 64
 """Number of training rows on which `sample_loss` is measured."""
-MAX_PROBED_PARAMETERS = 1 << 22
-"""Larger models are not evaluated on the driver, because that would take seconds."""
 MAX_LISTED_NAMES = 5
 
 

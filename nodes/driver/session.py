@@ -24,7 +24,7 @@ from nodes.driver.peers import (
     with_peer_per_gpu,
 )
 from nodes.driver.remote_run import RemoteOutput
-from nodes.driver.resume import changes, engine_note, resume_plan
+from nodes.driver.resume import changes, engine_note, resume_plan, table_schema
 from nodes.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.driver.solving.checks import check_solver
 from nodes.driver.task import RecipeTask
@@ -52,7 +52,7 @@ from paramserver.errors import (
 )
 from paramserver.launch.engines import create_launcher
 from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
-from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.plan import Plan, needs_storage
 from paramserver.training.events.event_log import EVENTS_FILE, EventLog
 from paramserver.training.events.history import History
 from paramserver.training.events.progress import Progress
@@ -170,6 +170,8 @@ class Session(ABC, Generic[T]):
     def _joins(self, settings: RunSettings) -> bool:
         """Return True if the run uses an existing cluster, whose secret is then checked early."""
         if self._join is None and settings.cluster.zookeeper.address is None:
+            if self._checkpoint is not None and self._checkpoint.stored is not None:
+                raise needs_storage(self._checkpoint)
             return False
         if settings.launch.on != "local":
             raise UserError(
@@ -374,10 +376,9 @@ class TrainingSession(Session[RecipeTask]):
         info = (
             select_device(recipe.device.select, recipe.device.target_cpu, echo) if local else None
         )
-        start = recipe.model.weights
-        if start is not None and checkpoint is not None:  # the original file may be gone
-            start = checkpoint.directory / MODEL_FILE
-        base = read_table_schema(start) if start is not None else None
+        start, base = recipe.model.weights, None
+        if start is not None:  # when resuming, the original file may be gone
+            base = read_table_schema(start) if checkpoint is None else table_schema(checkpoint)
         if checkpoint is not None and base is not None and base.table and not base.table.inherited:
             base = None
         if dataset is None:
@@ -430,7 +431,7 @@ class TrainingSession(Session[RecipeTask]):
         return plan
 
     async def _drive(self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage) -> None:
-        from nodes.driver.detached.submitting import standing_by  # slow to import
+        from nodes.driver.detached.submitting import standing_by, submitted_checkpoint  # slow
         from nodes.driver.joined import existing_cluster, train_on_cluster
         from nodes.driver.launched import LaunchedPeers, new_cluster
 
@@ -441,6 +442,8 @@ class TrainingSession(Session[RecipeTask]):
                 async with peers.running(result):
                     await peers.train(plan, result, self.directory, stream, self._on_driver, page)
         else:
+            if (submitted := submitted_checkpoint(plan)) is not None:
+                plan = replace(plan, inheritable=lambda: [submitted])
             async with existing_cluster(recipe, self._join, page) as peer, standing_by(peer, plan):
                 await train_on_cluster(
                     peer, plan, result, self.directory, stream, self._on_driver, page

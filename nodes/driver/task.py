@@ -12,7 +12,7 @@ from nodes.data import Dataset
 from nodes.data.blocks.serving import BlockFiles
 from nodes.data.images.augmentation import with_augmentation
 from nodes.driver.peers import count_options, resume_options
-from nodes.driver.sanity_checks import MAX_PROBED_PARAMETERS, sample_loss, untrained_loss
+from nodes.driver.sanity_checks import sample_loss, untrained_loss
 from nodes.errors import DataError, ModelError
 from nodes.inference.baseline import find_warnings
 from nodes.inference.metric_state import deserialize_state, merge_states
@@ -29,7 +29,7 @@ from paramserver.scheduler.early_stopping import exploded
 from paramserver.spec.run import EarlyStoppingSpec, RunSpec
 from paramserver.spec.table import Combine, Optimizer, TableSpec
 from paramserver.training.driver.plan import Plan
-from paramserver.training.task import RunSolver
+from paramserver.training.task import MAX_PROBED_PARAMETERS, RunSolver
 
 if TYPE_CHECKING:
     from paramserver.peer.peer import Peer
@@ -83,7 +83,13 @@ class RecipeTask:
             checkpoint.keep,
             cluster_options=options,
             restores_best=self.recipe.early_stopping.restore_best,
+            model_info=self.model_info,
         )
+
+    def model_info(self) -> bytes:
+        """Return the dataset's manifest, with the schema that the model file gets."""
+        dataset = self.dataset
+        return dataset.manifest.model_copy(update={"data_schema": dataset.schema}).to_bytes()
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Translate the recipe into a run specification; see `Task.spec`."""

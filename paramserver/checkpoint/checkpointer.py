@@ -9,6 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+import numpy as np
+import numpy.typing as npt
 
 from paramserver.base.arrays import Floats
 from paramserver.base.waiting import gather_or_cancel
@@ -47,6 +51,25 @@ MIN_STEPS_AHEAD = 4
 MAX_STEPS_AHEAD = 4096
 MAX_ATTEMPTS = 12
 RETRY_DELAY = 0.1
+
+
+class Versioned(Protocol):
+    """A snapshot of a table, wherever its arrays are."""
+
+    @property
+    def versions(self) -> npt.NDArray[np.int64]:
+        """The (update count, step) of each slice, int64 [slices, 2]."""
+
+
+T = TypeVar("T", bound=Versioned)
+T_co = TypeVar("T_co", bound=Versioned, covariant=True)
+
+
+class Capture(Protocol[T_co]):
+    """Takes a snapshot of a table."""
+
+    async def __call__(self, step: int | None, *, overdue: Callable[[], bool] = ...) -> T_co:
+        """Take it at the start of ``step``, or now; see `CaptureClient.capture`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,17 +121,18 @@ class Checkpointer:
         self._ahead = MIN_STEPS_AHEAD
 
     async def take_snapshot(self, rows: RowLease | None = None) -> Snapshot:
+        """Take a snapshot into this process's memory, and pin any ``rows``; see `take_with`."""
+        return Snapshot(*await self.take_with(partial(self._client.capture, rows=rows)), rows)
+
+    async def take_with(self, capture: Capture[T]) -> tuple[dict[str, object], T]:
         """Take a consistent snapshot without pausing training.
 
         In BSP, the scheduler and the shards each copy their state at the start of the same step, a
         few steps ahead, however long that takes. If the request arrives after that step, a later one
         is tried. If the run has ended or has no workers, the current state is taken.
 
-        Args:
-            rows: Pins the rows of a run that has some.
-
         Returns:
-            The snapshot.
+            The scheduler's state, and what ``capture`` returned for it.
 
         Raises:
             NonFinite, Quarantined: The table accepts no more updates.
@@ -121,7 +145,7 @@ class Checkpointer:
             try:
                 reply = await self._request(TakeSnapshot(run=self._spec.name, ahead=self._ahead))
                 if reply.state is not None:
-                    snapshot = await self._snapshot_now(reply, rows)
+                    snapshot = await self._snapshot_now(reply, capture)
                     if snapshot is not None:
                         return snapshot
                     inconsistent = True
@@ -130,7 +154,7 @@ class Checkpointer:
                     )  # pushes may be in flight, or a worker may return
                     continue
                 assert reply.step is not None
-                snapshot = await self._snapshot_at(reply.step, rows)
+                snapshot = await self._snapshot_at(reply.step, capture)
                 self._ahead = max(self._ahead // 2, MIN_STEPS_AHEAD)
                 return snapshot
             except (RequestFailed, NotReady):
@@ -155,7 +179,7 @@ class Checkpointer:
             f"run {self._spec.name} passed the snapshot's step {MAX_ATTEMPTS} times: try again"
         )
 
-    async def _snapshot_at(self, step: int, rows: RowLease | None) -> Snapshot:
+    async def _snapshot_at(self, step: int, capture: Capture[T]) -> tuple[dict[str, object], T]:
         """Take the snapshot at the start of ``step``, however long the run takes to get there.
 
         The scheduler reaches the step after the shards, so from then on their wait is bounded.
@@ -169,13 +193,13 @@ class Checkpointer:
             deadline = now() + 2 * timeout
             return state
 
-        capture = self._client.capture(step, overdue=lambda: now() > deadline, rows=rows)
-        state, table = await gather_or_cancel([scheduler_state(), capture])
-        assert isinstance(state, dict)
-        assert isinstance(table, TableState)
-        return Snapshot(state, table, rows)
+        capturing = capture(step, overdue=lambda: now() > deadline)
+        results: list[Any] = await gather_or_cancel([scheduler_state(), capturing])
+        return results[0], results[1]
 
-    async def _snapshot_now(self, now: SnapshotAt, rows: RowLease | None) -> Snapshot | None:
+    async def _snapshot_now(
+        self, now: SnapshotAt, capture: Capture[T]
+    ) -> tuple[dict[str, object], T] | None:
         """Take a snapshot of a run that is not advancing; return None if its slices' steps differ.
 
         In BSP, the shards may have committed steps that the last worker never reported. The
@@ -184,18 +208,16 @@ class Checkpointer:
         assert now.state is not None
         # A deposed primary would lack pushes that the scheduler's state counts.
         await self._client.wait_for_chain_version(now.chain_version)
-        table = await self._client.capture(None, rows=rows)
+        table = await capture(None)
         steps = {int(step) for step in table.versions[:, 1]}
         if now.step is None or steps == {now.step}:
-            return Snapshot(now.state, table, rows)
+            return now.state, table
         if len(steps) > 1 or min(steps) < now.step:
             return None
         updated = await self._request(
             TakeSnapshot(run=self._spec.name, ahead=self._ahead, committed=min(steps))
         )
-        if not updated.state or {updated.step} != steps:
-            return None
-        return Snapshot(updated.state, table, rows)
+        return (updated.state, table) if updated.state and {updated.step} == steps else None
 
     async def write(self, snapshot: Snapshot) -> Path:
         """Write a snapshot as a checkpoint, and return its directory.
@@ -229,7 +251,11 @@ class Checkpointer:
     ) -> None:
         """Upload a checkpoint's table and rows, and resume the run from its state."""
         await self._client.restore(table, rows, timeout=self._spec.recovery_timeout)
-        resume = ResumeRun(run=self._spec.name, state=dict(checkpoint.run), updates=table.updates)
+        await self.resume(checkpoint, table.updates)
+
+    async def resume(self, checkpoint: Checkpoint, updates: int) -> None:
+        """Resume the run from a checkpoint's state, once the shards have its ``updates``."""
+        resume = ResumeRun(run=self._spec.name, state=dict(checkpoint.run), updates=updates)
         await self._pool.request(self._run_address(), resume, timeout=self._spec.timeout)
 
     async def warm_start(self, weights: Floats, rows: Mapping[str, MappedRows]) -> None:

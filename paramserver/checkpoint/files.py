@@ -9,6 +9,11 @@ A checkpoint is a directory named after the run, attempt and step (server update
 
 The last two also have the run's rows, if any: see `paramserver.checkpoint.row_state`.
 
+If the shards wrote the slices to ``cluster.storage``, its name ends in ``.stored``, and the manifest
+lists their files. In place of the two above, it then has only:
+
+    model.json           what the task needs from a model file to resume, apart from the weights
+
 It is written under a hidden temporary name; all files and the directory are fsynced, and then the
 directory is renamed. A crash at any point therefore leaves the earlier checkpoints intact.
 """
@@ -45,21 +50,46 @@ from paramserver.scheduler.progress import Progress
 from paramserver.spec.models import FrozenModel
 from paramserver.spec.run import MAX_ATTEMPTS, RunSpec
 from paramserver.spec.table import TableSpec
+from paramserver.wire.messages.durability import Folder, SliceFile
 from paramserver_kernels.optimizer import state_count
 
-FORMAT = "paramserver-checkpoint/3"
+FORMAT = "paramserver-checkpoint/4"
 MANIFEST = "manifest.json"
 STATE_FILE = "state.safetensors"
 MODEL_FILE = "model.safetensors"
+MODEL_INFO_FILE = "model.json"
+STORED_SUFFIX = ".stored"
 CHECKPOINTS_DIR = "checkpoints"
 MAX_MANIFEST_BYTES = 32 << 20
 WRITE_ERRORS = OSError, SafetensorError, ValueError, NotReady
-_NAME = re.compile(r"[^.].*-([0-9]{1,10})-([0-9]{9,18})")
+_NAME = re.compile(r"[^.].*-([0-9]{1,10})-([0-9]{9,18})(?:\.stored)?")
 
 
 class _File(FrozenModel):
     bytes: Count
     xxh3: str
+
+
+class StoredSlices(FrozenModel):
+    """A snapshot of a run's table in ``cluster.storage``; see `paramserver.durability.runs`.
+
+    Attributes:
+        checkpoint: The folder of its files.
+        slices: The file of each slice.
+    """
+
+    checkpoint: Folder
+    slices: tuple[SliceFile, ...]
+
+    @property
+    def versions(self) -> npt.NDArray[np.int64]:
+        """The (update count, step) of each slice, int64 [slices, 2]."""
+        return np.array([(file.updates, file.step) for file in self.slices], np.int64)
+
+    @property
+    def updates(self) -> int:
+        """The highest update count of any slice."""
+        return max(file.updates for file in self.slices)
 
 
 class _Manifest(FrozenModel):
@@ -70,14 +100,17 @@ class _Manifest(FrozenModel):
     run: Progress
     versions: list[tuple[Count, Count]]
     files: dict[str, _File]
+    stored: StoredSlices | None = None
 
     @model_validator(mode="after")
     def _check(self) -> _Manifest:
-        if set(self.files) != {STATE_FILE, MODEL_FILE}:
+        if set(self.files) != set(_file_names(stored=self.stored is not None)):
             raise ValueError(f"unexpected list of files: {', '.join(self.files) or 'none'}")
         slices = self.spec.table.slices
         if len(self.versions) != slices:
             raise ValueError(f"{len(self.versions)} slices instead of {slices}")
+        if self.stored and [(one.updates, one.step) for one in self.stored.slices] != self.versions:
+            raise ValueError("the stored slices do not match their versions")
         consistency = self.spec.table.consistency
         if (consistency, self.spec.examples) != (self.run.consistency, self.run.examples_per_epoch):
             raise ValueError("the run's state does not match its specification")
@@ -85,6 +118,10 @@ class _Manifest(FrozenModel):
         if self.step != self.run.updates or (consistency == "bsp" and steps != {self.step}):
             raise ValueError("the run and its slices are not at the same step")
         return self
+
+
+def _file_names(*, stored: bool) -> tuple[str, ...]:
+    return (MODEL_INFO_FILE,) if stored else (STATE_FILE, MODEL_FILE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +135,7 @@ class Checkpoint:
         written: When it was written, in seconds since the Unix epoch.
         run: The scheduler's state, from `paramserver.scheduler.run.Run.progress`.
         versions: The (update count, step) of each slice, int64 [slices, 2].
+        stored: Set if the weights and the optimizer state are in a cluster's storage, not here.
     """
 
     directory: Path
@@ -106,6 +144,7 @@ class Checkpoint:
     written: float
     run: Mapping[str, Any]
     versions: npt.NDArray[np.int64]
+    stored: StoredSlices | None = None
 
     def states(self) -> tuple[Floats, ...]:
         """Read the optimizer's state arrays, float32 [size] each.
@@ -126,11 +165,21 @@ class Checkpoint:
         return saved_rows(self.spec.table, self.directory / MODEL_FILE, self.directory / STATE_FILE)
 
 
+def checkpoint_name(run: str, attempt: int, step: int, *, stored: bool) -> str:
+    """Return the name of a checkpoint's directory; ``stored`` if the storage has its slices."""
+    return f"{run}-{attempt}-{step:09d}{STORED_SUFFIX if stored else ''}"
+
+
+def step_of(run: Mapping[str, Any]) -> int:
+    """Return the `Checkpoint.step` of a snapshot of the scheduler's state."""
+    return int(run["step"] if run["consistency"] == "bsp" else run["steps"])
+
+
 def write(
     parent: Path,
     spec: RunSpec,
     run: Mapping[str, Any],
-    table: TableState,
+    table: TableState | StoredSlices,
     write_model: Callable[[Path], None],
     *,
     keep: int,
@@ -144,7 +193,7 @@ def write(
         spec: The run. Its attempt must be newer than other attempts in ``parent``; see `next_attempt`.
         run: A snapshot of the scheduler's state.
         table: A snapshot of the weights and the optimizer state.
-        write_model: Writes the weights to the given path.
+        write_model: Writes the model file to the given path; for stored slices, `MODEL_INFO_FILE`.
         keep: The number of checkpoints to keep.
 
     Returns:
@@ -174,11 +223,11 @@ class PartialCheckpoint:
     """
 
     def __init__(
-        self, parent: Path, spec: RunSpec, run: Mapping[str, Any], table: TableState
+        self, parent: Path, spec: RunSpec, run: Mapping[str, Any], table: TableState | StoredSlices
     ) -> None:
         self._parent, self._spec, self._run, self._table = parent, spec, run, table
-        self._step = int(run["step"] if run["consistency"] == "bsp" else run["steps"])
-        self.final = parent / f"{spec.name}-{spec.attempt}-{self._step:09d}"
+        self._step, stored = step_of(run), isinstance(table, StoredSlices)
+        self.final = parent / checkpoint_name(spec.name, spec.attempt, self._step, stored=stored)
         self.directory = parent / f".{self.final.name}.part"
 
     def begin(self, write_model: Callable[[Path], None]) -> bool:
@@ -188,6 +237,9 @@ class PartialCheckpoint:
         if self.final.exists():
             return False  # written by this attempt, with no training since
         self.directory.mkdir()
+        if isinstance(self._table, StoredSlices):
+            write_model(self.directory / MODEL_INFO_FILE)
+            return True
         save_file(
             {f"state.{index}": values for index, values in enumerate(self._table.states)},
             self.directory / STATE_FILE,
@@ -207,9 +259,11 @@ class PartialCheckpoint:
             "versions": self._table.versions.tolist(),
             "files": {
                 name: {"bytes": regular_file_size(partial / name), "xxh3": _digest(partial / name)}
-                for name in (STATE_FILE, MODEL_FILE)
+                for name in _file_names(stored=isinstance(self._table, StoredSlices))
             },
         }
+        if isinstance(self._table, StoredSlices):
+            manifest["stored"] = self._table.model_dump(mode="json")
         text = json.dumps({**manifest, "checksum": _checksum(manifest)}, allow_nan=False)
         (partial / MANIFEST).write_text(text + "\n", encoding="utf-8")
         for path in (*partial.iterdir(), partial):
@@ -255,7 +309,7 @@ def next_attempt(parent: Path, checkpoint: Checkpoint) -> int:
     newest.
     """
     with contextlib.suppress(OSError):
-        attempts = [_attempt_and_step(directory)[0] for directory in list_checkpoints(parent)]
+        attempts = [attempt_and_step(directory)[0] for directory in list_checkpoints(parent)]
         return max(checkpoint.spec.attempt, *attempts, 0) + 1
     return checkpoint.spec.attempt + 1
 
@@ -281,7 +335,8 @@ def load(directory: Path) -> Checkpoint:
                 f"checkpoint {directory}: {name} is corrupt ({size} bytes, checksum {digest}; it was "
                 f"written with {expected.bytes}, {expected.xxh3})"
             )
-    _check_tensors(directory, manifest.spec.table)
+    if manifest.stored is None:
+        _check_tensors(directory, manifest.spec.table)
     checkpoint = Checkpoint(
         directory,
         manifest.spec,
@@ -289,8 +344,10 @@ def load(directory: Path) -> Checkpoint:
         manifest.written,
         manifest.run.to_dict(),
         np.array(manifest.versions, np.int64),
+        manifest.stored,
     )
-    checkpoint.rows()
+    if manifest.stored is None:
+        checkpoint.rows()
     return checkpoint
 
 
@@ -399,7 +456,7 @@ def _float_tensors(path: Path) -> dict[str, list[int]]:
         raise BadCheckpoint(f"{path}: {error}") from error
 
 
-def _attempt_and_step(directory: Path) -> tuple[int, int]:
+def attempt_and_step(directory: Path) -> tuple[int, int]:
     """Parse the attempt and step from a checkpoint's name; raise ValueError if it does not match."""
     match = _NAME.fullmatch(directory.name)
     if match is None or int(match[1]) > MAX_ATTEMPTS:
@@ -415,7 +472,7 @@ def is_ahead(checkpoint: str | None, other: str | None) -> bool:
 
     def position(name: str | None) -> tuple[int, int]:
         with contextlib.suppress(ValueError):
-            return _attempt_and_step(Path(name or ""))
+            return attempt_and_step(Path(name or ""))
         return 0, 0
 
     return any(a > b for a, b in zip(position(checkpoint), position(other), strict=True))
@@ -424,14 +481,15 @@ def is_ahead(checkpoint: str | None, other: str | None) -> bool:
 def list_checkpoints(parent: Path, since: int = 0) -> list[Path]:
     """Return the checkpoint directories in ``parent``, newest first by attempt and step.
 
-    Attempts before ``since`` are omitted. The list is empty if ``parent`` does not exist.
+    Of two at the same step, the one that needs no storage comes first. Attempts before ``since`` are
+    omitted. The list is empty if ``parent`` does not exist.
     """
     checkpoints = []
     for directory in parent.iterdir() if parent.is_dir() else ():
         with contextlib.suppress(ValueError):
-            attempt, step = _attempt_and_step(directory)
+            attempt, step = attempt_and_step(directory)
             if attempt >= since and directory.is_dir():
-                checkpoints.append((attempt, step, directory))
+                checkpoints.append((attempt, step, directory.suffix != STORED_SUFFIX, directory))
     return [directory for *_, directory in sorted(checkpoints, reverse=True)]
 
 

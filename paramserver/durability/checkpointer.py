@@ -17,13 +17,14 @@ from dataclasses import dataclass, field
 import xxhash
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL, PROBE_TIMEOUT
-from paramserver.base.waiting import Notifier, gather_or_cancel
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
+from paramserver.base.waiting import Notifier
+from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
 from paramserver.durability.calls import StorageCalls
 from paramserver.durability.files import Manifest
 from paramserver.durability.log import TableLog
+from paramserver.durability.primaries import Primaries
 from paramserver.errors import Moved, ParamserverError, StorageFailed
 from paramserver.shard.store import SliceStore
 from paramserver.transport.pool import ConnectionPool
@@ -31,15 +32,11 @@ from paramserver.transport.requests import Handler, Request, Response, collect_h
 from paramserver.wire.messages.durability import (
     CheckpointStatus,
     CheckpointTable,
-    EndCheckpoint,
-    PinSlices,
     ReportCheckpoints,
-    ReserveBuffers,
     SliceFile,
     WriteSlices,
 )
 from paramserver.wire.messages.health import Problem
-from paramserver.wire.messages.shard import SliceRef
 
 log = logging.getLogger(__name__)
 
@@ -52,8 +49,6 @@ MAX_EXACT_FAILURES = 5
 QUIET_FAILURES = 3
 """Failures in a row that are not logged, because failovers and restores cause them."""
 MAX_ABANDONED = 16
-MIN_RESERVED_SIZE = 1 << 22
-"""The number of weights from which page faults would delay a push noticeably."""
 
 
 @dataclass(slots=True)
@@ -256,17 +251,11 @@ class _Checkpoint:
         leaving: PeerId | None,
         timeout: float,
     ) -> None:
-        self._pool = pool
         self._calls = calls
         self._name = name
         self._leaving = leaving
-        self._timeout = timeout
-        self._entry = entry = cluster_map.tables[name]
-        self._replicas = {m: None for c in cluster_map.chains_of(name) for m in c.all_members}
-        self._primaries: dict[Member, list[SliceRef]] = {}
-        for index, chain in enumerate(entry.chains):
-            refs = self._primaries.setdefault(cluster_map.members[chain[0]], [])
-            refs.append(SliceRef(index, entry.chain_versions[index]))
+        self._primaries = Primaries(pool, cluster_map, name, timeout)
+        self._entry = self._primaries.entry
         self._id = ""
 
     async def take(self, schedule: _Schedule, writer: str, started: float) -> None:
@@ -277,7 +266,7 @@ class _Checkpoint:
             writer: Distinguishes this try from all others.
             started: The current Unix time.
         """
-        entry, run = self._entry, self._calls.run
+        entry, primaries, run = self._entry, self._primaries, self._calls.run
         assert entry.storage is not None
         stored = self._calls.log(entry.storage.folder)
         position, newest, previous = await run(stored.open, entry.storage.epoch)
@@ -286,11 +275,13 @@ class _Checkpoint:
             raise stored.fenced()  # two clusters restored the table at the same moment
         self._id = f"{position}-{writer}"
         try:
-            if self._leaving is None and entry.spec.size >= MIN_RESERVED_SIZE:
-                await gather_or_cancel(map(self._reserve, self._primaries))
-            updates = await self._pin(0)
+            if self._leaving is None:
+                await primaries.reserve()
+            updates = await primaries.pin(self._id, leaving=self._leaving)
             if self._leaving is not None and len(set(updates)) > 1:
-                updates = await self._pin(max(updates))
+                updates = await primaries.pin(
+                    self._id, leaving=self._leaving, catch_up=max(updates)
+                )
             if previous is None or updates != [file.updates for file in previous.slices]:
                 files = await self._write(stored, schedule, max(updates))
                 manifest = Manifest(
@@ -298,7 +289,7 @@ class _Checkpoint:
                     attempt=entry.attempt,
                     spec=entry.spec,
                     time=started,
-                    shards=len(self._replicas),
+                    shards=len(primaries.replicas),
                     checkpoint=self._id,
                     slices=tuple(files),
                 )
@@ -307,66 +298,20 @@ class _Checkpoint:
                 with contextlib.suppress(ParamserverError):  # the next checkpoint tries again
                     await run(stored.collect, KEPT_CHECKPOINTS)
         except ParamserverError:
-            await self._end(None)
+            await primaries.end(self._id)
             with contextlib.suppress(ParamserverError):
                 await run(stored.abandon, [*schedule.abandoned])
             raise
-        await self._end(self._leaving)
-
-    async def _reserve(self, primary: Member) -> None:
-        """Have a primary reserve its buffers, for as long as it makes progress."""
-        message, left = ReserveBuffers(self._name), self._entry.slices + 1
-        while left:
-            reply = await self._pool.request(primary.address, message, timeout=self._timeout)
-            left = reply.slices if reply.slices < left else 0
-
-    async def _pin(self, catch_up: int) -> list[int]:
-        """Pin all slices, and return their update counts."""
-
-        async def pin(primary: Member, refs: list[SliceRef]) -> dict[int, int]:
-            reply = await self._pool.request(
-                primary.address,
-                PinSlices(self._name, self._id, refs, self._leaving, catch_up),
-                timeout=self._timeout,
-                attempt=self._entry.attempt,
-            )
-            return dict(zip((ref.slice for ref in refs), reply.updates, strict=True))
-
-        parts = await gather_or_cancel(itertools.starmap(pin, self._primaries.items()))
-        return [count for _, count in sorted(item for part in parts for item in part.items())]
+        await primaries.end(self._id, self._leaving)
 
     async def _write(self, stored: TableLog, schedule: _Schedule, updates: int) -> list[SliceFile]:
         """Have all slices written, at ``updates`` if possible, and return their files."""
         if self._leaving is not None and self._entry.spec.consistency != "bsp":
             updates = 0  # the table is paused, so no slice would catch up
         message = WriteSlices(self._name, self._id, updates, schedule.failures < MAX_EXACT_FAILURES)
-
-        async def write(primary: Member, refs: list[SliceRef]) -> dict[int, SliceFile]:
-            while True:  # the primary bounds the wait: it fails if its storage makes no progress
-                reply = await self._pool.request(
-                    primary.address, message, timeout=self._timeout, attempt=self._entry.attempt
-                )
-                if reply.files is not None:
-                    return dict(zip((ref.slice for ref in refs), reply.files, strict=True))
-
         await self._calls.run(stored.collect, KEPT_CHECKPOINTS - 1)
         try:
-            parts = await gather_or_cancel(itertools.starmap(write, self._primaries.items()))
+            return await self._primaries.write(message)
         except ParamserverError:
             schedule.abandoned.append(self._id)
             raise
-        return [file for _, file in sorted(item for part in parts for item in part.items())]
-
-    async def _end(self, saved_for: PeerId | None) -> None:
-        """Unpin the slices; after a last checkpoint, tell all replicas that they may exit."""
-
-        async def end(member: Member) -> None:
-            with contextlib.suppress(ParamserverError):  # its session expires
-                await self._pool.request(
-                    member.address,
-                    EndCheckpoint(self._name, self._id, saved_for),
-                    timeout=min(PROBE_TIMEOUT, self._timeout),
-                    attempt=self._entry.attempt,
-                )
-
-        await gather_or_cancel(map(end, self._replicas if saved_for else self._primaries))

@@ -14,7 +14,7 @@ restored and dropped on a full disk.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from paramserver.durability.files import (
@@ -70,14 +70,68 @@ class Head(NamedTuple):
     manifest: Manifest | None
 
 
-class TableLog:
-    """The checkpoints of the table in ``folder``. Calls also raise the errors of `Directory`."""
+class SliceFiles:
+    """The slices of the checkpoints under ``prefix``. Calls also raise the errors of `Directory`."""
+
+    def __init__(self, storage: Directory, prefix: str) -> None:
+        self._storage = storage
+        self._prefix = prefix
+        self.location = f"{storage.location}/{prefix}"
+
+    def write_slice(self, checkpoint: str, index: int, image: SliceImage) -> SliceFile:
+        """Store a slice of a checkpoint, and return its entry for the manifest."""
+        parts, entry = encode_slice(image)
+        self._storage.write(self._slice_key(checkpoint, index), *parts)
+        return entry
+
+    def read_slice(self, checkpoint: str, index: int, entry: SliceFile) -> SliceImage:
+        """Read a slice of a checkpoint.
+
+        Raises:
+            BadCheckpoint: Its file is missing or corrupt.
+        """
+        key = self._slice_key(checkpoint, index)
+        content = self._storage.read(key, entry.size + 1)
+        try:
+            if content is None:
+                raise BadCheckpoint("no such file")
+            return decode_slice(content, entry)
+        except BadCheckpoint as error:
+            raise self._corrupt(key, checkpoint, error) from None
+
+    def is_complete(self, checkpoint: str, files: Sequence[SliceFile]) -> bool:
+        """Return True if this storage has the files of all slices of a checkpoint."""
+        sizes = self._storage.list(f"{self._prefix}/slices/{checkpoint}")
+        return all(
+            sizes.get(self._slice_key(checkpoint, index)) == entry.size
+            for index, entry in enumerate(files)
+        )
+
+    def not_shared(self) -> StorageFailed:
+        """Return the error for a checkpoint that all shards wrote, but that is not complete."""
+        return StorageFailed(
+            f"slices that other shards wrote are not in {self.location}: cluster.storage must be "
+            "the same folder or bucket on all shards"
+        )
+
+    def abandon(self, checkpoints: Iterable[str]) -> None:
+        """Delete the slices of checkpoints that will never be committed."""
+        for checkpoint in checkpoints:
+            self._storage.delete([*self._storage.list(f"{self._prefix}/slices/{checkpoint}")])
+
+    def _corrupt(self, key: str, checkpoint: str, error: Exception) -> BadCheckpoint:
+        return BadCheckpoint(f"{self._storage.location}/{key} is damaged ({error})")
+
+    def _slice_key(self, checkpoint: str, index: int) -> str:
+        return f"{self._prefix}/slices/{checkpoint}/{index:04d}.safetensors"
+
+
+class TableLog(SliceFiles):
+    """The checkpoints of the table in ``folder``."""
 
     def __init__(self, storage: Directory, folder: str) -> None:
-        self._storage = storage
-        self._prefix = f"{ROOT}/{folder}"
+        super().__init__(storage, f"{ROOT}/{folder}")
         self._tombstone = f"{self._prefix}/log/dropped"
-        self.location = f"{storage.location}/{self._prefix}"
 
     def open(self, epoch: int) -> Head:
         """Seal all epochs before ``epoch``, and return the head of the log.
@@ -109,27 +163,6 @@ class TableLog:
             "give each its own cluster.name"
         )
 
-    def write_slice(self, checkpoint: str, index: int, image: SliceImage) -> SliceFile:
-        """Store a slice of a checkpoint, and return its entry for the manifest."""
-        parts, entry = encode_slice(image)
-        self._storage.write(self._slice_key(checkpoint, index), *parts)
-        return entry
-
-    def read_slice(self, position: Position, manifest: Manifest, index: int) -> SliceImage:
-        """Read a slice of the checkpoint at ``position``.
-
-        Raises:
-            BadCheckpoint: Its file is missing or corrupt.
-        """
-        key, entry = self._slice_key(manifest.checkpoint, index), manifest.slices[index]
-        content = self._storage.read(key, entry.size + 1)
-        try:
-            if content is None:
-                raise BadCheckpoint("no such file")
-            return decode_slice(content, entry)
-        except BadCheckpoint as error:
-            raise self._corrupt(key, position, error) from None
-
     def commit(self, position: Position, manifest: Manifest) -> None:
         """Make a checkpoint the newest. After an error, it may or may not be committed.
 
@@ -138,28 +171,20 @@ class TableLog:
             NotReady: Another writer was first.
             Fenced, Rejected: See `open`.
         """
-        if not self._is_complete(manifest):
+        if not self.is_complete(manifest.checkpoint, manifest.slices):
             self.abandon([manifest.checkpoint])
             self._check_writable(self._records(), position.epoch)
             if self._records().next == position:
-                raise StorageFailed(
-                    f"slices that other shards wrote are not in {self.location}: cluster.storage "
-                    "must be the same folder or bucket on all shards"
-                )
+                raise self.not_shared()
         elif self._storage.create(self._record_key(position), encode_manifest(manifest)):
             # The position may have been free only because its record was garbage collected.
             records = self._records()
             if records.manifests[-1:] == [position] and not records.dropped:
-                if self._is_complete(manifest):
+                if self.is_complete(manifest.checkpoint, manifest.slices):
                     return
                 self._storage.delete([self._record_key(position)])
         self._check_writable(self._records(), position.epoch)
         raise NotReady(f"another shard has committed a checkpoint in {self.location}: retry")
-
-    def abandon(self, checkpoints: Iterable[str]) -> None:
-        """Delete the slices of checkpoints that will never be committed."""
-        for checkpoint in checkpoints:
-            self._storage.delete([*self._storage.list(f"{self._prefix}/slices/{checkpoint}")])
 
     def collect(self, keep: int) -> None:
         """Delete all but the newest ``keep`` checkpoints, and what failed writers left behind.
@@ -221,27 +246,17 @@ class TableLog:
         try:
             return decode_manifest(content)
         except BadCheckpoint as error:
-            raise self._corrupt(key, position, error) from None
+            raise self._corrupt(key, str(position), error) from None
 
-    def _is_complete(self, manifest: Manifest) -> bool:
-        sizes = self._storage.list(f"{self._prefix}/slices/{manifest.checkpoint}")
-        return all(
-            sizes.get(self._slice_key(manifest.checkpoint, index)) == entry.size
-            for index, entry in enumerate(manifest.slices)
-        )
-
-    def _corrupt(self, key: str, position: Position, error: Exception) -> BadCheckpoint:
-        root = self._storage.location
+    def _corrupt(self, key: str, checkpoint: str, error: Exception) -> BadCheckpoint:
+        root, (position, _) = self._storage.location, _parse(f"{self._prefix}/slices/{checkpoint}")
         return BadCheckpoint(
             f"{root}/{key} is damaged ({error}): put back a copy, or fall back to the previous "
             f"checkpoint by deleting {root}/{self._record_key(position)} while the cluster is stopped"
         )
 
-    def _record_key(self, position: Position) -> str:
+    def _record_key(self, position: Position | None) -> str:
         return f"{self._prefix}/log/{position}.json"
-
-    def _slice_key(self, checkpoint: str, index: int) -> str:
-        return f"{self._prefix}/slices/{checkpoint}/{index:04d}.safetensors"
 
 
 def _parse(key: str) -> tuple[Position | None, str]:

@@ -59,7 +59,7 @@ class DurableTables:
         self._timeout = timeout = config.timeout
         self._calls = calls = StorageCalls(storage, config.recovery_timeout)
         self._writer = SliceWriter(store, applier, view, calls, timeout=timeout)
-        self._loader = SliceLoader(store, applier, view, calls)
+        self._loader = SliceLoader(store, applier, view, calls, timeout=timeout)
         self._checkpointer = TableCheckpointer(
             me,
             store,

@@ -14,10 +14,11 @@ from paramserver.base.waiting import gather_or_cancel
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
 from paramserver.durability.calls import THREADS, StorageCalls
-from paramserver.durability.log import TableLog
+from paramserver.durability.log import SliceFiles
+from paramserver.durability.runs import RunSlices
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
 from paramserver.shard.applier import Applier
-from paramserver.shard.images import Cut
+from paramserver.shard.images import Cut, CutAt
 from paramserver.shard.memory import allocate_resident
 from paramserver.shard.slice import Slice
 from paramserver.shard.store import SliceStore
@@ -45,7 +46,7 @@ class _Session:
 
     checkpoint: str
     cut: Cut
-    log: TableLog
+    log: SliceFiles
     seen: float
     writing: asyncio.Task[list[SliceFile] | ParamserverError] | None = None
 
@@ -68,7 +69,7 @@ class _Pause:
 
 
 class SliceWriter:
-    """Serves the requests of `paramserver.durability.checkpointer`. `run` must be running.
+    """Serves the requests of `paramserver.durability.primaries`. `run` must be running.
 
     Args:
         store: The slices of which this peer is the primary.
@@ -161,7 +162,9 @@ class SliceWriter:
     async def _pin(self, request: Request[PinSlices]) -> Response:
         message, name = request.message, request.message.table
         table = self._store.table(name)
-        stored = self._view.map.tables[name].storage
+        stored, run = self._view.map.tables[name].storage, self._view.map.run_of(name)
+        if request.attempt == table.attempt and run is not None:
+            return await self._pin_run(request, table, RunSlices(self._calls.storage, run.name))
         if request.attempt != table.attempt or stored is None:
             raise WrongAttempt(f"table {name!r} has been replaced", attempt=table.attempt)
         slices = self._store.find(table, message.slices)
@@ -171,20 +174,47 @@ class SliceWriter:
             self._pause(name, table.attempt, message.leaving, message.catch_up)
             await self._poll(lambda: all(slice_.n >= message.catch_up for slice_ in slices))
             self._pause(name, table.attempt, message.leaving, 0)
-        self._end(name)
         cut = Cut(table, slices, self._applier.published.notify)
-        now = asyncio.get_running_loop().time
-        session = _Session(message.checkpoint, cut, self._calls.log(stored.folder), now())
-        self._sessions[name] = session
+        await self._begin(message.checkpoint, cut, self._calls.log(stored.folder))
+        await self._confirm(request, cut)
+        return Response(PinSlicesReply(cut.first))
+
+    async def _pin_run(
+        self, request: Request[PinSlices], table: ShardTable, log: SliceFiles
+    ) -> Response:
+        """Pin a run's slices at the target, and wait a while for them to reach it."""
+        message, published = request.message, self._applier.published
+        slices = self._store.find(table, message.slices)
+        session = self._sessions.get(table.name)
+        cut = session.cut if session and session.checkpoint == message.checkpoint else None
+        if not isinstance(cut, CutAt) or cut.slices != slices:
+            cut = CutAt(table, slices, published.notify, message.target or 0)
+            await self._begin(message.checkpoint, cut, log)
+        await published.until(lambda: not cut.behind, self._wait)
+        table.raise_if_stopped()
+        table.raise_if_moved(slices)
+        updates = cut.updates
+        if self._session(table.name, message.checkpoint).cut is not cut or not cut.first:
+            raise NotReady(f"checkpoint {message.checkpoint} was started again: retry")
+        if not cut.behind:
+            await self._confirm(request, cut)
+        return Response(PinSlicesReply(updates))
+
+    async def _begin(self, checkpoint: str, cut: Cut, log: SliceFiles) -> None:
+        """Start a table's session, in place of an earlier one."""
+        self._end(name := cut.table.name)
+        self._sessions[name] = _Session(checkpoint, cut, log, asyncio.get_running_loop().time())
         await self._applier.submit(cut)
-        self._pinned_at[table] = sum(cut.first)
-        # A deposed primary would lack pushes that its successor has acknowledged.
+        self._pinned_at[cut.table] = sum(cut.first)
+
+    async def _confirm(self, request: Request[PinSlices], cut: Cut) -> None:
+        """Wait for the backups: a deposed primary lacks pushes that its successor acknowledged."""
+        table = cut.table
         if not await request.wait_until(
             _confirmation(table, cut), self._applier.published, self._wait, lambda: _sent(table)
         ):
             raise _unconfirmed(table)
-        self._session(name, message.checkpoint)
-        return Response(PinSlicesReply(cut.first))
+        self._session(table.name, request.message.checkpoint)
 
     @handles(WriteSlices)
     async def _write(self, request: Request[WriteSlices]) -> Response:
@@ -192,7 +222,7 @@ class SliceWriter:
         session = self._session(message.table, message.checkpoint)
         if session.writing is None:
             session.cut.choose(message.updates)
-            session.writing = asyncio.create_task(self._write_slices(session, exact=message.exact))
+            session.writing = asyncio.create_task(self._write_slices(session, message))
             self._tasks[session.writing] = None
             session.writing.add_done_callback(self._tasks.pop)
         await asyncio.wait([session.writing], timeout=self._wait)
@@ -229,23 +259,23 @@ class SliceWriter:
                 session.writing.cancel()
 
     async def _write_slices(
-        self, session: _Session, *, exact: bool
+        self, session: _Session, message: WriteSlices
     ) -> list[SliceFile] | ParamserverError:
         """Write the chosen versions. An error is returned, because nobody may be left to ask."""
-        cut, files = session.cut, {}
+        cut, files, folder = session.cut, {}, message.folder or message.checkpoint
 
         async def write(slices: Iterator[Slice]) -> None:
             for slice_ in slices:
                 image = cut.take(slice_)
                 try:
                     files[slice_.index] = await self._calls.run(
-                        session.log.write_slice, session.checkpoint, slice_.index, image
+                        session.log.write_slice, folder, slice_.index, image
                     )
                 finally:
                     image.release()
 
         try:
-            await self._settle(cut, exact=exact)
+            await self._settle(cut, exact=message.exact)
             await gather_or_cancel(map(write, [iter(cut.slices)] * THREADS))
             return [files[slice_.index] for slice_ in cut.slices]
         except ParamserverError as error:

@@ -64,6 +64,14 @@ def load_image(table: ShardTable, slice_: Slice, image: SliceImage) -> None:
     snapshots.restore(table, [slice_], values, [(image.updates, image.step)])
 
 
+def weights_of(image: SliceImage) -> npt.NDArray[Any]:
+    """Return an image's dense weights; raise `BadCheckpoint` if it has none."""
+    (name,) = _tensor_names(0)
+    if name not in image.tensors:
+        raise BadCheckpoint("the stored slice has no weights")
+    return image.tensors[name]
+
+
 def _tensor_names(states: int) -> list[str]:
     return ["weights", *(f"state.{index}" for index in range(states))]
 
@@ -168,3 +176,44 @@ class Cut(Work):
         while self._kept:
             for image in self._kept.popitem()[1]:
                 image.release()
+
+
+class CutAt(Cut):
+    """A `Cut` whose count is known ahead. It pins each slice once it has ``updates`` or more."""
+
+    def __init__(
+        self,
+        table: ShardTable,
+        slices: Sequence[Slice],
+        on_change: Callable[[], None],
+        updates: int,
+    ) -> None:
+        super().__init__(table, slices, on_change)
+        self._target = updates
+
+    def finish(self, job: Job) -> None:
+        """Pin the slices that have reached the count, and start following the others."""
+        if self._stopped:
+            return
+        self.first = [slice_.n for slice_ in self.slices]
+        for slice_ in self.slices:
+            slice_.on_publish = self._follow
+            self._follow(slice_)
+
+    def _follow(self, slice_: Slice) -> None:
+        assert self._target is not None
+        if slice_.n >= self._target and slice_.index not in self._kept:
+            self._kept[slice_.index] = [pin_image(slice_)]
+            self.changes += 1
+            self._on_change()
+
+    @property
+    def behind(self) -> list[Slice]:
+        """The slices that are not pinned yet."""
+        return [slice_ for slice_ in self.slices if slice_.index not in self._kept]
+
+    @property
+    def updates(self) -> list[int]:
+        """The update count of each slice's pinned version, or else of its newest."""
+        kept = self._kept
+        return [kept[s.index][0].updates if s.index in kept else s.n for s in self.slices]

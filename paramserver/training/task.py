@@ -33,6 +33,9 @@ if TYPE_CHECKING:  # slow to import, and models import this module
     from paramserver.checkpoint.files import Checkpoint
     from paramserver.peer.peer import Peer
 
+MAX_PROBED_PARAMETERS = 1 << 22
+"""Larger models are not evaluated on the driver, because that would take seconds."""
+
 ReportActivity = Callable[[str], None]
 """Callback that takes what a preparing worker is doing, such as "loading data"."""
 
@@ -368,7 +371,11 @@ class Task(Protocol):
         """
 
     def has_diverged(self, weights: Floats) -> bool:
-        """Return True if ``weights`` have diverged and must not replace a good checkpoint."""
+        """Return True if ``weights`` have diverged and must not replace a good checkpoint.
+
+        If the shards write the checkpoint, this is called only for a table without rows, and with at
+        most `MAX_PROBED_PARAMETERS` weights.
+        """
 
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
         """Merge the workers' test statistics into a JSON-serializable report.

@@ -7,6 +7,7 @@ import hashlib
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
@@ -22,6 +23,7 @@ from nodes.data import load_dataset
 from nodes.data.blocks.serving import BlockFiles
 from nodes.driver.detached.submitting import DATA_PREFIX, FINGERPRINT_INPUT, MANIFEST_INPUT
 from nodes.recipe.loading import load_recipe
+from paramserver.checkpoint.files import attempt_and_step
 from paramserver.config.secrets import create_secret_file
 from paramserver.config.sections import ClusterConfig
 from paramserver.storage.directory import LocalDirectory, open_storage
@@ -84,9 +86,9 @@ class Standing:
         """Return the active runs, as the worker's status page lists them."""
         return list(status(self.worker, "/status")[1]["runs"])
 
-    def undisturbed(self) -> str:
+    def undisturbed(self, *options: str) -> str:
         """Return the SHA-256 of the model of an attached run without faults."""
-        done = self.command("reference", "train", *RECIPE, "--json")
+        done = self.command("reference", "train", *RECIPE, *options, "--json")
         return sha256(self.directory / "reference" / json.loads(done.stdout)["model_file"])
 
 
@@ -138,6 +140,45 @@ def test_a_detached_run_survives_its_submitter_and_the_peer_that_drives_it(
         assert (listed["run"], listed["status"], listed["detached"]) == (name, "done", True)
         stored = tmp_path / "storage/local/detached"
         cluster.worker.wait_until(lambda: not (stored / "inputs").exists(), PATIENCE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("detached", [True, False])
+def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(
+    tmp_path: Path, zookeeper: str, detached: bool
+) -> None:
+    hold, adam = Hold(tmp_path, gradients=30), "--set=train.optimizer=adam"
+    slices = tmp_path / "storage/local/runs"
+    with standing(tmp_path, zookeeper, hold, shards=2) as cluster:
+        options = ("--detach",) if detached else ("--output", "mine")
+        with cluster.start("user", "train", *RECIPE, adam, OFTEN, *options) as training:
+            cluster.worker.wait_until(lambda: any(slices.glob("*")), PATIENCE)
+            name = next(slices.iterdir()).name
+
+            def is_saved() -> bool:
+                if detached:
+                    return cluster.state(name).checkpoint is not None
+                return any(tmp_path.glob("user/mine/checkpoints/[!.]*"))
+
+            cluster.worker.wait_until(is_saved, PATIENCE)
+            if not detached:
+                training.signal(signal.SIGKILL)
+            for running in cluster.peers.values():
+                running.signal(signal.SIGKILL)
+    if not detached:  # or the cluster would take the run over
+        shutil.rmtree(tmp_path / "storage/local/detached")
+        assert not any(tmp_path.glob("user/mine/checkpoints/*/state.safetensors"))
+        alone = run("paramserver", "train", "--resume", "mine", "--peers=1", cwd=tmp_path / "user")
+        assert alone.returncode == 2
+        assert "has its weights in cluster.storage" in alone.stderr
+    hold.release()
+    with standing(tmp_path, f"{zookeeper}/again", hold, shards=1) as cluster:
+        command = ("attach", name) if detached else ("train", "--resume", "mine")
+        result = json.loads(cluster.command("user", *command, "--json").stdout)
+        assert attempt_and_step(Path(result["checkpoint"]))[0] > 1, "it started from scratch"
+        assert sha256(tmp_path / "user" / result["model_file"]) == cluster.undisturbed(adam)
+        assert (tmp_path / "user" / result["checkpoint"] / "state.safetensors").is_file()
+        cluster.worker.wait_until(lambda: not slices.exists(), PATIENCE)
 
 
 @pytest.mark.long

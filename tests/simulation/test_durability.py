@@ -239,7 +239,7 @@ def test_push_during_a_checkpoint_uses_reserved_memory(monkeypatch: pytest.Monke
         await saving
         assert [pool.reserve for pool in pools] == [{}, {}]
 
-    monkeypatch.setattr("paramserver.durability.checkpointer.MIN_RESERVED_SIZE", 0)
+    monkeypatch.setattr("paramserver.durability.primaries.MIN_RESERVED_SIZE", 0)
     play(script)
 
 

@@ -106,8 +106,14 @@ class HostedRun:
             content = read(WEIGHTS_INPUT)
             weights = np.frombuffer(content, np.float32, len(content) // 4).copy()
         name = checkpoint[0].split("/")[1] if checkpoint else None
+        writer.inheritable.update(filter(None, [name]))
         self._session.take_over(
-            recipe, dataset, writer.state.term, weights=weights, submitted_checkpoint=name
+            recipe,
+            dataset,
+            writer.state.term,
+            weights=weights,
+            submitted_checkpoint=name,
+            inheritable=writer.inheritable.copy,
         )
 
     @contextlib.asynccontextmanager

@@ -16,7 +16,7 @@ from nodes.driver.task import RecipeTask
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import RECIPE_FILE, recipe_file
 from paramserver.base.wording import echo
-from paramserver.checkpoint.files import CHECKPOINTS_DIR, is_ahead
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, checkpoint_name, is_ahead
 from paramserver.config.secrets import read_secret
 from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
 from paramserver.peer.peer import Peer
@@ -102,22 +102,28 @@ async def _check_replaceable(runs: StoredRuns, run: str, checkpoint: str) -> Non
         )
 
 
+def submitted_checkpoint(plan: Plan[RecipeTask]) -> str | None:
+    """Return the name under which the checkpoint that a run resumes from is submitted, if any."""
+    if plan.resume is None:
+        return None
+    saved = plan.resume.checkpoint
+    return checkpoint_name(plan.run, saved.spec.attempt, saved.step, stored=bool(saved.stored))
+
+
 async def _submit(
     runs: StoredRuns, plan: Plan[RecipeTask], driver: tuple[str, int] | None
 ) -> RunState:
     recipe, dataset = plan.task.recipe, plan.task.dataset
-    manifest = dataset.manifest.model_copy(update={"data_schema": dataset.schema})
     files: dict[str, Callable[[], bytes] | Path] = {
         RECIPE_FILE: partial(recipe_file, recipe, plan.run),
-        MANIFEST_INPUT: manifest.to_bytes,
+        MANIFEST_INPUT: plan.task.model_info,
         FINGERPRINT_INPUT: dataset.fingerprint().encode,
         **{DATA_PREFIX + name: partial(dataset.store.read, name) for name in plan.task.blobs()},
     }
     if plan.weights is not None:
         files[WEIGHTS_INPUT] = plan.weights.tobytes
-    if plan.resume is not None:
+    if plan.resume is not None and (name := submitted_checkpoint(plan)):
         checkpoint = plan.resume.checkpoint
-        name = f"{plan.run}-{checkpoint.spec.attempt}-{checkpoint.step:09d}"
         await _check_replaceable(runs, plan.run, name)
         folder = f"{CHECKPOINTS_DIR}/{name}"
         paths = (path for path in checkpoint.directory.iterdir() if path.name[0] != ".")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from pathlib import Path
@@ -65,6 +65,7 @@ class SuccessorSession(TrainingSession):
         *,
         weights: Floats | None = None,
         submitted_checkpoint: str | None = None,
+        inheritable: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         """Build the model and load the last checkpoint, in place of `prepare`. Blocks.
 
@@ -74,6 +75,7 @@ class SuccessorSession(TrainingSession):
             term: This driver's term.
             weights: The initial weights of a warm start, float32 [size].
             submitted_checkpoint: The name of the checkpoint that ``recipe`` was derived from, if any.
+            inheritable: See `Plan.inheritable`.
 
         Raises:
             UserError: The model, the weights or the checkpoint do not fit.
@@ -82,7 +84,7 @@ class SuccessorSession(TrainingSession):
         task = RecipeTask(recipe, dataset)
         if weights is not None and weights.size != task.model.size:
             raise UserError(f"{weights.size:,} initial weights for a model of {task.model.size:,}")
-        plan = replace(task.plan(run), weights=weights, cluster_options=())
+        plan = replace(task.plan(run), weights=weights, cluster_options=(), inheritable=inheritable)
         if list_checkpoints(directory / CHECKPOINTS_DIR):
             checkpoint = load_latest(directory, echo)
             if checkpoint.spec.name != run:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from paramserver.base.timing import POLL_INTERVAL
 from paramserver.base.waiting import Notifier
 from paramserver.durability.calls import StorageCalls
-from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain
+from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
 from paramserver.peer.peer import Peer
 from paramserver.storage.directory import Directory
 from paramserver.training.detached.stored import (
@@ -230,6 +230,10 @@ class DriverHost:
 
     @handles(DeleteStoredRun)
     async def _delete(self, request: Request[DeleteStoredRun]) -> Response:
+        name, cluster_map = request.message.run, self._peer.view.map
+        is_live = name in cluster_map.runs or cluster_map.queued(name) is not None
+        if is_live and await self._calls.run(self._stored(name).state) is None:  # a script's run
+            raise UserError(f"run {name} has not ended: `paramserver stop` ends it")
         try:
             await self._calls.run(self._stored(request.message.run).delete)
         except LockLost as error:

@@ -20,12 +20,14 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError
 
 from paramserver.base.files import content_hash
-from paramserver.checkpoint.files import CHECKPOINTS_DIR
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, STORED_SUFFIX, attempt_and_step
+from paramserver.durability.runs import RunSlices
 from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, StorageFailed, UserError
 from paramserver.spec.models import FrozenModel
 from paramserver.storage.directory import Directory
@@ -171,6 +173,7 @@ class StoredRun:
 
     def __init__(self, storage: Directory, name: str) -> None:
         self._storage, self.name = storage, name
+        self._slices = RunSlices(storage, name)
 
     def _key(self, folder: str, leaf: object = None) -> str:
         return f"{ROOT}/{folder}/{self.name}" + (f"/{leaf}" if leaf is not None else "")
@@ -277,12 +280,24 @@ class StoredRun:
     def close(self, term: int) -> None:
         """Delete the inputs of a run that ended in ``term``, so that no shard looks at it again.
 
+        The slices that its last checkpoint makes obsolete are deleted too.
+
         Raises:
             LockLost: It has been submitted again.
         """
-        inputs = self._storage.list(self._key("inputs"))
+        inputs, state = self._storage.list(self._key("inputs")), self.state()
         self.check_term(term)
+        if state is not None:
+            self._collect_slices(state, keep_last=True)
         self._storage.delete([*inputs, self._key("stop"), self._key("open", 0)])
+
+    def _collect_slices(self, state: RunState, *, keep_last: bool) -> None:
+        """Delete the slices up to a state's checkpoint. Later ones may be its submitter's."""
+        with contextlib.suppress(ValueError):  # it has no checkpoint
+            checkpoint = Path(state.checkpoint or "")
+            attempt, step = attempt_and_step(checkpoint)
+            keep = [(attempt, step)] if keep_last and checkpoint.suffix == STORED_SUFFIX else []
+            self._slices.collect(state.term, step + 1, keep)
 
     def release(self, term: int) -> None:
         """Delete a run that its submitter drove; raise `LockLost` if ``term`` has been replaced."""
@@ -293,17 +308,25 @@ class StoredRun:
     def delete(self) -> None:
         """Delete a run that has ended, is damaged, or whose submission was interrupted.
 
+        Of a run that has no state here, such as an attached one that failed, all slices are deleted.
+
         Raises:
             UserError: It has not ended, or there is no such run.
             LockLost: Another peer has begun a term meanwhile; try again.
         """
         term = max(self._terms_in("terms"), default=0)  # first, so that no submission is missed
+        state = None
         with contextlib.suppress(InvalidDocument):
             if (state := self.state()) is not None and not state.ended:
                 raise UserError(f"run {self.name} has not ended: `paramserver stop` ends it")
-        if not any(self._keys_in(folder) for folder in FOLDERS if folder != "terms"):
+        slices = self._slices.files()
+        if not slices and not any(self._keys_in(one) for one in FOLDERS if one != "terms"):
             raise UserError(f"the cluster's storage has no run {self.name}")
         self._begin(term + 1, Claim(owner=None))
+        if state is not None:
+            self._collect_slices(state, keep_last=False)
+        else:
+            self._storage.delete(slices)
         self._delete_before(term + 1)
 
     def _keys_in(self, folder: str) -> list[str]:

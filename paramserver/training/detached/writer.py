@@ -53,11 +53,14 @@ class RunWriter:
         state: The state that was written last.
         directory: The run's local directory.
         transferred: Grows with each part that is read or written.
+        inheritable: The checkpoints that the next driver may resume from: that of ``state``, and
+            those of later writes, which may have taken effect although they failed.
     """
 
     def __init__(self, stored: StoredRun, state: RunState, directory: Path) -> None:
         self.stored, self.state, self.directory = stored, state, directory
         self.transferred = 0
+        self.inheritable = {state.checkpoint} if state.checkpoint is not None else set()
         self._files: Mapping[str, tuple[Part, ...]] = {}
         self._parts: dict[str, Part] = {}  # by digest: those that are known to be stored
         self._seen: dict[str, tuple[tuple[int, ...], tuple[Part, ...]]] = {}
@@ -105,6 +108,8 @@ class RunWriter:
             return
         self.stored.write_state(state)
         self.state, self._files = state, files
+        if checkpoint is not None:
+            self.inheritable.intersection_update({checkpoint})
         used = [*filter(None, [state.index]), *(part for one in files.values() for part in one)]
         self._parts = {part.digest: part for part in used}
         self._seen = {name: self._seen[name] for name in files}
@@ -117,6 +122,7 @@ class RunWriter:
         """Open the files of the newest checkpoint, which then outlive its rotation."""
         parent = self.directory / CHECKPOINTS_DIR
         while newest := list_checkpoints(parent)[:1]:
+            self.inheritable.add(newest[0].name)  # before the check that it is still the newest
             with contextlib.suppress(FileNotFoundError):
                 files: dict[str, BinaryIO] = {
                     str(path.relative_to(self.directory)): stack.enter_context(path.open("rb"))

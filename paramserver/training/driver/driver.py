@@ -208,7 +208,7 @@ class Driver:
             await self._add_test_report(result)
             await self._detect_lost_slices(lambda: saver.save_final(result, self._final_timeout))
         elif result.exit_code == ParamserverError.exit_code:  # training diverged
-            fallback = saver.save_fallback(result)
+            fallback = await saver.save_fallback(result)
             advice = f"kept {fallback}" if fallback else "no model was saved before that"
             trained = any(end["pretraining"] is None for end in epoch_ends(state)[:-1])
             if not fallback and trained and not self._spec.validation_examples:
@@ -217,6 +217,8 @@ class Driver:
         elif result.steps and self._can_resume(result):
             directory, _ = await saver.checkpoint()
             result.checkpoint = str(directory) if directory is not None else None
+        if result.checkpoint is not None:
+            await saver.release_storage(Path(result.checkpoint))
 
     def _can_resume(self, result: Result) -> bool:
         """Return True if a failed run is worth a checkpoint: it lacks workers, or room for rows."""

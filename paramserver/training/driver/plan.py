@@ -6,7 +6,7 @@ import re
 import secrets
 import shlex
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Generic, TypeVar
@@ -16,6 +16,7 @@ from paramserver.checkpoint.files import (
     CHECKPOINTS_DIR,
     MODEL_FILE,
     Checkpoint,
+    StoredSlices,
     list_checkpoints,
     next_attempt,
 )
@@ -39,11 +40,11 @@ MUTABLE_ON_RESUME = (
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """A checkpoint loaded into memory, ready to be restored.
+    """A checkpoint that is ready to be restored.
 
     Attributes:
         checkpoint: The checkpoint on disk.
-        table: Its weights and optimizer state.
+        table: Its weights and optimizer state, in memory or in the storage.
         attempt: The number of the attempt that resumes from it.
         batch_size: The minibatch size to continue with.
         overrides: Settings that differ from the checkpoint's, as ``key=value`` for ``--set``.
@@ -51,7 +52,7 @@ class Resume:
     """
 
     checkpoint: Checkpoint
-    table: TableState
+    table: TableState | StoredSlices
     attempt: int
     batch_size: int
     overrides: tuple[str, ...] = ()
@@ -64,10 +65,12 @@ class Resume:
         Raises:
             BadCheckpoint: Its model file is corrupt or does not match ``task``.
         """
+        attempt = next_attempt(output / CHECKPOINTS_DIR, checkpoint)
+        if checkpoint.stored is not None:
+            return cls(checkpoint, checkpoint.stored, attempt, int(checkpoint.run["batch_size"]))
         weights = aligned(checkpoint.spec.table.size)
         weights[:] = task.load(checkpoint.directory / MODEL_FILE)
         table = TableState(weights, checkpoint.states(), checkpoint.versions)
-        attempt = next_attempt(output / CHECKPOINTS_DIR, checkpoint)
         batch_size = int(checkpoint.run["batch_size"])
         return cls(checkpoint, table, attempt, batch_size, rows=checkpoint.rows())
 
@@ -91,6 +94,9 @@ class Plan(Generic[T]):
         term: See `RunSpec.term`. Above 0, the driver continues the cluster's attempt if it can, and
             leaves it to its caller to `withdraw` the run once the model is safe.
         restores_best: True if the run's result depends on the file of its best model.
+        model_info: Returns the `MODEL_INFO_FILE` of a checkpoint that has no model file.
+        inheritable: Returns the names of the checkpoints that a driver who takes the run over may
+            resume from. Their slices stay in the storage.
     """
 
     task: T
@@ -106,6 +112,8 @@ class Plan(Generic[T]):
     pause_timeout: float | None = None
     term: int = 0
     restores_best: bool = False
+    model_info: Callable[[], bytes] = lambda: b"{}"
+    inheritable: Callable[[], Iterable[str]] = tuple
 
     def spec(
         self,
@@ -200,6 +208,14 @@ def _with_optimizers(checkpoint: Checkpoint, new: TableSpec) -> TableSpec:
             "optimizers, or differ in admission or expiry: resume with the same, or start a new run"
         )
     return old.model_copy(update={"optimizer": new.optimizer, "rows": new.rows})
+
+
+def needs_storage(checkpoint: Checkpoint) -> BadCheckpoint:
+    """Return the error for resuming from stored slices on a cluster that has no storage."""
+    return BadCheckpoint(
+        f"checkpoint {checkpoint.directory} has its weights in cluster.storage: resume it with "
+        "--join or --zookeeper, on a cluster that has the same storage and name"
+    )
 
 
 def new_run_name(prefix: str) -> str:

@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import json
 import logging
+import shutil
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,38 +17,60 @@ from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.checkpointer import Checkpointer, Snapshot
-from paramserver.checkpoint.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints
+from paramserver.checkpoint.files import (
+    CHECKPOINTS_DIR,
+    MODEL_FILE,
+    STORED_SUFFIX,
+    Checkpoint,
+    StoredSlices,
+    attempt_and_step,
+    checkpoint_name,
+    list_checkpoints,
+    load,
+    step_of,
+    write,
+)
 from paramserver.checkpoint.row_state import write_rows
 from paramserver.checkpoint.rows import dense_part
-from paramserver.client.capture import CaptureClient
+from paramserver.client.capture import CaptureClient, TableState
 from paramserver.client.row_transfer import RowLease
 from paramserver.client.table import PulledTable
 from paramserver.errors import (
+    BadCheckpoint,
+    Moved,
     NotReady,
     ParamserverError,
     Rejected,
     RequestFailed,
+    StorageFailed,
     TryAgain,
     UnknownTable,
+    Unsupported,
 )
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
 from paramserver.training.driver import best_model
 from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.directory import run_directory
-from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.plan import Plan, needs_storage
+from paramserver.training.driver.stored_checkpoints import StoredCheckpoints
 from paramserver.training.result import RESULT_FILE, Result
-from paramserver.training.task import RunSolver, Task
+from paramserver.training.task import MAX_PROBED_PARAMETERS, RunSolver, Task
 from paramserver.wire.messages.scheduler import BestModelSaved, BestWeights, CheckpointDone
 
 log = logging.getLogger(__name__)
 
 MAX_FINAL_READS = 10
 """How often the final rows are read from the start, because a shard failed meanwhile."""
+MAX_STORE_TRIES = 3
+"""Tries that a checkpoint in the storage gets, because each failover of a primary ends one."""
 
 
 class RunSaver:
     """The only writer of model files and checkpoints during one attempt of a run.
+
+    On a cluster with storage, the shards write the slices of periodic checkpoints. All others are
+    portable: they pass through this process, and the run's directory has the whole of them.
 
     Args:
         plan: The run's task, checkpoint settings and starting point.
@@ -75,6 +99,8 @@ class RunSaver:
             self._write_checkpoint_files,
             keep=plan.keep_checkpoints,
         )
+        resumed = plan.resume.checkpoint.stored if plan.resume is not None else None
+        self._storage = StoredCheckpoints(spec, peer, resumed)
         self._best_pass: int | None = None
         self._saving: asyncio.Task[None] | None = None
         self._saved_at = self._loop.time()
@@ -96,13 +122,28 @@ class RunSaver:
         if self._resume is None:
             return
         checkpoint = self._resume.checkpoint
-        if initializing:
+        if initializing and isinstance(self._resume.table, StoredSlices):
+            await self._load(checkpoint, self._resume.table)
+        elif initializing and isinstance(self._resume.table, TableState):
             await self._checkpointer.restore(checkpoint, self._resume.table, self._resume.rows)
         self._resume = None
         self._saved_at = self._loop.time()
         (self._output / RESULT_FILE).unlink(missing_ok=True)
         paths = run_directory("", checkpoint), self._output
         await self._loop.run_in_executor(None, best_model.restore_best, checkpoint, *paths)
+
+    async def _load(self, checkpoint: Checkpoint, stored: StoredSlices) -> None:
+        """Have the shards load a checkpoint from the storage, and resume the run from it."""
+        try:
+            await self._storage.load(stored)
+        except Unsupported:
+            raise needs_storage(checkpoint) from None
+        except BadCheckpoint as error:
+            raise BadCheckpoint(
+                f"checkpoint {checkpoint.directory}: {error}: check that the cluster has the storage "
+                "that it was written to, or resume from another checkpoint"
+            ) from None
+        await self._checkpointer.resume(checkpoint, stored.updates)
 
     def maybe_checkpoint(self, number: int, *, requested: bool, group: asyncio.TaskGroup) -> None:
         """Start checkpoint ``number`` in ``group`` if it is due or requested, and none is in progress.
@@ -114,13 +155,16 @@ class RunSaver:
         if not requested and self._loop.time() - self._saved_at < self._plan.checkpoint_interval:
             return
         if self._solver is not None:
-            self._solver.checkpoint_next(lambda: self._save(number))
+            self._solver.checkpoint_next(lambda: self._save(number, portable=True))
         else:
-            self._saving = group.create_task(self._save(number))
+            # Who asks for a checkpoint, or for a URL as the output, wants to use it elsewhere.
+            portable = requested or self._plan.url is not None or not self._storage.available
+            portable |= bool(self._spec.table.rows)  # the images of slices have no rows
+            self._saving = group.create_task(self._save(number, portable=portable))
 
-    async def _save(self, number: int) -> None:
+    async def _save(self, number: int, *, portable: bool) -> None:
         """Write a checkpoint while training continues, and report the outcome to the scheduler."""
-        directory, error = await self.checkpoint()
+        directory, error = await self.checkpoint(portable=portable)
         self._saved_at = self._loop.time()
         path = str(directory.absolute()) if directory is not None else None
         done = CheckpointDone(self._spec.name, number, path, error)
@@ -129,28 +173,108 @@ class RunSaver:
         except ParamserverError as failure:
             log.debug("could not report the checkpoint to the scheduler: %s", failure)
 
-    async def checkpoint(self) -> tuple[Path | None, str | None]:
+    async def checkpoint(self, *, portable: bool = True) -> tuple[Path | None, str | None]:
         """Write a checkpoint, unless the weights have diverged.
+
+        Args:
+            portable: False to have the shards write the slices to the storage.
 
         Returns:
             The checkpoint's directory and None, or None and the reason for the failure.
         """
         try:
+            if not portable:
+                return await self._store_and_collect(), None
             async with self._lease_rows() as rows:
                 snapshot = await self._snapshot(rows)
-                has_diverged = self._plan.task.has_diverged
-                if await self._loop.run_in_executor(None, has_diverged, snapshot.table.weights):
-                    raise NotReady("the loss has exploded; keeping the earlier checkpoints")
+                await self._check_divergence(snapshot.table.weights)
                 return await self._checkpointer.write(snapshot), None
         except ParamserverError as error:
             log.warning("checkpoint skipped: %s", error)
             return None, str(error)
 
+    async def _check_divergence(self, weights: Floats) -> None:
+        if await self._loop.run_in_executor(None, self._plan.task.has_diverged, weights):
+            raise TryAgain("the loss has exploded; keeping the earlier checkpoints")
+
+    async def _store_and_collect(self) -> Path:
+        """Checkpoint to the storage, and delete what that makes obsolete, or what a failure left."""
+        tries = 0
+        while True:
+            tries, revision = tries + 1, self._peer.view.map.revision
+            try:
+                directory = await self._store()
+            except ParamserverError as error:
+                is_full = isinstance(error, StorageFailed)
+                await self._collect(make_room=is_full)
+                may_pass = isinstance(error, RequestFailed | NotReady | Moved) and not is_full
+                if not may_pass or tries == MAX_STORE_TRIES:
+                    raise
+                await self._peer.maps.wait_for_newer(revision, self._spec.timeout)
+            else:
+                await self._collect()
+                return directory
+
+    async def _store(self) -> Path:
+        """Have the shards write a snapshot, and commit it with the scheduler's state."""
+        spec, parent = self._spec, self._output / CHECKPOINTS_DIR
+        async with self._storage.session():
+            await self._pin_best(None)
+            run, pinned = await self._checkpointer.take_with(self._storage.pin)
+            await self._pin_best(_best_validation(run))
+            for stored in (False, True):  # a run that has not advanced is not written again
+                name = checkpoint_name(spec.name, spec.attempt, step_of(run), stored=stored)
+                if (parent / name).exists():
+                    (self._output / best_model.PINNED_FILE).unlink(missing_ok=True)
+                    return parent / name
+            slices = await self._storage.write(pinned, step_of(run))
+        if spec.table.size <= MAX_PROBED_PARAMETERS and not spec.table.rows:
+            await self._check_divergence(await self._storage.read_weights(slices))
+
+        def write_files(path: Path) -> None:
+            path.write_bytes(self._plan.model_info())
+            self._link_best(run, path.parent)
+
+        commit = partial(write, keep=self._plan.keep_checkpoints)
+        try:
+            return await self._loop.run_in_executor(
+                None, commit, parent, spec, run, slices, write_files
+            )
+        finally:
+            if (parent / name).exists():  # also after an error that followed the rename
+                self._storage.keep(slices)
+
+    async def _collect(self, *, make_room: bool = False) -> None:
+        """Delete the stored slices that no checkpoint needs; ``make_room`` drops the older ones."""
+        with contextlib.suppress(OSError, ParamserverError):  # the next checkpoint tries again
+            saved = list_checkpoints(self._output / CHECKPOINTS_DIR)
+            current = [one for one in saved if attempt_and_step(one)[0] == self._spec.attempt]
+            if make_room and current:
+                await self._remove_stored(saved[1:])
+            keep = [one.name for one in saved if one.suffix == STORED_SUFFIX and one.exists()]
+            step = attempt_and_step(current[0])[1] if current else 0
+            await self._storage.collect(step, [*keep, *self._plan.inheritable()])
+
+    async def release_storage(self, checkpoint: Path) -> None:
+        """Delete the checkpoints in the storage, once the run has ended with a portable one."""
+        if self._plan.term or not self._storage.available:
+            return  # the shard that hosts a detached run does it, when the checkpoint is stored
+        try:
+            await self._remove_stored(list_checkpoints(checkpoint.parent))
+            await self._storage.collect(attempt_and_step(checkpoint)[1] + 1, ())
+        except (OSError, ParamserverError) as error:
+            log.warning("could not delete runs/%s in cluster.storage: %s", self._spec.name, error)
+
+    async def _remove_stored(self, checkpoints: list[Path]) -> None:
+        for directory in checkpoints:
+            if directory.suffix == STORED_SUFFIX:
+                await self._loop.run_in_executor(None, shutil.rmtree, directory)
+
     async def _snapshot(self, rows: RowLease | None) -> Snapshot:
         """Capture the run's state and weights; an interrupted solver contributes its best weights."""
         await self._pin_best(None)
         snapshot = await self._checkpointer.take_snapshot(rows)
-        await self._pin_best(_best_validation(snapshot))
+        await self._pin_best(_best_validation(snapshot.run))
         if self._solver is not None and self._solver.weights is not None:
             snapshot.table.weights[:] = self._solver.weights
         return snapshot
@@ -288,7 +412,7 @@ class RunSaver:
         await self._loop.run_in_executor(None, best_model.replace, checkpoint / MODEL_FILE, path)
         result.model_file = str(path)
 
-    def save_fallback(self, result: Result) -> str | None:
+    async def save_fallback(self, result: Result) -> str | None:
         """After divergence, make the best model, or else the last checkpoint's, the run's model.
 
         Returns:
@@ -308,20 +432,40 @@ class RunSaver:
                 return None
             source, description = saved[0] / MODEL_FILE, "the model of the last checkpoint"
         model.unlink(missing_ok=True)  # it may be a hard link to another model
-        best_model.link(source, model)
+        if source.parent.suffix == STORED_SUFFIX and source.name == MODEL_FILE:
+            if not await self._export(source.parent, model):
+                return f"the checkpoint {source.parent}"
+        else:
+            best_model.link(source, model)
         result.model_file = str(model)
         return description
+
+    async def _export(self, checkpoint: Path, model: Path) -> bool:
+        """Write the weights of a checkpoint in the storage as a model file; return True if done."""
+        try:
+            stored = (await self._loop.run_in_executor(None, load, checkpoint)).stored
+            if stored is None or self._spec.table.rows:
+                return False
+            weights = await self._storage.read_weights(stored)
+            await self._loop.run_in_executor(None, self._plan.task.save, model, weights, {})
+        except ParamserverError as error:
+            log.warning("could not read the model of the last checkpoint: %s", error)
+            return False
+        return True
 
     def _write_checkpoint_files(self, path: Path, snapshot: Snapshot) -> None:
         """Write a checkpoint's model file, and beside it the best model and the solver's state."""
         self._plan.task.save(path, snapshot.table.weights, {})
-        best_model.link_best(_best_validation(snapshot), self._output, path.with_name(BEST_FILE))
-        with contextlib.suppress(OSError):
-            (self._output / best_model.PINNED_FILE).unlink()
+        self._link_best(snapshot.run, path.parent)
         if self._solver is not None:
             self._solver.write_state(path.parent)
 
+    def _link_best(self, run: Mapping[str, object], checkpoint: Path) -> None:
+        best_model.link_best(_best_validation(run), self._output, checkpoint / BEST_FILE)
+        with contextlib.suppress(OSError):
+            (self._output / best_model.PINNED_FILE).unlink()
 
-def _best_validation(snapshot: Snapshot) -> object:
-    early_stopping: Any = snapshot.run["early_stopping"]
+
+def _best_validation(run: Mapping[str, object]) -> object:
+    early_stopping: Any = run["early_stopping"]
     return early_stopping["best"]

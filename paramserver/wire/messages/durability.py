@@ -1,6 +1,6 @@
-"""Messages that checkpoint and restore durable tables. Kinds 224 to 239.
+"""Messages that checkpoint and restore durable tables and runs. Kinds 224 to 239, and 248 to 251.
 
-No message has a body: slices travel only between their primary and the storage.
+Slices travel only between their primary and the storage, except for `ReadStoredWeights`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pydantic import Field
 from paramserver.base.identity import PeerId
 from paramserver.spec.table import FOLDER_PATTERN
 from paramserver.wire.messages.cluster import TablesChanged
+from paramserver.wire.messages.detached import RunName
 from paramserver.wire.messages.shard import Count, Seconds, SliceRef
 from paramserver.wire.registry import RequestMessage, message
 
@@ -81,7 +82,7 @@ class CheckpointTable(RequestMessage[CheckpointStatus]):
 
 @message(238)
 class SlicesLeft:
-    """Reply to `ReserveBuffers` and `CountUnloaded`: the number of slices that are not done yet."""
+    """Reply to `ReserveBuffers`, `CountUnloaded` and `LoadSlices`: the slices not done yet."""
 
     slices: Count
 
@@ -98,7 +99,7 @@ class ReserveBuffers(RequestMessage[SlicesLeft]):
 
 @message(228)
 class PinSlicesReply:
-    """Reply to `PinSlices`: the update count of each slice, all committed."""
+    """Reply to `PinSlices`: the update count of each slice; committed unless below a ``target``."""
 
     updates: list[Count]
 
@@ -111,6 +112,8 @@ class PinSlices(RequestMessage[PinSlicesReply]):
         checkpoint: The checkpoint's ID, which is also the folder of its files.
         leaving: If set, the slices accept no pushes for as long as this peer is a replica.
         catch_up: With ``leaving``, the update count that slices may still reach first.
+        target: For a run, keep only each slice's first version with at least this many updates.
+            Repeat the request until all have it.
     """
 
     table: str
@@ -118,6 +121,7 @@ class PinSlices(RequestMessage[PinSlicesReply]):
     slices: list[SliceRef]
     leaving: PeerId | None = None
     catch_up: Count = 0
+    target: Count | None = None
 
 
 @message(230)
@@ -135,12 +139,14 @@ class WriteSlices(RequestMessage[WriteSlicesReply]):
         updates: The update count at which to store them. A slice that was pinned at a higher count
             is stored at that one.
         exact: True to fail if a slice has passed ``updates`` without keeping that version.
+        folder: The folder of the files, if that is not the checkpoint's ID.
     """
 
     table: str
     checkpoint: Folder
     updates: Count
     exact: bool
+    folder: Folder | None = None
 
 
 @message(231)
@@ -193,3 +199,49 @@ class CountUnloaded(RequestMessage[SlicesLeft]):
 
     table: str
     slices: list[SliceRef]
+
+
+@message(248)
+class CheckSlices(RequestMessage[Acknowledged]):
+    """Ask a shard to confirm that it sees the ``files`` of all slices of a run's checkpoint."""
+
+    run: RunName
+    checkpoint: Folder
+    files: list[SliceFile]
+
+
+@message(249)
+class LoadSlices(RequestMessage[SlicesLeft]):
+    """Make a primary load ``slices`` from their ``files`` in a run's checkpoint, and replicate them.
+
+    Slices that have weights are skipped. Repeat the request until no slices are left.
+    """
+
+    table: str
+    slices: list[SliceRef]
+    checkpoint: Folder
+    files: list[SliceFile]
+
+
+@message(250)
+class ReadStoredWeights(RequestMessage[Acknowledged]):
+    """Ask a shard for the dense weights of a slice in a run's checkpoint, as a float32 body."""
+
+    run: RunName
+    checkpoint: Folder
+    index: Count
+    file: SliceFile
+
+
+@message(251)
+class DeleteCheckpoints(RequestMessage[Acknowledged]):
+    """Ask a shard to collect a run's garbage; see `paramserver.durability.runs.RunSlices.collect`.
+
+    ``abandoned`` are further checkpoints to delete, which their writer will never commit.
+    """
+
+    run: RunName
+    term: Count
+    step: Count
+    keep: list[tuple[Count, Count]]
+    abandoned: list[Folder]

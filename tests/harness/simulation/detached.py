@@ -8,16 +8,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Sequence
+import json
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import Random
 
-from paramserver.checkpoint.files import MODEL_FILE
+from paramserver.checkpoint.files import MANIFEST, MODEL_FILE, STORED_SUFFIX, StoredSlices
+from paramserver.durability.runs import ROOT as SLICES_ROOT
+from paramserver.durability.runs import RunSlices
 from paramserver.errors import LockLost, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
+from paramserver.storage.directory import Content
 from paramserver.training.detached.client import StoredRuns
 from paramserver.training.detached.host import DriverHost
 from paramserver.training.detached.stored import RunState, StoredRun, open_runs
@@ -69,20 +73,32 @@ class DetachedScenario:
 
 
 class CheckedDirectory(MemoryDirectory):
-    """A storage in which deleting a part that the run's state needs is a violation."""
+    """A storage in which it is a violation if the run's state lacks a part or a slice."""
 
     def __init__(self, loop: SimulatedLoop, run: str) -> None:
         super().__init__()
         self._loop, self._run = loop, StoredRun(self, run)
+        self._slices = RunSlices(self, run)
 
     def delete(self, keys: Sequence[str]) -> None:
         """See `Directory.delete`."""
         super().delete(keys)
-        if keys and (state := self._run.state()) is not None:
+        self._check(keys)
+
+    def write(self, key: str, *parts: Content) -> None:
+        """See `Directory.write`."""
+        super().write(key, *parts)
+        self._check([key] if "/states/" in key else [])
+
+    def _check(self, changed: Sequence[str]) -> None:
+        if changed and (state := self._run.state()) is not None:
             try:
-                for parts in self._run.read_index(state).values():
-                    for part in parts:
-                        self._run.read_part(part)
+                for name, parts in self._run.read_index(state).items():
+                    content = b"".join(map(self._run.read_part, parts))
+                    if name.endswith(f"{STORED_SUFFIX}/{MANIFEST}"):
+                        stored = StoredSlices.model_validate(json.loads(content)["stored"])
+                        for index, file in enumerate(stored.slices):
+                            self._slices.read_slice(stored.checkpoint, index, file)
             except ParamserverError as error:
                 self._loop.violations.append(f"the state of term {state.term} is broken: {error}")
 
@@ -125,8 +141,8 @@ class DetachedCluster:
         output.mkdir()
         result = Result(spec.name, "simulation")
         if state is not None:
-            train = partial(self._train, peer, result, output, state.term)
             writer = RunWriter(self.stored, state, output)
+            train = partial(self._train, peer, result, output, state.term, writer.inheritable.copy)
             await StoredDriver(peer, writer, result, lambda _: True, lambda: None).run(train)
             return
         runs = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster)
@@ -134,10 +150,21 @@ class DetachedCluster:
         with contextlib.suppress(LockLost):  # without a release, a shard finishes the run
             await self._train(peer, result, output, 0)
 
-    async def _train(self, peer: Peer, result: Result, output: Path, term: int) -> None:
+    async def _train(
+        self,
+        peer: Peer,
+        result: Result,
+        output: Path,
+        term: int,
+        inheritable: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
         plan = Plan(ArithmeticTask(self._spec, output), self._spec.name, CHECKPOINT_INTERVAL, 2)
         plan = replace(
-            plan, resume=latest_resume(plan, output), term=term, pause_timeout=PAUSE_TIMEOUT
+            plan,
+            resume=latest_resume(plan, output),
+            term=term,
+            pause_timeout=PAUSE_TIMEOUT,
+            inheritable=inheritable,
         )
         drivers: list[Driver] = []
 
@@ -214,5 +241,9 @@ async def run_detached_scenario(
             raise InvariantViolation(f"the run is {state.status}: {state.error}")
         weights = ArithmeticTask(spec, directory).load(directory / "download" / MODEL_FILE)
         check_final_state(RunOutcome(*world.outcome, weights), fault_free=False)
+        # A shard that was frozen may finish its part of a checkpoint after the run has ended.
+        froze = any(kind.startswith("freeze") for kind, *_ in scenario.faults)
+        if (left := world.storage.list(SLICES_ROOT)) and not froze:
+            raise InvariantViolation(f"the run has left slices behind: {[*left]}")
         for member in (*cluster.members, cluster.host):
             await member.leave()

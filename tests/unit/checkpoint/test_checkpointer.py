@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.checkpoint.checkpointer import Checkpointer
+from paramserver.checkpoint.checkpointer import Checkpointer, Snapshot
 from paramserver.client.capture import CaptureClient, TableState
 from paramserver.cluster.map import Block, ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
@@ -79,15 +79,15 @@ class SlowCluster:
 
 def test_snapshot_waits_for_a_slow_step_and_a_slow_transfer() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        snapshot = runner.run(
-            SlowCluster(shard_reaches_step=True).checkpointer()._snapshot_at(5, None)
-        )
+        checkpointer = SlowCluster(shard_reaches_step=True).checkpointer()
+        snapshot = Snapshot(*runner.run(checkpointer._snapshot_at(5, checkpointer._client.capture)))
     assert snapshot.table.versions.tolist() == [[5, 5]]
 
 
 def test_snapshot_fails_if_the_shards_never_reach_the_step() -> None:
+    checkpointer = SlowCluster(shard_reaches_step=False).checkpointer()
     """The primary may die with the last step's microbatches when no worker is left to resend them."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         with pytest.raises(NotReady, match="did not reach step 5"):
-            runner.run(SlowCluster(shard_reaches_step=False).checkpointer()._snapshot_at(5, None))
+            runner.run(checkpointer._snapshot_at(5, checkpointer._client.capture))
         assert HOUR < runner.get_loop().time() < HOUR + 3 * spec("bsp").recovery_timeout

@@ -40,7 +40,7 @@ def newest(log: TableLog, epoch: int) -> float:
     _, position, manifest = log.open(epoch)
     assert position is not None
     assert manifest is not None
-    return float(log.read_slice(position, manifest, 0).tensors["weights"][0])
+    return float(log.read_slice(manifest.checkpoint, 0, manifest.slices[0]).tensors["weights"][0])
 
 
 def check_fencing(storage: Directory) -> None:

@@ -1,0 +1,219 @@
+"""The driver's side of the checkpoints that a run's shards write to ``cluster.storage``.
+
+The driver chooses the step, and commits the checkpoint with a manifest in the run's directory. The
+slices never pass through it. See `paramserver.durability.runs` for the files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+import xxhash
+
+from paramserver.base.arrays import Floats, aligned
+from paramserver.checkpoint.files import StoredSlices, attempt_and_step
+from paramserver.client.retry import Deadline, RetryState, send_to_all
+from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.cluster.map import TableEntry
+from paramserver.durability.checkpointer import MAX_ABANDONED
+from paramserver.durability.primaries import Primaries
+from paramserver.durability.runs import CheckpointId
+from paramserver.errors import NotReady, Rejected, StorageFailed
+from paramserver.peer.peer import Peer
+from paramserver.spec.run import RunSpec
+from paramserver.wire.messages.durability import (
+    Acknowledged,
+    CheckSlices,
+    DeleteCheckpoints,
+    LoadSlices,
+    ReadStoredWeights,
+    WriteSlices,
+)
+from paramserver.wire.registry import RequestMessage
+
+
+@dataclass(frozen=True, slots=True)
+class Pinned:
+    """The versions of a run's slices that their ``primaries`` keep for the checkpoint ``writer``."""
+
+    primaries: Primaries
+    writer: str
+    target: int
+    versions: npt.NDArray[np.int64]
+
+
+class StoredCheckpoints:
+    """Has the shards write, load and delete the slices of one attempt of a run.
+
+    Args:
+        spec: The attempt's specification.
+        peer: The driver's peer.
+        resumed: The slices that the attempt resumes from, if they are stored.
+    """
+
+    def __init__(self, spec: RunSpec, peer: Peer, resumed: StoredSlices | None) -> None:
+        self._spec, self._peer = spec, peer
+        self._router = Router(peer.maps, spec.table_name, spec.attempt)
+        # An attached driver has no term, but must be able to delete what it has resumed from.
+        origin = CheckpointId.parse(resumed.checkpoint) if resumed is not None else None
+        self._term = spec.term or (origin.term if origin is not None else 0)
+        process = xxhash.xxh3_64_hexdigest(repr(peer.me).encode())
+        self._writers = (f"{process}-{number}" for number in itertools.count(1))
+        self._available = False
+        self._last: tuple[Primaries, str] | None = None
+        self._uncommitted: deque[str] = deque(maxlen=MAX_ABANDONED)
+
+    @property
+    def available(self) -> bool:
+        """True if the cluster's shards have a storage."""
+        members = self._peer.coordinator.members.current.values()
+        self._available |= any(member.storage for member in members)  # an outage may hide them
+        return self._available
+
+    def _primaries(self) -> Primaries:
+        self._router.route()  # raises unless the map has this attempt
+        spec, peer = self._spec, self._peer
+        return Primaries(peer.pool, peer.view.map, spec.table_name, spec.timeout)
+
+    @contextlib.asynccontextmanager
+    async def session(self) -> AsyncIterator[None]:
+        """Prepare the shards for `pin`, and unpin the slices afterwards."""
+        await self._primaries().reserve()
+        try:
+            yield
+        except Exception:  # not if cancelled: the shards then drop the table, or time out
+            await self._unpin()
+            raise
+        await self._unpin()
+
+    async def _unpin(self) -> None:
+        last, self._last = self._last, None
+        if last is not None:
+            await last[0].end(last[1])
+
+    async def pin(self, step: int | None, *, overdue: Callable[[], bool] = lambda: False) -> Pinned:
+        """Have the primaries pin their slices; a `paramserver.checkpoint.checkpointer.Capture`."""
+        primaries, writer = self._last = self._primaries(), next(self._writers)
+        target = step or 0  # without a solver, each BSP step is one update
+        while True:
+            last_round = overdue()
+            updates = await primaries.pin(writer, target=target)
+            if step is not None and max(updates) > step:
+                raise Rejected(f"a slice is at step {max(updates)}, past {step}")
+            if min(updates) >= target:
+                has_steps = self._spec.table.consistency == "bsp"
+                versions = np.array([(count, count * has_steps) for count in updates], np.int64)
+                return Pinned(primaries, writer, target, versions)
+            if last_round:
+                raise NotReady(f"the shards of run {self._spec.name} did not reach step {step}")
+
+    async def write(self, pinned: Pinned, step: int) -> StoredSlices:
+        """Have the pinned slices written as those of the checkpoint of ``step``.
+
+        The next `collect` deletes them, unless `keep` is called.
+
+        Raises:
+            StorageFailed: The storage is full or unreachable, or not the same on all shards.
+            RequestFailed, NotReady, Rejected: A primary has failed, or has lost its slices.
+        """
+        spec = self._spec
+        folder = str(CheckpointId(self._term, spec.attempt, step, pinned.writer))
+        self._uncommitted.append(folder)
+        message = WriteSlices(spec.table_name, pinned.writer, pinned.target, True, folder)
+        stored = StoredSlices(
+            checkpoint=folder, slices=tuple(await pinned.primaries.write(message))
+        )
+        if not np.array_equal(stored.versions, pinned.versions):
+            raise NotReady(f"the shards of run {spec.name} wrote other versions than they pinned")
+        await self._ask(CheckSlices(spec.name, folder, [*stored.slices]))
+        return stored
+
+    def keep(self, stored: StoredSlices) -> None:
+        """Note that a manifest is about to refer to the slices that `write` returned."""
+        self._uncommitted.remove(stored.checkpoint)
+
+    async def collect(self, step: int, keep: Iterable[str]) -> None:
+        """Delete failed checkpoints, and those before ``step`` except the ones named in ``keep``."""
+        needed = set()
+        for name in keep:
+            with contextlib.suppress(ValueError):
+                needed.add(attempt_and_step(Path(name)))
+        await self._ask(
+            DeleteCheckpoints(
+                self._spec.name, self._term, step, sorted(needed), [*self._uncommitted]
+            )
+        )
+        self._uncommitted.clear()
+
+    async def _ask(self, message: RequestMessage[Acknowledged]) -> None:
+        """Send a request that any shard can serve to the primary of the first slice."""
+
+        async def send(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
+            if 0 in group.indices:
+                await self._peer.pool.request(
+                    group.member.address, message, timeout=retry.remaining
+                )
+
+        await send_to_all(self._router, send, Deadline(self._spec.timeout))
+
+    async def load(self, stored: StoredSlices) -> None:
+        """Have the primaries load their slices, for as long as they work on it.
+
+        Raises:
+            BadCheckpoint: A file is missing or corrupt.
+            RequestFailed, NotReady: A shard or the storage did not respond.
+        """
+        failed: set[tuple[int, ...]] = set()
+
+        async def send(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
+            files = [stored.slices[index] for index in group.indices]
+            message = LoadSlices(
+                self._spec.table_name, slice_refs(entry, group), stored.checkpoint, files
+            )
+            while True:  # the primary bounds the wait: it fails if its storage makes no progress
+                try:
+                    reply = await self._peer.pool.request(
+                        group.member.address,
+                        message,
+                        timeout=min(retry.remaining, self._spec.timeout),
+                        on_progress=retry.on_progress,
+                        attempt=entry.attempt,
+                    )
+                except StorageFailed:
+                    failed.add(group.indices)
+                    raise
+                if not reply.slices:
+                    return
+                if group.indices not in failed:  # or a storage that hangs would be retried forever
+                    retry.restart()
+
+        await send_to_all(self._router, send, Deadline(self._spec.recovery_timeout))
+
+    async def read_weights(self, stored: StoredSlices) -> Floats:
+        """Return the dense weights of stored slices, float32 [size]; raises like `load`."""
+        spec = self._spec
+        weights, bounds = aligned(spec.table.size), spec.table.bounds
+
+        async def send(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
+            for index in group.indices:
+                if bounds[index] < bounds[index + 1]:
+                    await self._peer.pool.request(
+                        group.member.address,
+                        ReadStoredWeights(
+                            spec.name, stored.checkpoint, index, stored.slices[index]
+                        ),
+                        timeout=min(retry.remaining, spec.timeout),
+                        on_progress=retry.on_progress,
+                        into=[weights[bounds[index] : bounds[index + 1]].data.cast("B")],
+                    )
+                    retry.deadline.restart()
+
+        await send_to_all(self._router, send, Deadline(spec.recovery_timeout))
+        return weights
