@@ -23,6 +23,7 @@ nav:
       - how-to/table-files.md
       - how-to/analyze.md
       - how-to/pipelines.md
+      - how-to/sparse-features.md
       - how-to/images.md
       - how-to/models.md
       - how-to/solvers.md

@@ -78,6 +78,7 @@ class Analysis:
         task: "classification" or "regression".
         label: The label column of a table.
         shape: The shape of one example as the model sees it; None if nothing can be trained.
+        sparse: The model also sees ids, which `shape` does not count.
         columns: The columns of a table, or a summary of all input values.
         classes: The number of rows of each class, most frequent first.
         leaks: Columns that give the label away.
@@ -90,6 +91,7 @@ class Analysis:
     task: str
     label: str | None = None
     shape: tuple[int, ...] | None = None
+    sparse: bool = False
     columns: list[ColumnSummary] = field(default_factory=list)
     classes: dict[str, int] | None = None
     leaks: list[Leak] = field(default_factory=list)

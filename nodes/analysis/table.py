@@ -38,8 +38,12 @@ TOP_VALUES = 5
 MOSTLY_MISSING = 0.5
 
 
-def analyze_table(config: DataConfig) -> Analysis:
+def analyze_table(config: DataConfig, *, choose_sparse: bool = False) -> Analysis:
     """Analyze `data.path`. Invalid values are counted instead of rejected.
+
+    Args:
+        config: A recipe's `data` section.
+        choose_sparse: Decide by the data instead of by `data.sparse`, as training without a model does.
 
     Raises:
         DataError: The table cannot be parsed, or lacks a column that ``config`` names.
@@ -56,7 +60,8 @@ def analyze_table(config: DataConfig) -> Analysis:
         with source.select(text=text, lossless=True) as table:
             sample = _sample(table)
             analysis = Analysis(table.name, table.rows, len(sample), config.task, label)
-            inputs = _describe_training(analysis, config, sample, features)
+            sparse = None if choose_sparse else config.sparse
+            inputs = _describe_training(analysis, config, sample, features, sparse)
             values = {n: one.read(sample[n], Report(strict=False)) for n, one in inputs.items()}
             for column in analysis.columns:
                 if column.name in values:
@@ -97,7 +102,11 @@ def _as_in_training(sample: pa.Table, config: DataConfig) -> pa.Table:
 
 
 def _describe_training(
-    analysis: Analysis, config: DataConfig, sample: pa.Table, features: Sequence[str]
+    analysis: Analysis,
+    config: DataConfig,
+    sample: pa.Table,
+    features: Sequence[str],
+    sparse: bool | None,
 ) -> dict[str, Input]:
     """Add the columns with what the pipeline makes of them; return how to read each."""
     pipeline: FittedPipeline | None = None
@@ -105,9 +114,13 @@ def _describe_training(
         selected, paths = _as_in_training(sample.select(features), config), ImagePaths(config.path)
         selected = paths.resolve(selected, paths.find_columns(selected, config.pipeline))
         pipeline = fit_pipeline(
-            config.pipeline, selected, rows=analysis.rows, scaling=config.standardize
+            config.pipeline,
+            selected,
+            rows=analysis.rows,
+            scaling=config.standardize,
+            sparse=sparse,
         )
-        analysis.shape = (pipeline.width,)
+        analysis.shape, analysis.sparse = (pipeline.width,), pipeline.sparse
         analysis.warnings += pipeline.notes
     except DataError as error:
         analysis.warnings.append(f"training would fail: {error}")
@@ -116,7 +129,8 @@ def _describe_training(
     for name in sample.column_names:
         use = "feature"
         if name in used:
-            inputs[name] = used[name]
+            is_id = used[name].kind == "id"  # summarized by its values, not by their hashes
+            inputs[name] = Input(name=name, kind="category") if is_id else used[name]
         elif name == analysis.label and config.task == "classification":
             inputs[name], use = Input(name=name, kind="category"), "label"
         else:

@@ -17,7 +17,7 @@ from nodes.data import load_dataset
 from nodes.data.config import TABLE_SOURCES, parse_column
 from nodes.data.remote.mirror import local_sources
 from nodes.data.sources import resolve_paths
-from nodes.recipe.loading import load_recipe
+from nodes.recipe.loading import is_data_path, load_recipe, parse_path
 from paramserver.cli.options import Sets
 
 
@@ -38,7 +38,8 @@ def analyze(
         from nodes.analysis.table import analyze_table  # slow to import
 
         with local_sources(resolve_paths(config)) as local:
-            analysis = analyze_table(local)
+            choose = is_data_path(parse_path(data)) and "sparse" not in config.model_fields_set
+            analysis = analyze_table(local, choose_sparse=choose)
         analysis.data = str(config.path).removeprefix(f"{Path.cwd()}/")
     else:
         analysis = analyze_dataset(load_dataset(config))

@@ -222,6 +222,9 @@ class DataConfig(Section):
         drop: Columns of a table to exclude, by name or index.
         pipeline: The preprocessing steps, in order. Columns that they leave unencoded get default
             steps for their type.
+        sparse: Turn a table's categories, text and sparse rows into ids for a sparse model, instead of
+            features from vocabularies of bounded size. By default true if the model has a sparse
+            layer; without a model, the data decides.
         missing: What to do with missing values in a table. `"impute"` leaves them to the pipeline,
             `"error"` rejects the file, and `"drop"` leaves out the row, also if its label is missing.
         on_error: What to do with malformed rows, invalid values and unreadable files. `"error"`
@@ -276,6 +279,7 @@ class DataConfig(Section):
     columns: ColumnList | None = None
     drop: ColumnList = ()
     pipeline: Annotated[tuple[StepConfig, ...], Strict(False)] = ()
+    sparse: bool = False
     missing: MissingPolicy = "impute"
     on_error: Literal["error", "skip"] = "error"
     delimiter: Annotated[str, BeforeValidator(_delimiter)] | None = None
@@ -295,6 +299,8 @@ class DataConfig(Section):
             self._set_default("source", self.kind)  # peers cannot look into the folder
         if self.sql is not None and self.kind not in TABLE_SOURCES:
             raise field_error("sql", f"applies only to tables, not {self.kind}")
+        if self.sparse and self.kind not in TABLE_SOURCES:
+            raise field_error("sparse", f"applies only to tables, not {self.kind}")
         if self.kind == "text":
             self._set_default("test", 0.0)
             if self.validation_path is None:

@@ -41,14 +41,25 @@ class Sparse:
         lengths = stops - starts
         indptr = offsets(lengths)
         entries: Rows
+        length = 0
         if isinstance(rows, slice) and rows.step in (None, 1):
             entries = slice(starts[0], stops[-1]) if len(starts) else slice(0)
+        elif len(starts) and lengths[0] > 1 and (lengths == lengths[0]).all():
+            entries, length = starts, int(lengths[0])  # copy whole rows, instead of each entry
         else:
             entries = np.repeat(starts - indptr[:-1], lengths)
             entries += np.arange(indptr[-1])
-        constant = self.values.strides == (0,)  # as in a block whose values are all 1
-        values = self.values[:1].repeat(indptr[-1]) if constant else take(self.values, entries)
-        return Sparse(indptr, take(self.indices, entries), values, self.width)
+
+        def select(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
+            if array.strides == (0,) and len(array):  # as in a block whose values are all 1
+                return np.full(indptr[-1], array[0])
+            if not length:
+                return take(array, entries)
+            shape = len(array) - length + 1, length
+            windows = np.lib.stride_tricks.as_strided(array, shape, array.strides * 2)
+            return windows[entries].reshape(-1)
+
+        return Sparse(indptr, select(self.indices), select(self.values), self.width)
 
     @staticmethod
     def concatenate(parts: Sequence[Sparse]) -> Sparse:
@@ -108,7 +119,9 @@ class IdBatch:
         position = np.empty(len(ids), np.int32)
         position[kept] = np.arange(len(kept), dtype=np.int32)
         values = np.ascontiguousarray(matrix.values, np.float32)
-        return IdBatch(ids[kept], matrix.indptr.astype(np.int32), position.take(columns), values)
+        return IdBatch(
+            ids.take(kept), matrix.indptr.astype(np.int32), position.take(columns), values
+        )
 
     @staticmethod
     def concatenate(parts: Sequence[IdBatch]) -> IdBatch:

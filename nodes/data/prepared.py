@@ -33,6 +33,8 @@ def load_prepared(
     identify: Callable[[], object],
     prepare: Callable[[], Dataset],
     directories: Collection[str] = (),
+    *,
+    choose_sparse: bool = False,
 ) -> Dataset:
     """Return a source's dataset from the cache, preparing it if it is absent or damaged.
 
@@ -46,15 +48,22 @@ def load_prepared(
         prepare: Reads the source, and writes it with a `BlockWriter`.
         directories: Filled by ``prepare`` with the directories of further files that it read, such
             as the images that a table names. A change in them invalidates the cached dataset too.
+        choose_sparse: ``prepare`` decides `data.sparse`. The dataset is then also stored for that
+            setting, which the run's recipe will have.
 
     Raises:
         DataError: The source is invalid, or changed while it was read.
         NotReady: The disk is full, or the cache is not writable.
     """
     cache, identity = Cache.default(), identify()
-    parts = [FORMAT, _code_version(), config.model_dump(mode="json", exclude={"augment"}), identity]
-    key = content_hash(json.dumps(parts, default=str).encode())
-    dataset = _find(cache, key) if identity is not None else None
+    settings = config.model_dump(mode="json", exclude={"augment"})
+
+    def key(sparse: bool | None) -> str:
+        parts = [FORMAT, _code_version(), settings | {"sparse": sparse}, identity]
+        return content_hash(json.dumps(parts, default=str).encode())
+
+    asked = None if choose_sparse else config.sparse
+    dataset = _find(cache, key(asked)) if identity is not None else None
     if dataset is None:
         with record_echo() as notes:
             dataset = prepare()
@@ -66,7 +75,8 @@ def load_prepared(
                 )
             further = {path: _identify_entries(path) for path in directories}
             record = json.dumps({"name": dataset.name, "notes": notes, "directories": further})
-            cache.remember(key, dataset.fingerprint(), record.encode())
+            for sparse in [None, dataset.schema.ids is not None] if choose_sparse else [asked]:
+                cache.remember(key(sparse), dataset.fingerprint(), record.encode())
     dataset.store.fetch = _Rebuild(dataset.name, cache.path(dataset.fingerprint()), prepare)
     return dataset
 

@@ -31,12 +31,15 @@ from paramserver.storage.urls import ObjectUrl
 DIGITS_SCALE = 1.0 / 16.0
 
 
-def load_dataset(config: DataConfig, base: Schema | None = None) -> Dataset:
+def load_dataset(
+    config: DataConfig, base: Schema | None = None, *, choose_sparse: bool = False
+) -> Dataset:
     """Return a dataset from the cache, or else read, validate, split and preprocess it.
 
     Args:
         config: A recipe's `data` section.
         base: The schema of a model to fine-tune. A table keeps its preprocessing and its classes.
+        choose_sparse: Let a table's content decide instead of `data.sparse`; `Schema.ids` tells how.
 
     Returns:
         The dataset. Its rows are read from the cache on demand.
@@ -54,18 +57,21 @@ def load_dataset(config: DataConfig, base: Schema | None = None) -> Dataset:
     return load_prepared(
         config,
         lambda: (files := _identify(config)) and [files, inherited],
-        lambda: _prepare(config, base, directories),
+        lambda: _prepare(config, base, directories, choose_sparse),
         directories,
+        choose_sparse=choose_sparse,
     )
 
 
-def _prepare(config: DataConfig, base: Schema | None, directories: set[str]) -> Dataset:
+def _prepare(
+    config: DataConfig, base: Schema | None, directories: set[str], choose_sparse: bool
+) -> Dataset:
     with local_sources(config) as local:
         if local.kind not in TABLE_SOURCES:
             return _LOADERS[local.kind](local)
         from nodes.data.tables.training import prepare_table  # slow to import
 
-        return prepare_table(local, base, directories)
+        return prepare_table(local, base, directories, choose_sparse=choose_sparse)
 
 
 def _identify(config: DataConfig) -> object:

@@ -14,6 +14,7 @@ from nodes.data.readers.arrays import (
     InMemoryData,
     is_frame,
     is_spark_frame,
+    is_sparse_matrix,
     is_stream,
     write_arrays,
 )
@@ -143,7 +144,7 @@ def open_recipe(
     if is_batched(data):
         pairs, data = peek(cast(Iterable[object], data))
     parts = data if isinstance(data, list | tuple) else ()
-    has_frames = len(parts) in (2, 4) and is_frame(parts[0])
+    has_frames = len(parts) in (2, 4) and (is_frame(parts[0]) or is_sparse_matrix(parts[0]))
     is_table = (is_stream(data) and not pairs) or is_frame(data) or has_frames
     names = FRAME_FILES if is_table else (ARRAYS_FILE,)
     paths = [(directory / name).absolute() for name in names]

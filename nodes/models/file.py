@@ -278,7 +278,7 @@ def _parse(path: Path, file: Any) -> SavedModel:
         ids=info.ids,
     )
     if schema.table is not None:
-        _check_pipeline(path, schema.table, schema.shape)
+        _check_pipeline(path, schema.table, schema)
     extras = [Weight(e.name, e.shape, state=e.state) for e in info.extras]
     try:
         model = Model(
@@ -316,13 +316,16 @@ def _parse(path: Path, file: Any) -> SavedModel:
     return SavedModel(model, schema, weights, metadata.get("recipe", ""), metadata.get(DATA_KEY))
 
 
-def _check_pipeline(path: Path, table: TableSchema, shape: tuple[int, ...]) -> None:
+def _check_pipeline(path: Path, table: TableSchema, schema: Schema) -> None:
     from nodes.data.tables.model_inputs import load_pipeline  # slow to import
 
     try:
-        width = load_pipeline(table).width
+        pipeline = load_pipeline(table)
     except DataError as error:
         raise ModelError(f"{path}: corrupt: {error}") from None
+    width, shape = pipeline.width, schema.shape
+    if pipeline.ids != schema.ids:
+        raise ModelError(f"{path}: corrupt: its pipeline does not make the ids that it reads")
     if (width,) != shape:
         raise ModelError(f"{path}: corrupt: its pipeline makes {width} features, not {list(shape)}")
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +17,14 @@ import numpy.typing as npt
 
 from nodes.data import Dataset, Schema, load_dataset
 from nodes.data.config import TABLE_SOURCES, DataConfig
+from nodes.data.error_messages import join_first
 from nodes.data.label_encoding import label_key
 from nodes.data.readers.npz import read_y
 from nodes.data.remote.mirror import local_sources
 from nodes.data.sources import resolve_paths
 from nodes.errors import DataError, EmptySplit, ModelError
 from nodes.models.file import read_model, read_table_schema
+from nodes.recipe import sparse_defaults
 from nodes.recipe.config import Recipe
 from nodes.recipe.image_defaults import image_recipe, infer_directory_recipe
 from nodes.recipe.table_defaults import PATIENCE, DataSize, default_model, default_training
@@ -58,11 +61,15 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
     data = infer_task(config, given)
     validates = not solves and not {"data.validation", "data.validation_path"} & set(given)
     base = read_table_schema(recipe.model.weights) if recipe.model.weights is not None else None
+    if base is not None and base.ids is not None and not own_model and "data.sparse" not in given:
+        data["sparse"] = True
+    choose = not own_model and _may_be_sparse(recipe, given)
+    load = partial(load_dataset, base=base, choose_sparse=choose)
     # The data's notes are printed when training finds it in the cache.
     with _explain_plain_text(config), mute_notes():
-        dataset = _load_validated(config.model_copy(update=data), base) if validates else None
+        dataset = _load_validated(config.model_copy(update=data), load) if validates else None
         if dataset is None:
-            dataset = load_dataset(config.model_copy(update=data), base)
+            dataset = load(config.model_copy(update=data))
         else:
             data["validation"] = VALIDATION
     if dataset.schema.table is not None and dataset.schema.image_spans:
@@ -70,19 +77,52 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
         return document | {"data": data | document["data"]}
     if config.kind in TABLE_SOURCES and not (base or {"data.task", "data.classes"} & set(given)):
         _check_inferred_classes(config, dataset)
-    size, inherited = DataSize.of(dataset), _inherited_model(recipe.model.weights)
+    inherited = _inherited_model(recipe.model.weights)
     own_model = own_model or inherited is not None
     if dataset.schema.image_spans and dataset.scale != 1 and not own_model:  # arrays of pixels
         document = image_recipe(dataset, given)
         return document | {"data": data | document["data"]}
-    document = {
-        "data": data,
-        "model": inherited or default_model(size, deterministic=solves),
-        "train": default_training(size, recipe.train, own_model=own_model),
-    }
+    if dataset.schema.ids is None:
+        size, patience = DataSize.of(dataset), PATIENCE
+        document = {
+            "model": default_model(size, deterministic=solves),
+            "train": default_training(size, recipe.train, own_model=own_model),
+        }
+    else:
+        data["sparse"], patience = True, sparse_defaults.PATIENCE
+        measured = sparse_defaults.IdSize.of(dataset)
+        document = sparse_defaults.sparse_recipe(measured, recipe.train, own_model=own_model)
+        if choose:
+            _announce_sparse(config, dataset.schema)
     if len(dataset.validation) and not solves:
-        document["early_stopping"] = {"patience": PATIENCE, "restore_best": True}
-    return document
+        document["early_stopping"] = {"patience": patience, "restore_best": True}
+    return {"data": data, **document, "model": inherited or document["model"]}
+
+
+def _may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
+    """Return True if the data may decide: nothing that the user set implies either kind of model."""
+    data = recipe.data
+    return (
+        data.kind in TABLE_SOURCES
+        and not any(key == "data.sparse" or key.startswith("model.") for key in given)
+        and recipe.mode == "gradient"
+        and not (recipe.train.solver or recipe.pretrain.method)
+        and not (data.reconstruct or data.rescale_pixels or data.example_shape)
+    )
+
+
+def _announce_sparse(config: DataConfig, schema: Schema) -> None:
+    from nodes.data.tables.model_inputs import load_pipeline  # slow to import
+
+    assert schema.table is not None
+    pipeline = load_pipeline(schema.table)
+    sources = dict.fromkeys(column.source for column in pipeline.id_columns.values())
+    only_rows = [source.kind for source in pipeline.inputs] == ["sparse"]
+    ids = "index" if only_rows else f"id or token in {join_first([*map(repr, sources)])}"
+    other = " (--set data.sparse=false trains a dense network)"
+    if any(step.type == "ids" for step in config.pipeline):
+        other = ""
+    echo(f"{config.path}: sparse model, with weights for each {ids}{other}")
 
 
 def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
@@ -112,10 +152,10 @@ def _check_inferred_classes(config: DataConfig, dataset: Dataset) -> None:
         )
 
 
-def _load_validated(config: DataConfig, base: Schema | None) -> Dataset | None:
+def _load_validated(config: DataConfig, load: Callable[[DataConfig], Dataset]) -> Dataset | None:
     """Load a dataset with a validation split; None if it has too few rows for one."""
     try:
-        dataset = load_dataset(config.model_copy(update={"validation": VALIDATION}), base)
+        dataset = load(config.model_copy(update={"validation": VALIDATION}))
     except EmptySplit:
         return None
     return dataset if len(dataset.validation) >= MIN_VALIDATION_ROWS else None

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
-from nodes.data.config import PATH_KEYS, DataConfig
+from nodes.data.config import PATH_KEYS, TABLE_SOURCES, DataConfig
 from nodes.models.config import ModelConfig
 from nodes.pretraining.config import PretrainConfig
 from paramserver.base.identity import Consistency
@@ -335,6 +335,10 @@ class Recipe(Section):
             )
         if self.model.reads_ids:
             self._check_sparse()
+            data = self.data
+            is_table = not data.needs_listing and data.kind in TABLE_SOURCES
+            if is_table and "sparse" not in data.model_fields_set:
+                self.__dict__["data"] = data.model_copy(update={"sparse": True})
         if self.train.solver is not None:
             for key, required in (("consistency", "bsp"), ("mode", "gradient")):
                 if getattr(self, key) != required:

@@ -140,7 +140,12 @@ def load_recipe(
     if "model" not in document:
         from nodes.recipe.auto import infer_recipe, infer_task  # slow to import
 
-        given = {key for key, source in preliminary.provenance.items() if source != DEFAULT}
+        given = {
+            key
+            for key, source in preliminary.provenance.items()
+            if source != DEFAULT
+            and not (source == name and key.startswith("model."))  # placeholder
+        }
         known = with_absolute_paths(preliminary.config)
         inferred: dict[str, Any] = (
             {"data": infer_task(known.data, given), "model": {"layers": [{}]}}
@@ -222,7 +227,7 @@ def _resolve(recipe: str, *, is_data: bool = False) -> tuple[str, dict[str, Any]
             parse_document(bundled_recipe_text(recipe).encode(), f"{recipe}.toml"),
             recipe,
         )
-    if _is_data(path):
+    if is_data_path(path):
         if (path / RECIPE_FILE).is_file():
             _reject_run_directory(path)
         source = {"source": infer_source(path) or "images"} if path.is_dir() else {}
@@ -277,7 +282,7 @@ def recipe_name(recipe: str | Path) -> str:
         path = parse_path(recipe)
     except ConfigurationError:  # `load_recipe` reports it
         return "recipe" if ":/" in str(recipe) else str(recipe)  # a URL may contain a password
-    if _is_data(path):
+    if is_data_path(path):
         return dataset_name(path)
     if path.suffix.lower() not in SUFFIXES:
         return str(recipe)
@@ -298,7 +303,7 @@ def parse_path(path: str | Path) -> Path:
         raise ConfigurationError(str(error)) from None
 
 
-def _is_data(path: Path) -> bool:
+def is_data_path(path: Path) -> bool:
     """Return True if `path` is a data file (by its suffix) or a directory, and not a recipe."""
     if isinstance(path, ObjectUrl):
         return True

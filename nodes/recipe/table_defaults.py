@@ -61,7 +61,7 @@ class DataSize:
     @classmethod
     def of(cls, dataset: Dataset) -> DataSize:
         """Measure a dataset."""
-        count = min(dataset.examples, 256, max(SAMPLE_VALUES // dataset.features, 1))
+        count = min(dataset.examples, 256, max(SAMPLE_VALUES // max(dataset.features, 1), 1))
         x, y = dataset.buffers(count)
         dataset.batch(np.arange(count), x, y)
         norm = float(np.abs(x).sum(dtype=np.float64)) / count
@@ -113,10 +113,11 @@ def default_training(size: DataSize, given: TrainConfig, *, own_model: bool) -> 
     l1 *= 2 if size.task == "regression" else 1  # as the squared error's gradient is
     if own_model:
         rate, l1 = min(rate, UNKNOWN_MODEL_RATE), 0.0
-    start, end = _round(rate), _round(rate * FINAL_RATE)
+    start, end = round_setting(rate), round_setting(rate * FINAL_RATE)
     schedule = {"kind": "cosine", "start": start, "end": end, "steps": steps}
-    return {**chosen, "optimizer": "adam", "learning_rate": schedule, "l1": _round(l1)}
+    return {**chosen, "optimizer": "adam", "learning_rate": schedule, "l1": round_setting(l1)}
 
 
-def _round(value: float) -> float:
+def round_setting(value: float) -> float:
+    """Round to two significant digits, so that a recipe is easy to read."""
     return float(f"{value:.2g}")

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from nodes.data.encoded import IdBatch
 from nodes.data.pipeline.values import Report
 from nodes.data.readers.tabular.parsing import SKIP_ADVICE
 from nodes.data.tables.model_inputs import load_pipeline
@@ -28,6 +29,7 @@ Outcome = list[dict[str, Any]] | UserError
 """The prediction for each row of a request, or what is wrong with the request."""
 
 _NUMBERS, _TEXT = (int, float, bool, type(None)), (str, type(None))
+_INTEGERS = (int, type(None))
 
 
 class Predictor:
@@ -49,7 +51,7 @@ class Predictor:
         trained.require_one_prediction_per_row()
         self._trained, self._forward, schema = trained, forward, trained.schema
         self.max_rows = max(min(MAX_ROWS, MAX_RESPONSE_VALUES // schema.outputs), 1)
-        self.batch_rows = max(min(MAX_BATCH_ROWS, MAX_BATCH_VALUES // schema.features), 1)
+        self.batch_rows = max(min(MAX_BATCH_ROWS, MAX_BATCH_VALUES // max(schema.features, 1)), 1)
         self._table, self._classes = schema.table, trained.class_names
         self._pipeline = load_pipeline(schema.table) if schema.table is not None else None
         self._plain_types: dict[str, tuple[type, ...]] = {}
@@ -61,7 +63,7 @@ class Predictor:
                     f"{trained.path}: column {source.name!r} names image files, which would let "
                     "clients read this machine's files: it cannot be served"
                 )
-            numbers = _NUMBERS if source.kind == "number" else ()
+            numbers = {"number": _NUMBERS, "id": _INTEGERS}.get(source.kind, ())
             self._plain_types[source.name] = _TEXT if column.type == "text" else numbers
 
     def describe(self) -> dict[str, Any]:
@@ -85,7 +87,8 @@ class Predictor:
         rows = [row for index in plain for row in requests[index]]
         if 0 < len(rows) <= self.batch_rows:
             with contextlib.suppress(UserError, ValueError, TypeError, OverflowError):
-                outputs = self._trained.run_preprocessed(self._encode(rows), self._forward)
+                features, ids = self._encode(rows)
+                outputs = self._trained.run_preprocessed(features, self._forward, ids=ids)
                 predictions = iter(self._format(self._trained.postprocess(outputs)))
                 outcomes = {i: [next(predictions) for _ in requests[i]] for i in plain}
         return [outcomes.get(i) or self._predict_alone(rows) for i, rows in enumerate(requests)]
@@ -101,7 +104,7 @@ class Predictor:
                     return False
         return True
 
-    def _encode(self, rows: Rows) -> Floats:
+    def _encode(self, rows: Rows) -> tuple[Floats, IdBatch | None]:
         schema = self._trained.schema
         if self._pipeline is None:
             x = np.array(rows)
@@ -111,19 +114,20 @@ class Predictor:
                 features = schema.transform.apply(x.reshape(len(x), -1))
             if not np.isfinite(features).all():
                 raise ValueError("not finite")
-            return features
+            return features, None
         columns = {}
         for name, kinds in self._plain_types.items():
             values = [row[name] for row in rows]
+            exact = pa.string() if kinds is _TEXT else pa.int64()
             columns[name] = (
-                pa.array(values, pa.string()) if kinds is _TEXT else np.array(values, float)
+                np.array(values, float) if kinds is _NUMBERS else pa.array(values, exact)
             )
         encoded = self._pipeline.transform(pa.record_batch(columns), Report())
         features = encoded.to_dense()
         if schema.transform.scale != 1:
             features = features.copy()
             features[:, : self._pipeline.dense_width] *= np.float32(schema.transform.scale)
-        return features
+        return features, encoded.id_batch()
 
     def _predict_alone(self, rows: Rows) -> Outcome:
         if not rows:

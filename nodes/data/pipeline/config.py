@@ -21,11 +21,12 @@ from paramserver.config.sections import Section, Text, field_error
 StepType = Literal[
     "cast", "drop", "impute", "log", "clip", "standardize", "min_max", "robust_scale", "quantile",
     "passthrough", "bucketize", "piecewise_linear", "one_hot", "hash", "date_parts", "tokenize",
-    "tfidf", "vector", "summarize", "sparse", "decode_image", "decode_video", "resize", "crop",
-    "flip", "normalize",
+    "tfidf", "vector", "summarize", "sparse", "ids", "decode_image", "decode_video", "resize",
+    "crop", "flip", "normalize",
 ]  # fmt: skip
 DatePart = Literal["elapsed", "year", "month", "day", "day_of_year", "weekday", "hour", "minute"]
 Direction = Literal["horizontal", "vertical", "both"]
+IdScale = Literal["none", "log", "l2"]
 ResizeMode = Literal["stretch", "crop", "pad"]
 
 DECODING_STEPS: tuple[StepType, ...] = ("decode_image", "decode_video")
@@ -58,6 +59,7 @@ ALLOWED_KEYS: dict[StepType, set[str]] = {
     "vector": set(),
     "summarize": set(),
     "sparse": _VOCABULARY,
+    "ids": {"scale"},
     "decode_image": {"path", "channels", "background"},
     "decode_video": {"path", "channels", "frames"},
     "resize": {"size", "mode"},
@@ -119,9 +121,9 @@ class StepConfig(Section):
             `"min_max"`, `"robust_scale"`, `"quantile"`, `"passthrough"`, `"bucketize"`,
             `"piecewise_linear"`. For categories and tokens: `"one_hot"`, `"hash"`. For dates:
             `"date_parts"`. For text: `"tokenize"`, `"tfidf"`. For lists of numbers: `"vector"`,
-            `"summarize"`. For LIBSVM rows: `"sparse"`. For images and videos: `"decode_image"`,
-            `"decode_video"`, `"resize"`, `"crop"`, `"flip"`, `"normalize"`. For any
-            column: `"cast"`, `"drop"`.
+            `"summarize"`. For LIBSVM rows: `"sparse"`. For a sparse model: `"ids"`. For images and
+            videos: `"decode_image"`, `"decode_video"`, `"resize"`, `"crop"`, `"flip"`,
+            `"normalize"`. For any column: `"cast"`, `"drop"`.
         columns: The columns to read, by name or by a pattern such as `"sensor_*"`. By default all
             columns of the type that the step is meant for.
         output: Store the result under this name and keep the column that was read. `{}` stands for
@@ -144,6 +146,8 @@ class StepConfig(Section):
             must occur to get a feature.
         max_features: For `one_hot`, `tfidf` and `sparse`, keep only this many most frequent values.
         features: For `hash`, the number of features.
+        scale: For `ids`, `"l2"` scales the values of each row to unit Euclidean length, and `"log"`
+            replaces each by `sign(x) ln(1 + |x|)`.
         parts: For `date_parts`, the numbers to extract, each as the column `COLUMN:PART`.
         unit: For `tokenize`, whether n-grams consist of `"word"`s, or of `"char"`acters within words.
         ngrams: For `tokenize`, the n-gram lengths, such as `[1, 2]`.
@@ -198,6 +202,7 @@ class StepConfig(Section):
     min_count: Annotated[int, Field(gt=0)] = 1
     max_features: Width = 1 << 16
     features: Width = 1024
+    scale: IdScale = "none"
     parts: DatePartList = ("elapsed", "month", "weekday", "hour")
     unit: Literal["word", "char"] = "word"
     ngrams: NgramLengths = (1,)

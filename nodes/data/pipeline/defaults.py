@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
+import pyarrow.compute as pc
 
 from nodes.data.pipeline.config import DatePart, Step
 from nodes.data.pipeline.fitted import Column
@@ -40,6 +41,9 @@ MAX_CATEGORIES = 1000
 MAX_CATEGORY_FEATURES = 8192
 """Limits on the one-hot features of one categorical column, and of all together."""
 MAX_TOKENS = 4096
+WORD_NGRAMS, CHAR_NGRAM = (1, 2), 4
+MAX_SHORT_TEXT = 300
+"""A sparse model reads words and their pairs, and character n-grams up to this mean size in bytes."""
 
 
 @dataclass(frozen=True)
@@ -51,15 +55,19 @@ class Defaults:
         numbers: The number of numeric columns, which share a budget of features.
         categories: Likewise for categorical columns.
         scaling: `data.standardize`. Unless it is True, each number becomes exactly one feature.
+        sparse: `data.sparse`: make ids instead of vocabularies.
     """
 
     rows: int
     numbers: int
     categories: int
     scaling: Scaling = True
+    sparse: bool = False
 
     def steps(self, name: str, column: Column, value: Value) -> list[Step]:
         """Return steps that bring a column closer to features; their results get defaults too."""
+        if (self.sparse or column.kind == "id") and (steps := self._ids(name, column, value)):
+            return steps
         match column.kind, value:
             case "number", np.ndarray():
                 calendar = any(isinstance(step, DateParts) for step in column.steps)
@@ -88,6 +96,24 @@ class Defaults:
                 lengths = np.unique(np.diff(value.indptr))
                 return [Step("vector" if np.count_nonzero(lengths) == 1 else "summarize", name)]
         return [Step("sparse", name)]
+
+    def _ids(self, name: str, column: Column, value: Value) -> list[Step]:
+        """Return the steps that make ids of a column; none if it has numbers, dates or images."""
+        match column.kind, value:
+            case "category" | "id", _:
+                return [Step("ids", name)]
+            case "text", Strings():
+                words = Step("tokenize", name, ngrams=WORD_NGRAMS)
+                if (pc.mean(pc.binary_length(value.decode())).as_py() or 0) > MAX_SHORT_TEXT:
+                    return [words]
+                chars = Step("tokenize", name, unit="char", ngrams=CHAR_NGRAM, output="{}:chars")
+                return [chars, words]
+            case "tokens", _:  # so that long texts do not outweigh short ones
+                return [Step("ids", name, scale="l2")]
+            case "sparse", Ragged():
+                large = bool(self.scaling and (np.abs(value.values) > MAX_SCORE).any())
+                return [Step("ids", name, scale="log" if large else "none")]
+        return []
 
     def _number(self, name: str, value: Doubles, max_levels: int) -> list[Step]:
         known = np.sort(value[~np.isnan(value)])

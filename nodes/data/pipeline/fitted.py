@@ -15,9 +15,11 @@ from typing_extensions import override
 
 from nodes.data.encoded import Encoded, Sparse
 from nodes.data.error_messages import join_first
+from nodes.data.pipeline.hashing import hash_strings
 from nodes.data.pipeline.inputs import FLOAT32_MAX, Input
 from nodes.data.pipeline.operations.categories import Hash, OneHot
 from nodes.data.pipeline.operations.dates import DateParts
+from nodes.data.pipeline.operations.ids import MakeIds
 from nodes.data.pipeline.operations.images import EditImages, Normalize
 from nodes.data.pipeline.operations.interface import Operation
 from nodes.data.pipeline.operations.lists import SelectSparse, Summarize, Vector
@@ -34,11 +36,13 @@ from nodes.data.pipeline.operations.text import TfIdf, Tokenize
 from nodes.data.pipeline.values import (
     FEATURE_KINDS,
     CellError,
+    Ints,
     Kind,
     Ragged,
     Report,
     Value,
 )
+from nodes.data.schema import IdSchema
 from nodes.errors import DataError
 from paramserver.base.arrays import Floats
 from paramserver.base.wording import format_columns, pluralize
@@ -46,6 +50,8 @@ from paramserver.config.sections import Section
 
 MAX_WIDTH = 1 << 24
 """The most features of a pipeline."""
+ID_KINDS: tuple[Kind, ...] = ("ids", "sparse features")
+"""The columns that a sparse model reads as ids."""
 
 
 class Drop(Operation):
@@ -54,6 +60,7 @@ class Drop(Operation):
     accepts = (
         "number",
         "category",
+        "id",
         "text",
         "date",
         "tokens",
@@ -75,7 +82,8 @@ class Drop(Operation):
 
 AnyOperation = Annotated[
     Drop | Impute | Log | Clip | Scale | Quantile | Bucketize | PiecewiseLinear | OneHot | Hash
-    | DateParts | Tokenize | TfIdf | Vector | Summarize | SelectSparse | EditImages | Normalize,
+    | DateParts | Tokenize | TfIdf | Vector | Summarize | SelectSparse | MakeIds | EditImages
+    | Normalize,
     Field(discriminator="type"),
 ]  # fmt: skip
 
@@ -138,12 +146,15 @@ class FittedPipeline(Section):
         inputs: The source columns that it reads, by name.
         stages: The fitted steps, in order.
         notes: What the user should know about the inferred steps, such as columns left out.
+        sparse: The model reads the dense features, and ids. Sparse features then become ids too: the
+            hashes of their names.
     """
 
     version: Literal[1] = 1
     inputs: tuple[Input, ...]
     stages: tuple[Stage, ...]
     notes: tuple[str, ...] = ()
+    sparse: bool = False
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -152,7 +163,11 @@ class FittedPipeline(Section):
         for name, column in self.schemas[-1].items():
             if column.kind not in FEATURE_KINDS:
                 raise ValueError(f"column {name!r} is not turned into features")
-        if not 0 < self.width <= MAX_WIDTH:
+            if column.kind == "ids" and not self.sparse:
+                raise ValueError(f"column {name!r} has ids, which only a sparse model reads")
+        if self.sparse and not self.id_columns:
+            raise ValueError("a sparse model needs a column of ids")
+        if self.width > MAX_WIDTH or not (self.width or self.sparse):
             raise ValueError(f"{self.width:,} features are not between 1 and {MAX_WIDTH:,}")
         return self
 
@@ -189,12 +204,45 @@ class FittedPipeline(Section):
     @cached_property
     def _dense(self) -> dict[str, int]:
         final = self.schemas[-1].items()
-        return {name: column.width for name, column in final if column.kind != "sparse features"}
+        return {name: column.width for name, column in final if column.kind not in ID_KINDS}
 
     @cached_property
     def _sparse(self) -> dict[str, int]:
-        final = self.schemas[-1].items()
+        final = () if self.sparse else self.schemas[-1].items()
         return {name: column.width for name, column in final if column.kind == "sparse features"}
+
+    @cached_property
+    def id_columns(self) -> dict[str, Column]:
+        """The columns that become ids, in the order of a row's entries."""
+        final = self.schemas[-1].items() if self.sparse else ()
+        return {name: column for name, column in final if column.kind in ID_KINDS}
+
+    @cached_property
+    def _fields(self) -> set[str]:
+        """Those of them that have one id per row."""
+        lists = {one.name for one in self.inputs if one.kind in ("tokens", "list", "sparse")}
+        return {
+            name
+            for name, column in self.id_columns.items()
+            if column.source not in lists and not any(isinstance(s, Tokenize) for s in column.steps)
+        }
+
+    @cached_property
+    def _feature_ids(self) -> dict[str, Ints]:
+        """The id of each feature of a column of sparse features, and then that of a row with none."""
+        return {
+            name: hash_strings(pa.array([*c.steps[-1].feature_names(), f"{name}:none"])).view(
+                np.int64
+            )
+            for name, c in self.id_columns.items()
+            if c.kind == "sparse features"
+        }
+
+    @property
+    def ids(self) -> IdSchema | None:
+        """The description of the ids; None unless the pipeline is `sparse`."""
+        fixed = len(self._fields) == len(self.id_columns)
+        return IdSchema(len(self._fields) if fixed else None) if self.sparse else None
 
     @property
     def dense_width(self) -> int:
@@ -203,7 +251,7 @@ class FittedPipeline(Section):
 
     @property
     def width(self) -> int:
-        """The number of features, dense and sparse."""
+        """The number of features, dense and sparse, not counting ids."""
         return self.dense_width + sum(self._sparse.values())
 
     @property
@@ -250,6 +298,9 @@ class FittedPipeline(Section):
                     rows.append((label, name, "removed", ""))
                     label = ""
         total = f"{pluralize(self.width, 'feature')}, of which {self.dense_width:,} dense"
+        if self.sparse:
+            columns = pluralize(len(self.id_columns), "column")
+            total = f"ids from {columns}, and {pluralize(self.width, 'dense feature')}"
         return [*format_columns(rows), total]
 
     def transform(self, batch: pa.RecordBatch | pa.Table, report: Report | None = None) -> Encoded:
@@ -293,13 +344,17 @@ class FittedPipeline(Section):
 
     def _merge(self, values: dict[str, Value]) -> Sparse | None:
         parts = []
-        for name, width in self._sparse.items():
+        first = 0
+        for name in self.id_columns or self._sparse:
             part = values[name]
             assert isinstance(part, Ragged)
             if not (finite := np.abs(part.values) <= FLOAT32_MAX).all():
                 raise _not_finite(name, np.unique(part.rows[~finite]))
-            parts.append((part, width))
-        return _concatenate(parts) if self.width > self.dense_width else None
+            if name in self._feature_ids:
+                part = _to_ids(part, self._feature_ids[name], field=name in self._fields)
+            parts.append((part, first))
+            first += self._sparse.get(name, 0)
+        return _concatenate(parts, first or None) if first or self.sparse else None
 
 
 def apply_operation(operation: Operation, values: dict[str, Value], report: Report) -> None:
@@ -315,17 +370,25 @@ def _not_finite(name: str, rows: np.typing.NDArray[np.int64]) -> CellError:
     return CellError(name, rows, "is too far outside the training range to be a finite float32")
 
 
-def _concatenate(parts: Sequence[tuple[Ragged, int]]) -> Sparse:
-    """Join sparse matrices, each with its width, side by side."""
+def _to_ids(features: Ragged, ids: Ints, *, field: bool) -> Ragged:
+    """Replace sparse features by their ``ids``; in a ``field``, a row without one gets the last."""
+    if not field:
+        return Ragged(features.indptr, ids[features.indices], features.values)
+    chosen = np.full(features.row_count, ids[-1])
+    chosen[features.rows] = ids[features.indices]
+    return Ragged.single(chosen)
+
+
+def _concatenate(parts: Sequence[tuple[Ragged, int]], width: int | None) -> Sparse:
+    """Join sparse matrices side by side, each at its first column; without a width they hold ids."""
     indptr = reduce(np.add, (part.indptr for part, _ in parts))
-    indices, values = np.empty(indptr[-1], np.int32), np.empty(indptr[-1], np.float32)
-    cursor, first = indptr[:-1].copy(), 0
-    for part, width in parts:
+    indices = np.empty(indptr[-1], "i4" if width else "i8")
+    values, cursor = np.empty(indptr[-1], np.float32), indptr[:-1].copy()
+    for part, first in parts:
         length, targets = np.diff(part.indptr), cursor
         if not (length == 1).all():
             targets = np.repeat(cursor - part.indptr[:-1], length) + np.arange(len(part.indices))
         indices[targets] = part.indices + first
         values[targets] = part.values
         cursor += length
-        first += width
-    return Sparse(indptr, indices, values, first)
+    return Sparse(indptr, indices, values, width)

@@ -10,10 +10,11 @@ import pyarrow as pa
 from pydantic import ValidationError
 
 from nodes.data.error_messages import join_first
-from nodes.data.pipeline import inference
+from nodes.data.pipeline import inference, sparse_choice
 from nodes.data.pipeline.config import IMAGE_STEPS, Step, StepConfig, StepType
 from nodes.data.pipeline.defaults import Defaults, Scaling
 from nodes.data.pipeline.fitted import (
+    ID_KINDS,
     Column,
     Drop,
     FittedPipeline,
@@ -22,11 +23,13 @@ from nodes.data.pipeline.fitted import (
     apply_operation,
 )
 from nodes.data.pipeline.inputs import Input, is_string, plain_array, read_strings
-from nodes.data.pipeline.operations import categories, dates, images, lists, numbers, text
+from nodes.data.pipeline.operations import categories, dates, ids, images, lists, numbers, text
 from nodes.data.pipeline.operations.interface import Operation
-from nodes.data.pipeline.values import FEATURE_KINDS, Report, Value
+from nodes.data.pipeline.values import FEATURE_KINDS, Kind, Report, Strings, Value
 from nodes.errors import DataError
 from paramserver.base.wording import did_you_mean
+
+ID_SAMPLE_ROWS = 1000
 
 FITTERS: dict[StepType, type[Operation]] = {
     "drop": Drop,
@@ -48,10 +51,12 @@ FITTERS: dict[StepType, type[Operation]] = {
     "vector": lists.Vector,
     "summarize": lists.Summarize,
     "sparse": lists.SelectSparse,
+    "ids": ids.MakeIds,
     **dict.fromkeys(IMAGE_STEPS, images.EditImages),
     "normalize": images.Normalize,
 }
 """The operation of each step type. `cast` has none: it changes how a column is read."""
+_ALSO_SELECTED: dict[StepType, tuple[Kind, ...]] = {"tfidf": ("text",), "ids": ("tokens", "sparse")}
 
 
 def text_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> list[str]:
@@ -72,6 +77,7 @@ def fit_pipeline(
     rows: int | None = None,
     scaling: Scaling = True,
     date_formats: Mapping[str, str] | None = None,
+    sparse: bool | None = False,
 ) -> FittedPipeline:
     """Fit a pipeline. The same arguments always give the same result.
 
@@ -83,6 +89,7 @@ def fit_pipeline(
         rows: The number of training rows, if ``sample`` has fewer. Large tables get fewer features.
         scaling: `data.standardize`, for numbers that no step scales.
         date_formats: The formats from which the source parsed dates, to read later ones alike.
+        sparse: Make ids for a sparse model, as an `ids` step also implies. None decides by the data.
 
     Raises:
         DataError: A step names no column or one of another type, or no usable column remains.
@@ -97,11 +104,21 @@ def fit_pipeline(
             except DataError as error:
                 raise DataError(f"data.pipeline[{index}] ({step.type}): {error}") from None
             stages.append((f"{index} {step.type}", fitter.take_operations()))
-        fitter.add_defaults(max(rows or len(sample), 1), scaling)
+        rows = max(rows or len(sample), 1)
+        if any(column.kind == "ids" for column in fitter.schema.values()):
+            sparse = True
+        elif sparse is None:
+            sparse = fitter.needs_sparse(rows)
+        fitter.add_defaults(rows, scaling, sparse=sparse)
     stages.append(("defaults", fitter.take_operations()))
-    if not any(column.width for column in fitter.schema.values()):
+    if not any(column.width or column.kind == "ids" for column in fitter.schema.values()):
         reasons = f": {join_first(fitter.left_out, 5)}" if fitter.left_out else ""
         raise DataError(f"no usable feature column remains{reasons}")
+    if sparse and not any(column.kind in ID_KINDS for column in fitter.schema.values()):
+        raise DataError(
+            "a sparse model needs categories, text or sparse rows, but the columns are numbers: if "
+            'some are ids, add { type = "ids", columns = [...] } to data.pipeline'
+        )
     try:
         return FittedPipeline(
             inputs=tuple(
@@ -109,6 +126,7 @@ def fit_pipeline(
             ),
             stages=tuple(Stage.model_validate({"name": n, "operations": o}) for n, o in stages),
             notes=tuple(fitter.notes),
+            sparse=sparse,
         )
     except ValidationError as error:
         raise DataError(f"data.pipeline: {error.errors()[0]['msg']}") from None
@@ -145,7 +163,7 @@ class _Fitter:
         if step.columns is None:
             kinds = {name: column.kind for name, column in self.schema.items()}
             kinds |= {name: t.input.kind for name, t in self._unread.items() if not t.unusable}
-            wanted = {FITTERS[step.type].accepts[0], *(["text"] if step.type == "tfidf" else [])}
+            wanted = {FITTERS[step.type].accepts[0], *_ALSO_SELECTED.get(step.type, ())}
             if selected := [name for name, kind in kinds.items() if kind in wanted]:
                 return selected
             raise DataError(f"no column has the type {min(wanted)}: name some in `columns`")
@@ -174,7 +192,7 @@ class _Fitter:
             self._read_for(name, step)
         kind = self.schema[name].kind
         output = (step.output or "{}").replace("{}", name)
-        if step.type == "tfidf" and kind in text.Tokenize.accepts:
+        if (step.type, kind) in (("tfidf", "text"), ("tfidf", "category"), ("ids", "text")):
             self.add(Step("tokenize", name, output=output), name)
             name, kind = output, "tokens"
         while kind == "image" and (needed := images.prerequisite(step, self._values[name])):
@@ -196,8 +214,23 @@ class _Fitter:
             apply_operation(operation, self._values, Report(strict=False))
         self._operations.append(operation)
 
-    def add_defaults(self, rows: int, scaling: Scaling) -> None:
-        """Turn every remaining column into features without missing values."""
+    def needs_sparse(self, rows: int) -> bool:
+        """Return True if the columns so far call for a sparse model; ``rows`` is the table's size."""
+        columns = [(column.kind, self._values[name]) for name, column in self.schema.items()]
+        for name, inferred in self._with_ids(rows).items():
+            if not inferred.unusable:
+                value = inferred.input.read(self._sample[name], Report(strict=False))
+                columns.append((inferred.input.kind, value))
+        return sparse_choice.needs_sparse(columns, rows)
+
+    def _with_ids(self, rows: int) -> dict[str, inference.ColumnType]:
+        unread = self._unread.items()
+        return {name: sparse_choice.with_ids(t, self._sample[name], rows) for name, t in unread}
+
+    def add_defaults(self, rows: int, scaling: Scaling, *, sparse: bool) -> None:
+        """Turn every remaining column into ids, or into features without missing values."""
+        if sparse:
+            self._unread = self._with_ids(rows)
         identifiers = [repr(n) for n, t in self._unread.items() if t.is_plain_identifier]
         if len(identifiers) > 1:
             self.left_out.append(
@@ -209,7 +242,9 @@ class _Fitter:
                 "constant",
                 "number",
             )
-            if not inferred.unusable or kept:
+            if sparse and not inferred.unusable and inferred.input.kind == "category":
+                self._read(Input(name=name, kind="id"))
+            elif not inferred.unusable or kept:
                 self._read_inferred(name)
             elif len(identifiers) == 1 or not inferred.is_plain_identifier:
                 self.left_out.append(f"column {name!r} {inferred.remark}")
@@ -217,11 +252,17 @@ class _Fitter:
             basis = f", judging by {len(self._sample):,} rows" if rows > len(self._sample) else ""
             self.notes.insert(0, f"left out{basis}: {join_first(self.left_out)}")
         while kinds := [c.kind for c in self.schema.values() if c.kind not in FEATURE_KINDS]:
-            defaults = Defaults(rows, kinds.count("number"), kinds.count("category"), scaling)
+            defaults = Defaults(
+                rows, kinds.count("number"), kinds.count("category"), scaling, sparse
+            )
             # Numbers come last, since dates, lists and sparse rows add to those that share a budget.
             ready = set(kinds) - {"number"} or {"number"}
             for name, column in list(self.schema.items()):
                 if column.kind in ready:
+                    if sparse and isinstance(value := self._values[name], Strings):
+                        # Ids need no fitting, and the tokens of all rows would take gigabytes.
+                        stride = len(value.codes) // ID_SAMPLE_ROWS + 1
+                        self._values[name] = Strings(value.codes[::stride], value.dictionary)
                     for step in defaults.steps(name, column, self._values[name]):
                         self.add(step, name)
         for name, column in list(self.schema.items()):
@@ -234,6 +275,11 @@ class _Fitter:
                 isinstance(last, text.TfIdf) and not last.vocabulary
             ):
                 self.notes.append(f"column {name!r} has no value frequent enough for a feature")
+            elif isinstance(last, lists.SelectSparse) and last.width == Step("sparse").max_features:
+                self.notes.append(
+                    f"column {name!r} has features for only its {last.width:,} most frequent "
+                    "indices: a sparse model (data.sparse) would read all"
+                )
 
     def _read(self, source: Input) -> None:
         del self._unread[source.name]
@@ -256,6 +302,10 @@ class _Fitter:
         kind = self._unread[name].input.kind
         if kind == "list" and "tokens" in fitter.accepts:  # the numbers are codes
             self._read(Input(name=name, kind="tokens"))
+        elif step.type == "ids" and kind in ("number", "category", "date") and step.output is None:
+            self._read(Input(name=name, kind="id"))  # which keeps all 64 bits, and is faster
+        elif step.type == "ids" and kind == "text":
+            self._read_inferred(name)
         elif wanted == "image":
             self._read(Input(name=name, kind="image", path=step.path))
         elif kind in fitter.accepts or wanted not in ("number", "category", "text", "date"):

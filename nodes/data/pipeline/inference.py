@@ -32,9 +32,10 @@ REPEATED = 5
 
 _IDENTIFIER = "looks like an ID or a name"
 _MULTIPLIERS = frozenset({"k", "K", "M", "B", "mn", "bn", "Mio"})
-_ID_NAME = re.compile(
+ID_NAME = re.compile(
     r"(?i:(^|[\W_])(id|uuid|guid|key|serial|zip|(zip|post|postal)[_ ]?code)_*$"
-    r"|^id[\W_]|^(index|idx|row[_ ]?(id|num|number)?)$)"
+    r"|^id[\W_]|^(index|idx|row[_ ]?(id|num|number)?|uid|sku)$"
+    r"|^(user|customer|item|product|movie|film|song|artist|ad|session)(id)?$)"
     r"|[a-z](Id|ID)$|^(Unnamed: \d+|__index_level_\d+__|)$"
 )
 
@@ -122,7 +123,7 @@ def _infer_numbers(source: Input, array: pa.Array) -> ColumnType:
         counts = np.unique(present, return_counts=True)[1]
         distinct = len(counts)
         if (
-            _ID_NAME.search(source.name) and distinct > FEW_VALUES
+            ID_NAME.search(source.name) and distinct > FEW_VALUES
         ):  # codes, whose order means nothing
             if _rarely_repeat(counts):
                 return ColumnType(source, "identifier", _identifier_remark(distinct, len(values)))

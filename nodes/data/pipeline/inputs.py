@@ -12,9 +12,11 @@ from pydantic import Field
 
 from nodes.data.encoded import offsets
 from nodes.data.pipeline import parsing
+from nodes.data.pipeline.hashing import MISSING_ID, string_ids
 from nodes.data.pipeline.values import (
     Images,
     InputKind,
+    Ints,
     Mask,
     Ragged,
     Report,
@@ -70,8 +72,10 @@ class Input(Section):
                     return self._read_dates(array, report)
                 case "category" | "text":
                     return read_strings(array)
+                case "id":
+                    return self.read_ids(array, report)
                 case "tokens":
-                    return _read_tokens(array)
+                    return self._read_tokens(array, report)
                 case "image":
                     return _read_images(array)
                 case "list" | "sparse":
@@ -80,6 +84,37 @@ class Input(Section):
             raise DataError(
                 f"column {self.name!r} has the type {array.type}, which cannot be read as {self.kind}"
             ) from None
+
+    def read_ids(self, array: pa.Array, report: Report) -> Ragged:
+        """Return the id of each cell, as `string_ids` would for its text; see `read`."""
+        if pa.types.is_integer(array.type):
+            return Ragged.single(
+                array.cast(pa.int64(), safe=False).fill_null(MISSING_ID).to_numpy()
+            )
+        self._check_exact(array, np.arange(len(array)), report)
+        strings = read_strings(array)
+        return Ragged.single(string_ids(strings.dictionary)[strings.codes])
+
+    def _read_tokens(self, array: pa.Array, report: Report) -> Tokens:
+        lengths, items = _flatten(array)
+        rows = np.repeat(np.arange(len(array)), lengths)
+        self._check_exact(items, rows, report)
+        strings = read_strings(items)
+        present = ~strings.missing
+        return Tokens(
+            len(array), rows[present], Strings(strings.codes[present], strings.dictionary)
+        )
+
+    def _check_exact(self, ids: pa.Array, rows: Ints, report: Report) -> None:
+        """Reject floats that may stand for several integers, since those ids would collide."""
+        if pa.types.is_floating(ids.type):
+            values = parsing.to_doubles(ids)
+            if (rounded := np.abs(values) >= cells.MAX_EXACT_INTEGER).any():
+                problem = (
+                    f"has the id {values[rounded.argmax()]}, which has lost digits as a float "
+                    "(integers and strings do not)"
+                )
+                report.reject(self.name, np.unique(rows[rounded]), problem)
 
     def _read_numbers(self, array: pa.Array, report: Report) -> Doubles:
         if is_string(array.type):
@@ -131,7 +166,9 @@ class Input(Section):
             lengths, items = _flatten(array.cast(pa.list_(pair)))
             indices, values = items.flatten()
             entries = Ragged(
-                offsets(lengths), indices.cast(pa.int64()).to_numpy(), parsing.to_doubles(values)
+                offsets(lengths),
+                indices.cast(pa.int64(), safe=False).to_numpy(),
+                parsing.to_doubles(values),
             )
         if (huge := np.abs(entries.values) > FLOAT32_MAX).any():
             problem = f"contains {entries.values[huge.argmax()]}, not a finite float32"
@@ -212,11 +249,3 @@ def _read_images(array: pa.Array) -> Images:
     if not (is_string(array.type) or is_binary(array.type) or array.null_count == len(array)):
         raise TypeError
     return Images([source or None for source in array.to_pylist()])
-
-
-def _read_tokens(array: pa.Array) -> Tokens:
-    lengths, items = _flatten(array)
-    strings = read_strings(items)
-    present = ~strings.missing
-    rows = np.repeat(np.arange(len(array)), lengths)[present]
-    return Tokens(len(array), rows, Strings(strings.codes[present], strings.dictionary))

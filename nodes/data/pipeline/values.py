@@ -17,20 +17,22 @@ from nodes.errors import DataError
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import pluralize
 
-InputKind = Literal["number", "category", "text", "date", "tokens", "list", "sparse", "image"]
-Kind = Literal[InputKind, "feature", "dense features", "sparse features"]
+InputKind = Literal["number", "category", "id", "text", "date", "tokens", "list", "sparse", "image"]
+Kind = Literal[InputKind, "feature", "dense features", "sparse features", "ids"]
 """The type of a column, which determines how its values are held.
 
 number, feature     float64 [rows], NaN if missing. A feature is a number that needs no more scaling.
 date                float64 [rows]: seconds since 1970, NaN if missing
 category, text      `Strings`
+id                  `Ragged`, with one index per row: a category that is read only to become ids
 tokens              `Tokens`
 list, sparse        `Ragged`
 image               `Images`
 dense features      float32 [rows, features]
 sparse features     `Ragged`
+ids                 `Ragged`, whose indices are int64 ids
 """
-FEATURE_KINDS: tuple[Kind, ...] = ("feature", "dense features", "sparse features")
+FEATURE_KINDS: tuple[Kind, ...] = ("feature", "dense features", "sparse features", "ids")
 
 Ints = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
@@ -113,15 +115,20 @@ class Ragged:
         indices: npt.NDArray[np.integer],
         values: npt.NDArray[np.floating],
     ) -> Ragged:
-        """Build from entries that are sorted by their row, ``rows`` [entries]."""
+        """Build from entries that are sorted by their row; ``rows`` [entries] is only counted."""
         return cls(offsets(np.bincount(rows, minlength=row_count)), indices, values)
+
+    @classmethod
+    def single(cls, indices: npt.NDArray[np.integer]) -> Ragged:
+        """Build rows with a 1 at ``indices`` [rows]."""
+        return cls(np.arange(len(indices) + 1), indices, np.ones(len(indices), np.float32))
 
     @classmethod
     def one_hot(cls, indices: npt.NDArray[np.integer]) -> Ragged:
         """Build rows with a 1 at ``indices`` [rows]; a negative index gives an empty row."""
         known = indices >= 0
         if known.all():
-            return cls(np.arange(len(known) + 1), indices, np.ones(len(known), np.float32))
+            return cls.single(indices)
         indptr = offsets(known.view(np.uint8))
         return cls(indptr, indices[known], np.ones(indptr[-1], np.float32))
 

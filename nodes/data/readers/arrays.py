@@ -21,6 +21,8 @@ FRAME_FILES = ("data.parquet", "test.parquet")
 SAVED_DATA_FILES = (ARRAYS_FILE, *FRAME_FILES)
 """The names under which a run's directory holds data that was passed in memory."""
 ARRAY_NAMES = ("x", "y", "x_test", "y_test")
+SPARSE_COLUMN = "features"
+"""The column that holds the rows of a LIBSVM file or of a SciPy sparse matrix."""
 
 
 class DataFrame(Protocol):
@@ -42,6 +44,11 @@ def is_frame(data: object) -> bool:
     return isinstance(data, Mapping) or (
         hasattr(data, "columns") and (hasattr(data, "__arrow_c_stream__") or hasattr(data, "iloc"))
     )
+
+
+def is_sparse_matrix(data: object) -> bool:
+    """Return True for a SciPy sparse matrix or array, without importing SciPy."""
+    return hasattr(data, "tocsr") and hasattr(data, "nnz")
 
 
 def is_spark_frame(data: object) -> bool:
@@ -78,6 +85,8 @@ def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:
     """
     keys: dict[str, object] = {"data.source": "npz", "data.path": str(path)}
     if isinstance(data, Dataset):
+        if data.schema.ids is not None:
+            raise DataError("data: a sparse Dataset cannot be passed in memory: set data.path")
         if data.schema.positions > 1:
             raise DataError("data: a text Dataset cannot be passed in memory: set data.path")
         arrays = _dataset_arrays(data)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pyarrow as pa
+from pydantic import ValidationError
 
 from nodes.data.pipeline.fitted import FittedPipeline, Stage, advance, apply_operation
 from nodes.data.pipeline.inputs import Input
@@ -34,6 +35,9 @@ def inherit_pipeline(
 
     Returns:
         The pipeline, and lines that tell the user what happened to which column.
+
+    Raises:
+        DataError: Only one of the two is for a sparse model, and their columns cannot be combined.
     """
     old, new = _by_column(base), _by_column(fresh)
     known = [name for name in sample.column_names if name in old]
@@ -44,11 +48,18 @@ def inherit_pipeline(
         others = {(type(step), step.output): step for step in new[name][1]} if name in new else {}
         chains[name] = source, [_extend(s, others.get((type(s), s.output))) for s in operations]
     names = [name for name in sample.column_names if name in chains]
+    if base.sparse:  # a model may read its fields by position
+        names = list(dict.fromkeys([*(name for name in old if name in chains), *names]))
     steps = tuple(step for name in names for step in chains[name][1])
-    pipeline = FittedPipeline(
-        inputs=tuple(chains[name][0] for name in names),
-        stages=(Stage.model_validate({"name": "fine-tuning", "operations": steps}),),
-    )
+    try:
+        pipeline = FittedPipeline(
+            inputs=tuple(chains[name][0] for name in names),
+            stages=(Stage.model_validate({"name": "fine-tuning", "operations": steps}),),
+            sparse=fresh.sparse,
+        )
+    except ValidationError as error:
+        problem = error.errors()[0]["msg"].removeprefix("Value error, ")
+        raise DataError(f"model.weights: its preprocessing does not fit: {problem}") from None
     groups = {
         "columns preprocessed as in model.weights": kept,
         "columns preprocessed anew, since their values do not fit model.weights": [

@@ -12,7 +12,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nodes.data.readers.arrays import is_frame, is_ray_dataset, is_stream
+from nodes.data.readers.arrays import (
+    SPARSE_COLUMN,
+    is_frame,
+    is_ray_dataset,
+    is_sparse_matrix,
+    is_stream,
+)
 from nodes.data.readers.tabular.frames import Frame
 from nodes.data.readers.tabular.ray_data import stream_dataset
 from nodes.data.readers.tabular.streams import unify_stream
@@ -23,6 +29,8 @@ from paramserver.base.wording import pluralize
 from paramserver.errors import NotReady, UserError
 
 DEFAULT_LABEL = "label"
+SPARSE_CHUNK_ROWS = 1 << 16
+"""Arrow's maps have 32-bit offsets, so a large matrix needs several."""
 
 
 def rows_to_columns(rows: Any, known: TableSchema) -> dict[str, object]:
@@ -68,8 +76,47 @@ def rows_to_columns(rows: Any, known: TableSchema) -> dict[str, object]:
 
 
 def to_table(data: object, name: str = "data") -> pa.Table:
-    """Convert a data frame or a dict of columns to Arrow; see `Frame`."""
-    return Frame(data, name).table
+    """Convert a data frame or a dict of columns to Arrow (see `Frame`), or a SciPy sparse matrix."""
+    return sparse_table(data) if is_sparse_matrix(data) else Frame(data, name).table
+
+
+def sparse_table(matrix: Any, column: str = SPARSE_COLUMN) -> pa.Table:
+    """Return a SciPy sparse matrix as a table with one column of sparse rows.
+
+    Raises:
+        DataError: It is not a matrix of real numbers.
+    """
+    if matrix.ndim != 2 or matrix.dtype.kind not in "buif":
+        raise DataError(
+            f"data: expected a sparse matrix of numbers, not {matrix.dtype} {list(matrix.shape)}"
+        )
+    matrix, chunks = matrix.tocsr(), []
+    for start in range(0, max(matrix.shape[0], 1), SPARSE_CHUNK_ROWS):
+        rows = matrix[start : start + SPARSE_CHUNK_ROWS]  # a copy, so the caller's is not changed
+        rows.sum_duplicates()
+        indices, values = rows.indices.astype(np.int64), rows.data.astype(np.float64)
+        chunks.append(pa.MapArray.from_arrays(pa.array(rows.indptr, pa.int32()), indices, values))
+    return pa.table({column: pa.chunked_array(chunks)})
+
+
+def sparse_rows(name: str, rows: Sequence[Any]) -> pa.Array:
+    """Convert dicts from index to value to a column of sparse rows. JSON has the indices as strings.
+
+    Raises:
+        DataError: A row is something else.
+    """
+    entries = []
+    for number, row in enumerate(rows):
+        try:
+            pairs = [(int(str(index)), float(value)) for index, value in (row or {}).items()]
+            if not all(-(1 << 63) <= index < 1 << 64 for index, _ in pairs):
+                raise ValueError
+        except (AttributeError, OverflowError, TypeError, ValueError):
+            raise DataError(
+                f'row {number}: column {name!r} must map 64-bit indices to numbers, as in {{"3": 0.5}}'
+            ) from None
+        entries.append([(index % (1 << 64), value) for index, value in pairs])
+    return pa.array(entries, pa.map_(pa.uint64(), pa.float64()))
 
 
 def with_labels(x: object, y: Any, label: str | None = None) -> tuple[pa.Table, str]:
@@ -107,8 +154,8 @@ def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
 
     Args:
         data: A data frame or a stream of Arrow batches with a label column, or ``(x, y)`` or
-            ``(x, y, x_test, y_test)`` with data frames as the features. A stream is never held in
-            memory.
+            ``(x, y, x_test, y_test)`` with data frames or sparse matrices as the features. A stream
+            is never held in memory.
         paths: The files to create, for the training rows and for any test rows.
 
     Returns:

@@ -124,7 +124,7 @@ def count_targets(table: TableSource, label: str) -> int:
         DataError: The column holds neither numbers nor lists of them.
     """
     kind = table.schema.field(label).type
-    if pa.types.is_list(kind) and pa.types.is_floating(kind.value_type):
+    if pa.types.is_list(kind) and kind.value_type in (pa.int64(), pa.float64()):
         lengths = (pc.max(pc.list_value_length(batch[label])).as_py() for batch in table.batches())
         return next(filter(None, lengths), 1)
     if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_boolean(kind):

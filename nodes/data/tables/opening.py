@@ -10,15 +10,15 @@ import numpy as np
 
 from nodes.data.config import DataConfig
 from nodes.data.readers import npz
-from nodes.data.readers.arrays import is_frame
+from nodes.data.readers.arrays import is_frame, is_sparse_matrix
 from nodes.data.readers.numpy_files import read_npy
 from nodes.data.readers.rows import PREFERRED_SPLITS
 from nodes.data.readers.tabular.opening import open_frame, open_table
 from nodes.data.readers.tabular.parts import ReadOptions
 from nodes.data.schema import Schema
 from nodes.data.tables.image_paths import ImagePaths
-from nodes.data.tables.in_memory import rows_to_columns, with_labels
-from nodes.data.tables.model_inputs import ModelInputs
+from nodes.data.tables.in_memory import rows_to_columns, sparse_rows, sparse_table, with_labels
+from nodes.data.tables.model_inputs import ModelInputs, load_pipeline
 from nodes.errors import DataError
 
 
@@ -63,8 +63,16 @@ def open_for_model(
         x, y = data if labeled and not is_frame(data) else (data, None)
         if isinstance(x, Mapping) and not known.named:
             raise DataError("the model was trained without column names: pass an array of rows")
-        if not is_frame(x):
+        sparse = [source.name for source in load_pipeline(known).inputs if source.kind == "sparse"]
+        if is_sparse_matrix(x):
+            if not len(sparse) == len(known.columns) == 1:
+                raise DataError("the model was not trained on sparse rows: pass its columns")
+            x = sparse_table(x, sparse[0])
+        elif not is_frame(x):
             x = rows_to_columns(x, known)
+        for column in sparse if isinstance(x, Mapping) else ():
+            if isinstance(rows := x.get(column), list):
+                x = {**x, column: sparse_rows(column, rows)}
         data = x
         if y is not None:
             data, label = with_labels(x, y, known.label if known.named else "label")

@@ -73,13 +73,16 @@ def identify_tables(config: DataConfig) -> object:
     ]
 
 
-def prepare_table(config: DataConfig, base: Schema | None, directories: set[str]) -> Dataset:
+def prepare_table(
+    config: DataConfig, base: Schema | None, directories: set[str], *, choose_sparse: bool
+) -> Dataset:
     """Split and encode the table `data.path`, and any test and validation tables.
 
     Args:
         config: A recipe's `data` section.
         base: The schema of a model to fine-tune, whose preprocessing and classes are kept.
         directories: Collects the directories of the images that the tables name.
+        choose_sparse: Decide by the data instead of by `data.sparse`.
 
     Raises:
         DataError: A table is missing or invalid. The message names the file, line and column.
@@ -98,7 +101,7 @@ def prepare_table(config: DataConfig, base: Schema | None, directories: set[str]
             table = stack.enter_context(_select(source, features, label, config, base))
             rows = _TrainingTable.count(name, table, features, label, config, base)
         paths = ImagePaths(config.path, directories)
-        pipeline = rows.fit(base, paths)
+        pipeline = rows.fit(base, paths, None if choose_sparse else config.sparse)
         schema = rows.describe(source, pipeline, base)
         writer = stack.enter_context(BlockWriter(name, config, schema))
         rows.write(writer, schema, pipeline, paths)
@@ -181,7 +184,7 @@ class _TrainingTable:
             reader.finish()  # raises
         return cls(name, table, features, target, counts, config)
 
-    def fit(self, base: Schema | None, paths: ImagePaths) -> FittedPipeline:
+    def fit(self, base: Schema | None, paths: ImagePaths, sparse: bool | None) -> FittedPipeline:
         """Fit the pipeline to training rows, and print what the user should know about it."""
         config, rows = self.config, self._splitter().sizes["train"]
         sample = self._sample(rows)
@@ -194,6 +197,7 @@ class _TrainingTable:
                 rows=rows,
                 scaling=scaling,
                 date_formats=self.table.date_formats,
+                sparse=sparse,
             )
         except DataError as error:
             raise DataError(f"{self.table.name}: {error}") from None
@@ -236,6 +240,7 @@ class _TrainingTable:
             Transform(scale=PIXEL_SCALE if config.rescale_pixels else 1.0),
             table=table,
             text_labels=self._stores_text(source),
+            ids=pipeline.ids,
         )
 
     def write(
@@ -300,7 +305,7 @@ class _TrainingTable:
 def _require_numbers(table: str, pipeline: FittedPipeline) -> None:
     """Raise `DataError` if a column would get an encoding that a pretrained model has never seen."""
     for column in pipeline.inputs:
-        if column.kind in ("category", "text", "tokens", "date"):
+        if column.kind in ("category", "id", "text", "tokens", "date"):
             raise DataError(
                 f"{table}: column {column.name!r} has the type {column.kind}, but the model expects "
                 "numbers: encode it as the model was trained, add it to data.drop, or, if it has "

@@ -41,6 +41,9 @@ def test_each_recipe_has_a_line_with_its_size(
     assert [line.split()[0] for line in lines] == list(bundled_recipes())
     for name, line in zip(bundled_recipes(), lines, strict=True):
         recipe = load_recipe(name, environ={}).config
+        assert len(line) <= 120
+        if recipe.model.reads_ids:  # its size depends on the user's ids
+            continue
         source = recipe.data.kind
         config = recipe.model.model_copy(update={"loss": "cross_entropy"})
         shape, outputs, positions = EXAMPLES[name if source == "libsvm" else source]
@@ -53,7 +56,6 @@ def test_each_recipe_has_a_line_with_its_size(
             size = model.size - model.state
         assert f" {size:,} parameters" in line
         assert ("12 MB" in line) == (source == "mnist")
-        assert len(line) <= 120
 
 
 def test_printed_recipe_is_loadable(capsys: pytest.CaptureFixture[str]) -> None:

@@ -164,6 +164,7 @@ def test_ids_stay_with_their_examples(
     monkeypatch.setattr(order, "MIN_WINDOW_ROWS", window_rows)
     lengths, limits = rng.integers(0, 6, 2000), np.iinfo(np.int64)
     pool = np.array([limits.min, -1, 0, limits.max, *rng.integers(limits.min, limits.max, 900)])
+    lengths[:] = np.where(rng.random(2000) < 0.99, 3, lengths) if ones else lengths  # mostly fields
     ids = rng.choice(pool, lengths.sum())
     values = np.ones(len(ids), np.float32) if ones else rng.random(len(ids), np.float32)
     numbers = np.arange(len(lengths), dtype=np.float32)[:, None]

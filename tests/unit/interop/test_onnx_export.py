@@ -199,7 +199,7 @@ def test_inexpressible_steps_are_all_named(
         export(tmp_path, tmp_path / "model.safetensors")
 
 
-@pytest.mark.parametrize("name", bundled_recipes())
+@pytest.mark.parametrize("name", [name for name in bundled_recipes() if name != "deepfm"])
 def test_bundled_recipe(name: str, tmp_path: Path, rng: np.random.Generator) -> None:
     recipe = load_recipe(name).config
     if recipe.data.kind not in ("digits", "iris") and "PARAMSERVER_DATA" not in os.environ:

@@ -12,8 +12,8 @@ import pyarrow.compute as pc
 from pydantic import Field
 from typing_extensions import override
 
-from nodes.data.encoded import offsets
 from nodes.data.pipeline.config import MAX_FEATURES, StepConfig, Width
+from nodes.data.pipeline.hashing import hash_strings
 from nodes.data.pipeline.inputs import quote, read_strings
 from nodes.data.pipeline.operations.interface import Operation
 from nodes.data.pipeline.parsing import to_mask
@@ -24,7 +24,6 @@ from nodes.data.pipeline.values import (
     Strings,
     Tokens,
     Value,
-    positions,
 )
 from paramserver.base.arrays import Doubles
 
@@ -128,25 +127,6 @@ class OneHot(Operation):
             if self.missing:
                 indices[missing] = size + self.other
         return [Ragged.one_hot(indices)]
-
-
-def _mix(keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-    """Apply the SplitMix64 output function."""
-    keys = keys + np.uint64(0x9E3779B97F4A7C15)
-    keys = (keys ^ (keys >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    keys = (keys ^ (keys >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    return keys ^ (keys >> np.uint64(31))
-
-
-def hash_strings(strings: pa.Array) -> npt.NDArray[np.uint64]:
-    """Hash UTF-8 strings by tabulation, without a Python loop. Saved models depend on the values."""
-    strings = strings.fill_null("")
-    lengths = pc.binary_length(strings).to_numpy()
-    joined = pc.binary_join(pa.ListArray.from_arrays([0, len(strings)], strings), "")[0]
-    octets = np.frombuffer(joined.as_buffer(), np.uint8)
-    sums = np.zeros(len(octets) + 1, np.uint64)
-    np.cumsum(_mix((positions(lengths) * 256 + octets).astype(np.uint64)), out=sums[1:])
-    return _mix(np.diff(sums[offsets(lengths)]))
 
 
 class Hash(Operation):

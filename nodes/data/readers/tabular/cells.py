@@ -15,6 +15,8 @@ MISSING_TOKENS = frozenset(
     {"", "na", "n/a", "#n/a", "<na>", "nan", "-nan", "null", "none", "nil", "?", "-", "--", "."}
 )
 """Lowercase spellings of a missing number. In a column of text, only "" is missing."""
+MAX_EXACT_INTEGER = 1 << 53
+"""From here on, a float64 stands for several integers."""
 TIMESTAMP = pa.timestamp("us")
 ISO = "%Y-%m-%d"
 
@@ -82,6 +84,14 @@ def any_match(cells: pa.Array, pattern: str) -> bool:
 def has_codes(cells: pa.Array) -> bool:
     """Return True if some string, such as 007 or 1E2, would lose its identity as a number."""
     return any_match(cells, _CODE)
+
+
+def loses_digits(cells: pa.Array, numbers: pa.Array) -> bool:
+    """Return True if parsing strings as ``numbers`` may have rounded an integer, such as an id."""
+    if not pa.types.is_floating(numbers.type):
+        return False
+    large = pc.greater_equal(pc.abs(numbers), float(MAX_EXACT_INTEGER))
+    return any_match(cells.filter(large), r"^\s*-?\d{16,20}\s*$")
 
 
 def cast_numbers(cells: pa.Array, *, integers: bool) -> pa.Array | None:

@@ -27,6 +27,8 @@ DECISIVE_ROWS = 10_000
 MAX_WORDS = 100_000
 MAX_REMEMBERED = 500
 """The number of distinct values that are kept per column, to count them across small batches."""
+_INTEGER_LIST = pa.list_(pa.int64())
+_WIDER_LISTS = [{_INTEGER_LIST, pa.list_(item)} for item in (pa.float64(), pa.string())]
 
 
 class UnsupportedType(Exception):
@@ -146,6 +148,9 @@ class ColumnConverter:
         if self.kind == "text":
             return cells.normalize_text(strings), None
         values, invalid = self._parse_kind(strings)
+        if not self._required and cells.loses_digits(strings, values):
+            self._become_text()  # the pipeline can still read it as numbers
+            return cells.normalize_text(strings), None
         if not self._required and (invalid is not None or self._rows < DECISIVE_ROWS):
             self._count_distinct(values if invalid is not None else values[:MAX_REMEMBERED])
         if invalid is not None and not self._required and len(self._words) < MAX_WORDS:
@@ -247,6 +252,8 @@ class ColumnConverter:
             self.type = other
         elif {self.type, other} <= {pa.int64(), pa.float64(), pa.bool_()}:
             self.type = pa.float64()
+        elif (types := {self.type, other}) in _WIDER_LISTS:
+            (self.type,) = types - {_INTEGER_LIST}
         else:
             raise UnsupportedType(f"both {self.type} and {other}")
 
@@ -276,6 +283,10 @@ def simplify(values: pa.Array) -> pa.Array:
     kind = values.type
     if pa.types.is_uint64(kind) and (pc.max(values).as_py() or 0) >= 1 << 63:
         return values.cast(pa.string())
+    is_list = isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType)
+    unsigned = is_list and pa.types.is_uint64(kind.value_type)
+    if unsigned and (pc.max(values.flatten()).as_py() or 0) >= 1 << 63:
+        return values.cast(pa.list_(pa.string()))
     if pa.types.is_decimal(kind):  # through text, which rounds correctly
         return cells.cast_numbers(values.cast(pa.string()), integers=True)
     if pa.types.is_duration(kind):
@@ -302,7 +313,7 @@ def _simple_type(kind: pa.DataType) -> pa.DataType:
         return cells.TIMESTAMP
     if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
         item = kind.value_type
-        if types.is_integer(item) or types.is_decimal(item) or types.is_boolean(item):
+        if types.is_decimal(item) or types.is_boolean(item):
             return pa.list_(pa.float64())
         return pa.list_(_simple_type(item.value_type if types.is_dictionary(item) else item))
     return kind
@@ -310,7 +321,7 @@ def _simple_type(kind: pa.DataType) -> pa.DataType:
 
 def _is_supported(kind: pa.DataType) -> bool:
     if pa.types.is_list(kind):
-        return kind.value_type in (pa.float64(), pa.string())
+        return kind.value_type in (pa.int64(), pa.float64(), pa.string())
     if pa.types.is_map(kind):
         return bool(pa.types.is_integer(kind.key_type) and pa.types.is_floating(kind.item_type))
     return kind in (pa.int64(), pa.float64(), pa.bool_(), cells.TIMESTAMP, pa.large_binary())

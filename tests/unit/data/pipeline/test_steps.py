@@ -11,7 +11,7 @@ from sklearn.preprocessing import MinMaxScaler, RobustScaler, StandardScaler
 
 from nodes.data.pipeline.config import Step
 from nodes.data.pipeline.fitting import text_columns
-from nodes.data.pipeline.operations.categories import hash_strings
+from nodes.data.pipeline.hashing import hash_strings
 from nodes.data.pipeline.values import CellError, Report
 from nodes.errors import DataError
 from tests.unit.data.pipeline.helpers import encode, features, fit, matrix

@@ -83,7 +83,7 @@ def test_libsvm_rows_stay_sparse(tmp_path: Path) -> None:
     text = "+1 1:0.5 2000000000:2 # one\n\n# nothing\n-1 qid:7\t2:1\n-1\n+1 3:-4e1 1:+1 \n"
     table = source(write(tmp_path / "t.svm", text)).select(text=["label"])
     assert columns(table) == {
-        "features": [[(1, 0.5), (2_000_000_000, 2)], [(2, 1)], [], [(1, 1), (3, -40)]],
+        "features": [[(1, 0.5), (2_000_000_000, 2)], [(2, 1)], [], [(3, -40), (1, 1)]],
         "label": ["1", "-1", "-1", "1"],
     }
     assert table.locate(3).endswith("line 6")
@@ -110,7 +110,8 @@ def test_libsvm_matches_scikit_learn(tmp_path: Path, rng: np.random.Generator) -
         ("# a\n\n1:1 2:1\n", "line 3: label '1:1' is not a number"),
         ("1,3 1:1\n", "line 1: label '1,3' is not a number"),
         ("1 1:1 1:2\n", "line 1: duplicate feature index 1"),
-        ("1 2147483647:1\n", "line 1: '2147483647:1' exceeds the maximum feature index"),
+        (f"1 1:1\n1 {2**63}:1 1:1 0{2**63}:2\n", f"line 2: duplicate feature index {2**63}"),
+        (f"1 {2**64}:1\n", f"line 1: '{2**64}:1' exceeds the maximum feature index"),
         (f"1 1:1\n2 {'9' * 5000}:1\n", f"line 2: '{'9' * 59} exceeds the maximum feature index"),
         ("1 1:1\n2 2:1e99\n", "line 2: feature 2 is 1e+99, not a finite float32"),
         ("1 1:nan\n", "line 1: feature 1 is nan, not a finite float32"),

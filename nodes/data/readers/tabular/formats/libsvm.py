@@ -7,26 +7,28 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nodes.data.readers.arrays import SPARSE_COLUMN
 from nodes.data.readers.tabular import cells, engine
 from nodes.data.readers.tabular.columns import FLOAT32_MAX
 from nodes.data.readers.tabular.formats.lines import LineNumbers, find_line, read_lines
 from nodes.data.readers.tabular.parts import ReadOptions, Reject
 
-MAX_FEATURE_INDEX = (1 << 31) - 2
+MAX_FEATURE_INDEX = (1 << 64) - 1
 
 
 class LibsvmFile:
     """A `Part` for LIBSVM, with the columns "features" and "label".
 
-    "features" maps each index, as the file has it, to its value, in ascending order of indices.
-    Comments (#) and query ids (qid:) are ignored.
+    "features" maps each index, as the file has it, to its value, in the order of the line. Indices
+    from 2⁶³ keep their bits, and are negative as int64. Comments (#) and query ids (qid:) are ignored.
     """
 
     named = True
-    names = ("features", "label")
+    names = (SPARSE_COLUMN, "label")
 
     def __init__(self, path: Path, options: ReadOptions) -> None:
         self.name = str(path)
@@ -65,25 +67,32 @@ def _parse(lines: pa.Array) -> pa.RecordBatch | None:
     pairs = pc.split_pattern(entries.flatten(), ":")
     if pc.any(pc.not_equal(pc.list_value_length(pairs), 2)).as_py():
         return None
-    keys = pc.list_element(pairs, 0)
+    flat, even = pairs.flatten(), np.arange(0, 2 * len(pairs), 2)
+    keys = flat.take(even)  # several times as fast as `list_element`
     if pc.any(pc.invert(pc.ascii_is_decimal(keys))).as_py():
         return None
     try:
         labels = pc.list_element(words, 0).cast(pa.float64())
-        indices = keys.cast(pa.int64()).to_numpy()
-        values = pc.list_element(pairs, 1).cast(pa.float64()).to_numpy()
+        indices = keys.cast(pa.uint64()).to_numpy()
+        values = flat.take(even + 1).cast(pa.float64()).to_numpy()
     except pa.ArrowInvalid:
         return None
-    if indices.max(initial=0) > MAX_FEATURE_INDEX or not (np.abs(values) <= FLOAT32_MAX).all():
-        return None
-    positions = (pc.list_parent_indices(entries).to_numpy() << 31) + indices
-    order = np.argsort(positions, kind="stable")
-    if not np.diff(positions[order]).all():
+    rows = pc.list_parent_indices(entries).to_numpy()
+    if not (np.abs(values) <= FLOAT32_MAX).all() or _has_duplicates(rows, indices):
         return None
     features = pa.MapArray.from_arrays(
-        entries.offsets, indices[order].astype(np.int32), values[order].astype(np.float32)
+        entries.offsets, indices.view(np.int64), values.astype(np.float32)
     )
-    return pa.record_batch({"features": features, "label": labels})
+    return pa.record_batch({SPARSE_COLUMN: features, "label": labels})
+
+
+def _has_duplicates(rows: npt.NDArray[np.int64], indices: npt.NDArray[np.uint64]) -> bool:
+    """Return True if two entries have the same row and index."""
+    # Sorting one hash of both is far faster, and nearly always settles it.
+    if np.diff(np.sort(indices + rows.view(np.uint64) * np.uint64(0x9E3779B97F4A7C15))).all():
+        return False
+    order = np.lexsort((indices, rows))
+    return bool(((np.diff(rows[order]) == 0) & (np.diff(indices[order]) == 0)).any())
 
 
 def _find_problem(line: str) -> str:
@@ -97,7 +106,8 @@ def _find_problem(line: str) -> str:
         if not index.isdecimal() or (value := _number(text)) is None:
             return f"{entry!r:.60} is not an index:value pair, such as 3:0.5"
         # Check the length first: int() rejects strings of more than 4,300 digits.
-        if len(index) > 18 or int(index) > MAX_FEATURE_INDEX:
+        index = index.lstrip("0") or "0"
+        if len(index) > 20 or int(index) > MAX_FEATURE_INDEX:
             return f"{entry!r:.60} exceeds the maximum feature index {MAX_FEATURE_INDEX:,}"
         if not abs(value) <= FLOAT32_MAX:
             return f"feature {index} is {value}, not a finite float32"
