@@ -192,6 +192,45 @@ def test_a_late_deletion_spares_the_next_run_of_that_name(tmp_path: Path, call: 
         stored.close(1)
 
 
+def test_a_checkpoint_stays_inheritable_until_a_later_write_is_confirmed(tmp_path: Path) -> None:
+    storage = Freezing(tmp_path / "storage")
+    (stored := StoredRun(storage, "run")).submit(SUBMISSION, None, 0.0)
+    writer = take_over(stored, tmp_path / "driver")
+    for step in (1, 2):
+        save_checkpoint(writer, step)
+        writer.sync({})
+    assert writer.inheritable == {"run-1-000000002"}
+
+    def fail_after_the_write() -> None:
+        if b"run-1-000000003" in (storage.read("detached/states/run/2", 1 << 16) or b""):
+            raise StorageFailed("the reply was lost")
+
+    storage.meanwhile = fail_after_the_write
+    save_checkpoint(writer, 3)
+    with pytest.raises(StorageFailed):
+        writer.sync({})
+    assert writer.inheritable == {"run-1-000000002", "run-1-000000003"}
+
+
+@pytest.mark.parametrize(("suffix", "kept"), [("", [9]), (".stored", [5, 9])])
+def test_an_ended_run_keeps_only_the_slices_that_can_be_resumed(
+    tmp_path: Path, suffix: str, kept: list[int]
+) -> None:
+    storage, keys = LocalDirectory(tmp_path), {}
+    for term, step in ((1, 3), (1, 5), (0, 9)):  # the submitter had got further
+        keys[step] = f"runs/run/slices/{term}-1-{step:09d}-writer/0000.safetensors"
+        storage.write(keys[step], b"slice")
+    stored = StoredRun(storage, "run")
+    state = stored.submit(SUBMISSION, None, 0.0)
+    stored.write_state(state.updated(status="stopped", checkpoint=f"run-1-000000005{suffix}"))
+    stored.close(1)
+    assert storage.list("runs").keys() == {keys[step] for step in kept}
+    stored.delete()
+    assert [*storage.list("runs")] == [keys[9]]
+    stored.delete()
+    assert not storage.list("runs")
+
+
 def test_a_submission_needs_all_its_inputs(tmp_path: Path) -> None:
     stored, data = StoredRun(LocalDirectory(tmp_path), "run"), part_of(b"data", 0)
     document = Submission(recipe={}, files={"data/x": (data,)}).model_dump_json().encode()
