@@ -77,6 +77,14 @@ def table_bytes(spec: TableSpec, replicas: int) -> int:
     return spec.size * ITEMSIZE * (versions + state_count(spec.optimizer.name) + 1)
 
 
+def checkpoint_bytes(spec: TableSpec) -> int:
+    """Estimate the memory that a checkpoint of a whole table adds on its primaries, in bytes.
+
+    One version of the weights and of the optimizer state is kept while updates go on.
+    """
+    return spec.size * ITEMSIZE * (1 + state_count(spec.optimizer.name))
+
+
 def _is_paused(view: LeaderView, spec: RunSpec) -> bool:
     """Return True if an active run must wait for a driver, which saves what it trains."""
     if spec.pause_timeout is None or (run := view.map.runs.get(spec.name)) is None:
@@ -133,11 +141,15 @@ def _missing_memory(view: LeaderView, placed: ClusterMap, spec: RunSpec) -> str 
     """Describe the first shard of a run that ``placed`` gives more than its memory, if any."""
     total, own = Counter[Member](), Counter[Member]()
     for name, entry in placed.tables.items():
+        is_saved = entry.storage is not None or placed.run_of(name) is not None
+        pinned = checkpoint_bytes(entry.spec) if is_saved else 0
         for chain in placed.chains_of(name):
             size = table_bytes(entry.spec, len(chain.members)) * chain.slices // entry.slices
-            total.update(dict.fromkeys(chain.all_members, size))
+            sizes = Counter(dict.fromkeys(chain.all_members, size))
+            sizes[chain.members[0]] += pinned * chain.slices // entry.slices
+            total.update(sizes)
             if name == spec.table_name:
-                own.update(dict.fromkeys(chain.all_members, size))
+                own.update(sizes)
     for shard, needed in own.items():
         limit = view.present[shard.name].memory
         if limit is not None and total[shard] > limit:

@@ -22,7 +22,7 @@ from paramserver.base.identity import new_identity
 from paramserver.base.wording import redirect_echo
 from paramserver.client.connect import open_client
 from paramserver.client.operator import Operator
-from paramserver.cluster.admission import table_bytes
+from paramserver.cluster.admission import checkpoint_bytes, table_bytes
 from paramserver.cluster.map import STARVED
 from paramserver.errors import NotReady, UserError
 from paramserver.peer.peer import Peer
@@ -140,7 +140,8 @@ async def test_run_waits_for_memory_and_for_a_worker_of_another_run(tmp_path: Pa
     wrap = {"worker-1": runs.hold}
     async with cluster(shards=1, workers=1, timeout=30.0, wrap=wrap) as running:
         host, members = running.host, running.peers[0].coordinator.members
-        size = table_bytes(plan_of(recipe).spec(workers=1, min_workers=1, min_shards=1).table, 1)
+        table = plan_of(recipe).spec(workers=1, min_workers=1, min_shards=1).table
+        size = table_bytes(table, 1) + checkpoint_bytes(table)
         assert members.own_info is not None
         await members.register(replace(members.own_info, memory=5 * size // 2))
         role = worker_role(wrap=runs.hold)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from paramserver.base.identity import Consistency
-from paramserver.cluster.admission import table_bytes
+from paramserver.cluster.admission import checkpoint_bytes, table_bytes
 from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
@@ -190,7 +190,8 @@ def _with_neighbors(rng: Random, scenario: Scenario) -> Scenario:
     neighbors = draw_neighbors(rng, spec, workers, scenario.work)
     tables = [spec.table, *(neighbor.spec.table for neighbor in neighbors)]
     scarce = rng.random() < 0.3 and not scenario.resizes
-    memory = max(table_bytes(table, scenario.replicas) for table in tables) if scarce else None
+    sizes = (table_bytes(table, scenario.replicas) + checkpoint_bytes(table) for table in tables)
+    memory = max(sizes) if scarce else None
     # An operator may not disable a run's last worker, and which one that is keeps changing.
     return replace(
         scenario,

@@ -5,13 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from paramserver.cluster.admission import MAX_ACTIVE_RUNS, MAX_QUEUED_RUNS
 from paramserver.cluster.decisions import decide
-from paramserver.cluster.map import PAUSED, ClusterMap, Member, read_map
+from paramserver.cluster.map import PAUSED, ClusterMap, Member, TableStorage, read_map
 from paramserver.cluster.recovery_timer import RecoveryTimer
 from paramserver.cluster.view import LeaderView, Registration
 from paramserver.spec.run import RunSpec, WorkerScope
-from paramserver.spec.table import TableSpec
+from paramserver.spec.table import Optimizer, TableSpec
 
 MIB = 1 << 20
 
@@ -41,7 +43,7 @@ class Cluster:
         self.settle()
 
     def submit(self, name: str, mib: int = 1, **more: Any) -> None:
-        table = TableSpec(size=mib * MIB // 8)  # ASP with SGD has two float32 copies
+        table = TableSpec(size=mib * MIB // 12)  # ASP with SGD: two float32 copies, one checkpoint
         self.runs[name] = RunSpec(name=name, table=table, examples=1, **more)
         self.settle()
 
@@ -127,6 +129,21 @@ def test_run_waits_for_memory_that_runs_and_tables_hold() -> None:
     ]
     cluster.withdraw("first")
     assert list(cluster.shares) == ["second", "tiny"]
+
+
+@pytest.mark.parametrize(("durable", "free"), [(False, "5.0"), (True, "2.0")])
+def test_checkpoints_of_runs_and_durable_tables_count_on_their_primaries(
+    durable: bool, free: str
+) -> None:
+    cluster = Cluster(1, memory=9 * MIB)
+    adam = TableSpec(size=MIB // 4, optimizer=Optimizer(name="adam"))  # 4 MiB, and 3 to save it
+    placed = cluster.map.with_table("mine", adam, [cluster.present["shard"].member])
+    storage = TableStorage(folder="mine", checkpointed=0.0) if durable else None
+    entry = placed.tables["mine"].model_copy(update={"storage": storage})
+    cluster.map = placed.model_copy(update={"tables": {"mine": entry}})
+    cluster.runs["run"] = RunSpec(name="run", table=adam, examples=1)
+    cluster.settle()
+    assert f"(needs 7.0 MiB, has {free} MiB)" in cluster.queue[0][1]
 
 
 def test_runs_with_their_own_workers_do_not_wait_for_the_shared_ones() -> None:
