@@ -25,7 +25,7 @@ from paramserver.durability.calls import StorageCalls
 from paramserver.durability.files import Manifest
 from paramserver.durability.log import TableLog
 from paramserver.durability.primaries import Primaries
-from paramserver.errors import Moved, ParamserverError, StorageFailed
+from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
 from paramserver.shard.store import SliceStore
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
@@ -62,6 +62,7 @@ class _Schedule:
         started: The number of the last checkpoint that started.
         ended: The number of the last one that ended.
         succeeded: The number of the last one that succeeded.
+        saved: The number of the last one that succeeded with the table paused for a shutdown.
         leaving: The peer for whose shutdown the next checkpoint was requested, if any.
         error: Why the last checkpoint failed.
         failures: The number of failures in a row.
@@ -74,6 +75,7 @@ class _Schedule:
     started: int = 0
     ended: int = 0
     succeeded: int = 0
+    saved: int = 0
     leaving: PeerId | None = None
     error: ParamserverError | None = None
     failures: int = 0
@@ -176,6 +178,8 @@ class TableCheckpointer:
         await self._changes.until(lambda: schedule.ended > number, wait)
         if schedule.succeeded < number < schedule.ended and schedule.error is not None:
             raise schedule.error.copy()
+        if message.leaving is not None and schedule.saved < number < schedule.ended:
+            raise NotReady(f"table {message.table!r} was not paused for its checkpoint: retry")
         return Response(CheckpointStatus(schedule.succeeded > number, (self._id, number)))
 
     async def run(self) -> None:
@@ -194,16 +198,17 @@ class TableCheckpointer:
                     if schedule.requested > schedule.started or (is_due and self._is_set(name)):
                         running += 1
                         schedule.started = next(self._numbers)
-                        group.create_task(self._take(name, schedule))
+                        leaving, schedule.leaving = schedule.leaving, None
+                        group.create_task(self._take(name, schedule, leaving))
                 await self._changes.until(lambda: self._dirty, min(POLL_INTERVAL, self._interval))
 
     def _is_set(self, name: str) -> bool:
         """Return True if this shard's slices of a table have weights."""
         return all(s.current is not None for s in self._store.tables[name].slices.values())
 
-    async def _take(self, name: str, schedule: _Schedule) -> None:
+    async def _take(self, name: str, schedule: _Schedule, leaving: PeerId | None) -> None:
         now = asyncio.get_running_loop().time
-        leaving, schedule.leaving, started, taken = schedule.leaving, None, now(), time.time()
+        started, taken = now(), time.time()
         try:
             if self._schedules.get(name) is not schedule:
                 raise Moved(f"{self._me.name} no longer checkpoints table {name!r}")
@@ -219,6 +224,8 @@ class TableCheckpointer:
             log.log(level, "cannot checkpoint table %s: %s", name, error)
         else:
             schedule.succeeded, schedule.failures = schedule.started, 0
+            if leaving is not None:
+                schedule.saved = schedule.started
             schedule.due = started + self._interval
             self._unreported[name] = schedule.attempt, taken
         schedule.ended = schedule.started

@@ -16,6 +16,7 @@ from paramserver.errors import ParamserverError
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.durability import (
     EndCheckpoint,
+    LastCheckpoint,
     PinSlices,
     ReserveBuffers,
     SliceFile,
@@ -107,7 +108,8 @@ class Primaries:
 
     async def end(self, checkpoint: str, saved_for: PeerId | None = None) -> None:
         """Unpin the slices; after a last checkpoint, tell all replicas that they may exit."""
-        message = EndCheckpoint(self._name, checkpoint, saved_for)
+        last = LastCheckpoint(saved_for, [one.id for one in self._slices]) if saved_for else None
+        message = EndCheckpoint(self._name, checkpoint, last)
 
         async def end(member: Member) -> None:
             with contextlib.suppress(ParamserverError):  # its session expires

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
 from paramserver.base.waiting import gather_or_cancel
-from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
 from paramserver.durability.calls import THREADS, StorageCalls
 from paramserver.durability.log import SliceFiles
@@ -27,6 +26,7 @@ from paramserver.transport.requests import Handler, Request, Response, collect_h
 from paramserver.wire.messages.durability import (
     Acknowledged,
     EndCheckpoint,
+    LastCheckpoint,
     PinSlices,
     PinSlicesReply,
     ReserveBuffers,
@@ -57,15 +57,15 @@ class _Pause:
 
     Attributes:
         attempt: The table's attempt.
-        leaving: The replica that is shutting down.
+        leaving: The replicas that are shutting down. The pause lasts while any is a replica.
         limit: See `ShardTable.update_limit`.
-        saved: True once the last checkpoint is durable.
+        saved: The last checkpoint, from when it is durable until any primary may accept pushes again.
     """
 
     attempt: int
-    leaving: PeerId
+    leaving: set[PeerId] = field(default_factory=set)
     limit: int = 0
-    saved: bool = False
+    saved: LastCheckpoint | None = None
 
 
 class SliceWriter:
@@ -112,7 +112,7 @@ class SliceWriter:
 
     def is_saved(self, name: str) -> bool:
         """Return True if a table is paused, and the storage has all its acknowledged pushes."""
-        return name in self._pauses and self._pauses[name].saved
+        return name in self._pauses and self._pauses[name].saved is not None
 
     async def run(self) -> None:
         """End the checkpoints whose checkpointer is gone, until cancelled."""
@@ -240,8 +240,8 @@ class SliceWriter:
             self._end(name)
         if name in self._store.tables and name not in self._sessions:
             self._free_reserve(self._store.tables[name])
-        if message.saved_for is not None:
-            self._pause(name, request.attempt, message.saved_for, 0, saved=True)
+        if message.last is not None:
+            self._pause(name, request.attempt, message.last.leaving, 0, saved=message.last)
         return Response(Acknowledged())
 
     def _session(self, name: str, checkpoint: str) -> _Session:
@@ -316,27 +316,42 @@ class SliceWriter:
     # Pauses
 
     def _pause(
-        self, name: str, attempt: int, leaving: PeerId, limit: int, *, saved: bool = False
+        self,
+        name: str,
+        attempt: int,
+        leaving: PeerId,
+        limit: int,
+        *,
+        saved: LastCheckpoint | None = None,
     ) -> None:
-        saved = saved or (self.is_saved(name) and self._pauses[name].attempt == attempt)
-        self._pauses[name] = _Pause(attempt, leaving, 0 if saved else limit, saved)
+        entry, pause = self._view.map.tables.get(name), self._pauses.get(name)
+        if entry is None or entry.attempt != attempt:
+            return
+        if pause is None or pause.attempt != attempt:
+            pause = self._pauses[name] = _Pause(attempt)
+        pause.leaving.add(leaving)
+        pause.limit, pause.saved = limit, saved or pause.saved
         self._apply_pauses()
 
     def _apply_pauses(self) -> None:
-        """Pause the tables, also newly promoted slices, until the leaving replica is replaced."""
+        """Pause the tables, also newly promoted slices, until the leaving replicas are replaced."""
+        cluster_map = self._view.map
         for name, pause in [*self._pauses.items()]:
-            holds = self._holds(self._view.map, name, pause)
+            entry = cluster_map.tables.get(name)
+            is_current = entry is not None and entry.attempt == pause.attempt
+            chains = cluster_map.chains_of(name) if is_current else []
+            replicas = {member.id for chain in chains for member in chain.all_members}
+            primaries = {chain.members[0].id for chain in chains}
+            # This shard may stay paused while other primaries resume, or never were paused.
+            if (saved := pause.saved) and not (
+                saved.leaving in replicas and primaries.issubset(saved.primaries)
+            ):
+                pause.saved = None
+            holds = is_current and (self.shutting_down or bool(pause.leaving & replicas))
             if (table := self._store.tables.get(name)) is not None:
-                table.update_limit = pause.limit if holds else None
+                table.update_limit = (0 if pause.saved else pause.limit) if holds else None
             if not holds:
                 del self._pauses[name]
-
-    def _holds(self, cluster_map: ClusterMap, name: str, pause: _Pause) -> bool:
-        entry = cluster_map.tables.get(name)
-        if entry is None or entry.attempt != pause.attempt:
-            return False
-        replicas = (member.id for c in cluster_map.chains_of(name) for member in c.all_members)
-        return self.shutting_down or pause.leaving in replicas
 
 
 def _confirmation(table: ShardTable, cut: Cut) -> Callable[[], bool]:

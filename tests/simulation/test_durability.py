@@ -20,7 +20,7 @@ from paramserver.errors import BadCheckpoint, NotReady, RolledBack, StorageFaile
 from paramserver.peer.map_exchange import MapExchange
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer
-from paramserver.wire.messages.durability import WriteSlices
+from paramserver.wire.messages.durability import CheckpointTable, WriteSlices
 from tests.harness.simulation.cluster import Member
 from tests.harness.simulation.durability import (
     RECOVERY_TIMEOUT,
@@ -383,3 +383,63 @@ def test_host_that_cannot_hand_off_saves_although_other_replicas_stay(
         await check_shutdown(world, await create(world), shut_down())
 
     play(script, replicas=2, host_is_shard=True)
+
+
+@pytest.mark.parametrize("change", ["replaced", "new primary"])
+def test_another_shards_last_checkpoint_does_not_count_once_pushes_can_resume(change: str) -> None:
+    async def script(world: DurableCluster) -> None:
+        world.start_shards(1)
+        await asyncio.sleep(2)
+        table = await world.client.create_table("t", np.zeros(8, np.float32))
+        (chain,) = world.client._maps.view.map.chains_of("t")
+        primary, slow, first = (world.cluster.member(one.name) for one in chain.members)
+
+        async def save(member: Member) -> None:
+            saving = (await member.running()).save_tables()
+            await world.loop.create_task(saving, context=member.process.context.copy())
+
+        durable = (await slow.running())._durable
+        assert durable is not None
+        durable.begin_shutdown()  # its handoff will fail
+        await save(first)
+        assert durable._writer.is_saved("t")
+        world.kill([first if change == "replaced" else primary])
+        await asyncio.sleep(2 * RECOVERY_TIMEOUT)
+        if change == "new primary":
+            assert not durable._writer.is_saved("t")
+            return
+        await table.push(np.ones(8, np.float32), scale=-10)
+        await save(slow)
+        await restart(world)
+        await asyncio.sleep(3 * REJOIN_GRACE)
+        assert set(await (await world.client.open_table("t")).pull()) == {1.0}
+
+    play(script, replicas=3)
+
+
+def test_periodic_checkpoint_does_not_stand_in_for_a_failed_last_one() -> None:
+    async def script(world: DurableCluster) -> None:
+        table = await create(world)
+        await table.checkpoint()
+        await table.push(ONES)
+        cluster_map = world.client._maps.view.map
+        leader = cluster_map.chains_of("t")[0].members[0]
+
+        async def request(ticket: tuple[int, int] | None) -> tuple[int, int]:
+            message = CheckpointTable("t", 0.0, ticket, leader.id)
+            reply = await world._pool.request(
+                leader.address, message, timeout=1.0, attempt=cluster_map.tables["t"].attempt
+            )
+            assert not reply.done
+            return reply.ticket
+
+        world.storage.full = True
+        ticket = await request(None)
+        await asyncio.sleep(0.5)
+        files, world.storage.full = set(world.storage.files), False
+        await asyncio.sleep(5)
+        assert set(world.storage.files) - files, "the retry, which pauses nothing, has succeeded"
+        with pytest.raises(NotReady, match="was not paused"):
+            await request(ticket)
+
+    play(script)

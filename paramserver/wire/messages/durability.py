@@ -149,16 +149,20 @@ class WriteSlices(RequestMessage[WriteSlicesReply]):
     folder: Folder | None = None
 
 
+class LastCheckpoint(NamedTuple):
+    """A durable last checkpoint: its ``primaries`` accept no pushes while ``leaving`` is a replica."""
+
+    leaving: PeerId
+    primaries: list[PeerId]
+
+
 @message(231)
 class EndCheckpoint(RequestMessage[Acknowledged]):
-    """Release what a shard keeps for a checkpoint.
-
-    ``saved_for`` is the leaving peer, if this was the table's last checkpoint and is durable.
-    """
+    """Release what a shard keeps for a checkpoint; ``last`` is set if it was the table's last."""
 
     table: str
     checkpoint: Folder
-    saved_for: PeerId | None = None
+    last: LastCheckpoint | None = None
 
 
 @message(232)
