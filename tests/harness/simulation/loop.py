@@ -41,6 +41,31 @@ class WouldBlock(Exception):
         self.future = future
 
 
+class _Handle:
+    """A scheduled callback, like `asyncio.Handle` but without the cost of its debugging aids."""
+
+    __slots__ = ("args", "callback", "context", "due")
+
+    def __init__(
+        self,
+        callback: Callable[..., object],
+        args: tuple[Any, ...],
+        context: Context,
+        due: float = 0.0,
+    ) -> None:
+        self.callback: Callable[..., object] | None = callback
+        self.args, self.context, self.due = args, context, due
+
+    def cancel(self) -> None:
+        self.callback, self.args = None, ()
+
+    def cancelled(self) -> bool:
+        return self.callback is None
+
+    def when(self) -> float:
+        return self.due
+
+
 class Process:
     """A simulated process: a queue of callbacks that do not run while it is frozen.
 
@@ -57,9 +82,9 @@ class Process:
         self.work = self.disk = MAX_WORK
         self.min_work = MIN_WORK
         self.traffic = Traffic()
-        self.ready: deque[asyncio.Handle] = deque()
-        self.arrived: deque[asyncio.Handle] = deque()
-        self.overdue: deque[asyncio.Handle] = deque()
+        self.ready: deque[_Handle] = deque()
+        self.arrived: deque[_Handle] = deque()
+        self.overdue: deque[_Handle] = deque()
         self.busy_until: dict[object, float] = {}
         """The time at which each single-threaded executor becomes idle."""
         self.context = copy_context()
@@ -110,7 +135,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._now = START_TIME
         self._busy: list[Process] = []
         self.frozen: list[Process] = []
-        self._timers: list[tuple[float, int, Process, bool, asyncio.Handle]] = []
+        self._timers: list[tuple[float, int, Process, bool, _Handle]] = []
         self._order = itertools.count(1)
 
     def __repr__(self) -> str:
@@ -128,10 +153,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """Queue a callback in the process that ``context`` belongs to."""
         if context is None:
             context = copy_context()
-        handle = asyncio.Handle(callback, args, self, context)
+        handle = _Handle(callback, args, context)
         process: Process | None = context.get(_process)
         self._enqueue(process or self.default_process, handle)
-        return handle
+        return handle  # type: ignore[return-value]
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
 
@@ -145,10 +170,20 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """Run a callback at time ``when``, or when its frozen process resumes."""
         if context is None:
             context = copy_context()
-        handle = asyncio.TimerHandle(when, callback, args, self, context)
+        handle = _Handle(callback, args, context, when)
         process = context.get(_process) or self.default_process
         heapq.heappush(self._timers, (when, next(self._order), process, False, handle))
-        return handle
+        return handle  # type: ignore[return-value]
+
+    def call_later(  # type: ignore[override]
+        self,
+        delay: float,
+        callback: Callable[..., object],
+        *args: Any,
+        context: Context | None = None,
+    ) -> asyncio.TimerHandle:
+        """Run a callback after ``delay`` seconds; see `call_at`."""
+        return self.call_at(self._now + delay, callback, *args, context=context)
 
     def create_future(self) -> asyncio.Future[Any]:
         """Return a future with a deterministic hash."""
@@ -199,9 +234,6 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.call_at(start + duration, finish, result)
         return future
 
-    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Do nothing: a cancelled timer is skipped when it is due."""
-
     # Processes
 
     def running(self) -> Process:
@@ -215,7 +247,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
         A process that resumes after a freeze handles network events before its overdue timers.
         """
-        handle = asyncio.Handle(callback, args, self, process.context)
+        handle = _Handle(callback, args, process.context)
         heapq.heappush(self._timers, (when, next(self._order), process, True, handle))
 
     def freeze(self, process: Process) -> None:
@@ -239,7 +271,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     # Scheduling
 
-    def _enqueue(self, process: Process, handle: asyncio.Handle) -> None:
+    def _enqueue(self, process: Process, handle: _Handle) -> None:
         if not process.ready and not process.frozen:
             self._busy.append(process)
         process.ready.append(handle)
@@ -260,8 +292,12 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             handle = process.ready.popleft()
             if not process.ready:
                 del busy[index]
-            if not handle.cancelled():
-                handle._run()
+            if (callback := handle.callback) is not None:
+                try:
+                    handle.context.run(callback, *handle.args)
+                except (Exception, asyncio.CancelledError) as error:
+                    message = f"Exception in callback {callback}"
+                    self.call_exception_handler({"message": message, "exception": error})
 
     def _advance_time(self) -> None:
         """Advance the clock to the next timer, and queue the callbacks that are due."""
@@ -271,7 +307,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._now = now = max(timers[0][0], self._now)
         while timers and timers[0][0] <= now:
             _, _, process, arrives, handle = heapq.heappop(timers)
-            if handle.cancelled():
+            if handle.callback is None:
                 continue
             if process.frozen:
                 (process.arrived if arrives else process.overdue).append(handle)
