@@ -16,10 +16,10 @@ SEEDS_PER_TEST = 10
 DEFAULT_SEEDS = 40
 
 
-def failures_of(seeds: range) -> str:
-    results = map(simulate, seeds)
+def failures_of(seeds: range, *, rows: bool = False) -> str:
+    results = (simulate(seed, rows=rows) for seed in seeds)
     return "\n".join(
-        f"scripts/simulate --seed {result.seed}: {result.failure}"
+        f"scripts/simulate {'--rows ' * rows}--seed {result.seed}: {result.failure}"
         for result in results
         if result.failure is not None
     )
@@ -36,10 +36,20 @@ def test_invariants_hold_for_many_more_seeds(first: int) -> None:
     assert failures_of(range(first, first + 50)) == ""
 
 
+def test_invariants_hold_with_row_tables() -> None:
+    assert failures_of(range(DEFAULT_SEEDS, DEFAULT_SEEDS + SEEDS_PER_TEST), rows=True) == ""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(2000, 2500, 50))
+def test_invariants_hold_for_many_more_seeds_with_row_tables(first: int) -> None:
+    assert failures_of(range(first, first + 50), rows=True) == ""
+
+
 def test_seed_replays_exactly_under_hash_randomization() -> None:
     code = (
         "from tests.harness.simulation.runner import simulate\n"
-        "for seed in range(6): print(seed, simulate(seed).digest)"
+        "for seed in range(6): print(seed, simulate(seed, rows=seed > 3).digest)"
     )
     traces = [
         subprocess.run(

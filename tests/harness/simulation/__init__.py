@@ -5,11 +5,13 @@ trace         the event log and its hash
 network       the simulated network, with latency, loss and partitions
 links         simulated connections
 arithmetic    a `Compute` with exactly predictable results
+rows          the row tables of a run, and the rows that must result
 cluster       peers that start, crash and restart
 training      the simulated task, and a handle on the driver
 faults        fault injection
 scenario      generates a cluster, a run and a fault schedule from a seed
 invariants    properties that must hold under any fault
+replicas      compares the rows of a slice's replicas
 runner        simulates one seed
 seeds         simulates many seeds in parallel
 mutations     checks that the simulator detects seeded bugs

@@ -45,6 +45,7 @@ def simulate(
     detached: Annotated[
         bool, typer.Option("--detached", help="Simulate a run whose drivers fail over.")
     ] = False,
+    rows: Annotated[bool, typer.Option("--rows", help="Give every run row tables.")] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -58,9 +59,8 @@ def simulate(
         return
     count = seeds or (1 if seed is not None else DEFAULT_SEEDS)
     completed, failed = 0, 0
-    for result in run_seeds(
-        range(seed or 0, (seed or 0) + count), min(jobs, count), durable=durable, detached=detached
-    ):
+    selected, jobs = range(seed or 0, (seed or 0) + count), min(jobs, count)
+    for result in run_seeds(selected, jobs, durable=durable, detached=detached, rows=rows):
         completed += 1
         failed += result.failure is not None
         _print(result, as_json, verbose=count == 1)

@@ -13,9 +13,10 @@ weight decay, which shrinks the elements of other steps' examples unless they ar
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from itertools import pairwise
+from typing import Literal
 
 import numpy as np
 
@@ -24,6 +25,7 @@ from paramserver.base.spans import Span
 from paramserver.blobs.client import BlobClient
 from paramserver.scheduler.evaluation import Split
 from paramserver.spec.groups import ParameterGroup, complement
+from paramserver.spec.rows import Ids
 from paramserver.spec.run import RunSpec
 from paramserver.training.task import (
     FULL_BATCH,
@@ -31,8 +33,11 @@ from paramserver.training.task import (
     Compute,
     MicrobatchInfo,
     ReportActivity,
+    RowGradient,
+    RowReader,
     StepResult,
 )
+from tests.harness.simulation import rows
 from tests.harness.simulation.blobs import BlobCache
 
 INITIAL_WEIGHT = 64.0
@@ -168,6 +173,83 @@ class Arithmetic:
             )
 
 
+class RowArithmetic(Arithmetic):
+    """The `SparseCompute` of a run with row tables. It verifies every row that it reads."""
+
+    def __init__(self, spec: RunSpec, cache: BlobCache) -> None:
+        super().__init__(spec, cache)
+        self._ids: dict[str, Ids] = {}
+        in_bsp = spec.table.consistency == "bsp"
+        self._counters = {} if in_bsp else {n: rows.Counter(spec, n) for n in spec.table.rows}
+
+    def use_rows(self, reader: RowReader) -> None:
+        """Keep the reader."""
+        self._reader = reader
+
+    def row_ids(
+        self,
+        split: Split | Literal["train"],
+        epoch: int,
+        start: int,
+        stop: int,
+        info: MicrobatchInfo,
+    ) -> Mapping[str, Ids]:
+        """Return all ids in advance, since a simulated call cannot block."""
+        self._ids = {n: rows.IDS[rows.uses(n, start, stop)[0]] for n in self._spec.table.rows}
+        return self._ids
+
+    def gradient(
+        self,
+        weights: Floats | None,
+        epoch: int,
+        start: int,
+        stop: int,
+        out: Floats,
+        info: MicrobatchInfo = FULL_BATCH,
+    ) -> StepResult:
+        """Add the gradients of `tests.harness.simulation.rows` to the dense one."""
+        result, gradients = super().gradient(weights, epoch, start, stop, out, info), {}
+        steps = self._spec.examples // self._spec.batch_size
+        step = None if info.discarded else epoch * steps + info.step % steps
+        for name, ids in self._ids.items():
+            numbers, examples = rows.uses(name, start, stop)
+            read = self._read(name, numbers, step, training=True)
+            if self._counters:
+                gradients[name] = RowGradient(ids, rows.counting_gradient(numbers))
+            elif len(ids):
+                gradients[name] = RowGradient(ids, rows.hashed_gradient(read, examples))
+        return replace(result, rows=gradients)
+
+    def evaluate(
+        self, weights: Floats | None, start: int, stop: int, split: Split = "test"
+    ) -> StepResult:
+        """Also verify the rows of the training examples with the same positions."""
+        result, spec = super().evaluate(weights, start, stop, split), self._spec
+        step = int(counts(spec, self._weights).min()) * spec.examples // spec.batch_size
+        for name in self._ids:
+            self._read(name, rows.uses(name, start, stop)[0], step, training=False)
+        return result
+
+    def _read(
+        self, name: str, numbers: rows.Numbers, step: int | None, *, training: bool
+    ) -> Floats:
+        found = self._reader.read(name, self._ids[name])
+        if self._counters:
+            applied = np.floor(counts(self._spec, self._weights))
+            self._counters[name].check_read(numbers, found, applied)
+        elif step is not None:
+            wanted = row_history(self._spec, name)[step].read(numbers, training=training)
+            rows.check_version(name, step, numbers, found, wanted)
+        return found
+
+
+def row_history(spec: RunSpec, name: str) -> list[rows.Version]:
+    """Return a row table of a BSP run before each step, and after the last."""
+    weight = spec.batch_size * (2 if spec.table.optimizer.learning_rate == OVERRIDDEN_RATE else 1)
+    sizes = spec.examples, spec.batch_size, spec.epochs, weight
+    return rows.history(name, spec.table.rows[name], *sizes)
+
+
 def _result(examples: int) -> StepResult:
     return StepResult(examples, {"loss": float(examples), "accuracy": float(examples)})
 
@@ -188,4 +270,5 @@ class ArithmeticBackend:
         """Return the run's exact arithmetic."""
         report("loading data")
         assert isinstance(blobs, BlobClient)
-        return Arithmetic(spec, BlobCache(spec, blobs)), "numbers"
+        kind = RowArithmetic if spec.table.rows else Arithmetic
+        return kind(spec, BlobCache(spec, blobs)), "numbers"

@@ -37,6 +37,7 @@ from tests.harness.simulation.faults import Fault, inject
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop
 from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.rows import describe_rows
 from tests.harness.simulation.scenario import generate_scenario
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import ArithmeticTask, RunOutcome
@@ -56,9 +57,9 @@ class DetachedScenario:
     faults: tuple[tuple[str, float, float], ...]
 
     @classmethod
-    def generate(cls, seed: int) -> DetachedScenario:
-        """Return the scenario of a seed."""
-        rng, spec = Random(-seed - 1), generate_scenario(seed).spec
+    def generate(cls, seed: int, *, rows: bool = False) -> DetachedScenario:
+        """Return the scenario of a seed; with ``rows``, its run always has row tables."""
+        rng, spec = Random(-seed - 1), generate_scenario(seed, rows=rows).spec
         spec = spec.model_copy(update={"epochs": 3, "min_workers": 1, "min_shards": 1})
         faults = tuple(
             (rng.choice(FAULTS), rng.uniform(0.0, 3.0), rng.choice((0.3, 3.0, 6.0)) * spec.timeout)
@@ -69,7 +70,8 @@ class DetachedScenario:
     def __str__(self) -> str:
         table, how = self.spec.table, "attached" if self.attached else "detached"
         faults = (f"{kind} after {at:.2f} for {seconds:.1f} s" for kind, at, seconds in self.faults)
-        return f"{table.consistency} {table.combine} {how}: {'; '.join(faults)}"
+        rows = f", {describe_rows(table)}" * bool(table.rows)
+        return f"{table.consistency} {table.combine} {how}{rows}: {'; '.join(faults)}"
 
 
 class CheckedDirectory(MemoryDirectory):
@@ -239,8 +241,8 @@ async def run_detached_scenario(
         state = await loop.create_task(download, context=cluster.host.process.context.copy())
         if state.status != "done" or world.outcome is None:
             raise InvariantViolation(f"the run is {state.status}: {state.error}")
-        weights = ArithmeticTask(spec, directory).load(directory / "download" / MODEL_FILE)
-        check_final_state(RunOutcome(*world.outcome, weights), fault_free=False)
+        outcome = RunOutcome.load(*world.outcome, directory / "download" / MODEL_FILE)
+        check_final_state(outcome, fault_free=False)
         # A shard that was frozen may finish its part of a checkpoint after the run has ended.
         froze = any(kind.startswith("freeze") for kind, *_ in scenario.faults)
         if (left := world.storage.list(SLICES_ROOT)) and not froze:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
+
 from paramserver.base.arrays import Floats
 from paramserver.coordination.store.messages import Transact, TransactReply
 from paramserver.shard.table import ShardTable
@@ -12,7 +14,8 @@ from paramserver.spec.table import RUN_TABLE_SUFFIX
 from paramserver.wire.messages.replication import ReplicateSlices
 from paramserver.wire.messages.scheduler import PullPermit, RequestPull
 from paramserver.wire.messages.shard import Pull, PullReply, PushSums, PushSumsReply
-from tests.harness.simulation.arithmetic import counts
+from tests.harness.simulation import rows
+from tests.harness.simulation.arithmetic import counts, row_history
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import InvariantViolation, Process
 from tests.harness.simulation.training import RunOutcome
@@ -175,6 +178,7 @@ def check_final_state(
         )
     if (applied != applied.round()).any() or applied.min() < spec.epochs:
         raise InvariantViolation(f"examples were lost: the minimum count is {applied.min():g}")
+    _check_rows(outcome, applied)
     surplus = int((applied - spec.epochs).sum(axis=1).max())
     if spec.table.consistency == "bsp":
         if surplus:
@@ -194,3 +198,21 @@ def check_final_state(
         raise InvariantViolation(
             f"{surplus} examples were counted twice, not {state['repeated_examples']}"
         )
+
+
+def _check_rows(outcome: RunOutcome, applied: Floats) -> None:
+    """Check the rows in the model file; ``applied`` is how often each element's example was."""
+    spec, numbers = outcome.spec, np.arange(rows.VOCABULARY)
+    if outcome.rows.keys() != spec.table.rows.keys():
+        raise InvariantViolation(f"the model has the row tables {[*outcome.rows]}")
+    for name, (count, found) in outcome.rows.items():
+        if spec.table.consistency == "bsp":
+            *steps, last = row_history(spec, name)
+            rows.check_version(name, len(steps), numbers, found, last.read(numbers, training=False))
+            expected = last.stored.sum()
+        else:
+            repeated = outcome.state["repeated_examples"] if spec.attempt == 1 else math.inf
+            rows.Counter(spec, name).check_result(found, applied, repeated)
+            expected = found.any(axis=1).sum()
+        if count != expected:
+            raise InvariantViolation(f"the model has {count} rows of {name}, not {expected}")

@@ -10,10 +10,12 @@ import numpy as np
 
 from paramserver.base.identity import PeerId
 from paramserver.client.operator import Operator
+from paramserver.client.sparse import SparseTableClient
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import Chain
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.errors import ParamserverError, UnknownTable
+from paramserver.spec.rows import SparseOptimizer
 from paramserver.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer
 from paramserver.transport.pool import ConnectionPool
@@ -24,10 +26,12 @@ from tests.harness.simulation.loop import InvariantViolation
 from tests.harness.simulation.network import SimulatedNetwork
 
 TABLE = "library"
-SLICES = 8
+SLICES, SPARSE_SLICES = 8, 5
 SIZE = SLICES * MIN_SLICE_BYTES // ITEMSIZE
+HOT_IDS = np.arange(-32, 0)
+"""The rows of a sparse table that every push updates. Each also adds one row."""
 PUSHERS = 2
-PUSH_INTERVAL = 0.2
+PUSH_INTERVAL, SPARSE_PUSH_INTERVAL = 0.2, 0.5
 """Maximum seconds between the pushes of one client."""
 CLIENT_TIMEOUT = 30.0
 """Seconds for which clients retry; longer than any fault."""
@@ -41,12 +45,14 @@ class Library:
     Args:
         cluster: The simulated cluster, whose host is running.
         keeps_a_replica: True if no fault can destroy all replicas of a slice.
+        sparse: True to use a sparse table.
     """
 
-    def __init__(self, cluster: Cluster, *, keeps_a_replica: bool) -> None:
+    def __init__(self, cluster: Cluster, *, keeps_a_replica: bool, sparse: bool = False) -> None:
         assert cluster.host.peer is not None
         self._cluster, self._host = cluster, cluster.host.peer
         self._keeps_a_replica = keeps_a_replica
+        self._sparse = sparse
         config, me = cluster.config.cluster, PeerId("client", FIRST_INCARNATION)
         identity, idle = Identity(config.name, *me, "client"), idle_timeout_for(config.timeout)
         self._pool = ConnectionPool(
@@ -54,7 +60,7 @@ class Library:
         )
         self._maps = RemoteMap(self._pool, [cluster.address])
         self._client = Operator(config.name, self._pool, self._maps, me, CLIENT_TIMEOUT)
-        self._acknowledged = 0
+        self._sent = self._acknowledged = 0
         self._finishing = False
         self._drained: list[PeerId] = []
 
@@ -84,12 +90,7 @@ class Library:
 
     async def _use_table(self) -> None:
         try:
-            await self._client.create_table(
-                TABLE,
-                np.zeros(SIZE),
-                optimizer=Optimizer(name="sgd", learning_rate=1.0),
-                min_slice_bytes=MIN_SLICE_BYTES,
-            )
+            await self._create()
             settled = asyncio.ensure_future(self._settle())
             try:
                 pushers = (self._push(index, settled) for index in range(PUSHERS))
@@ -106,20 +107,49 @@ class Library:
         with contextlib.suppress(UnknownTable):
             await self._client.drop_table(TABLE)
 
-    def _open(self, index: int) -> TableClient:
+    async def _create(self) -> None:
+        if self._sparse:
+            sgd = SparseOptimizer(name="sgd", learning_rate=1.0)
+            await self._client.create_sparse_table(
+                TABLE, dim=2, optimizer=sgd, init_scale=0.0, slices=SPARSE_SLICES
+            )
+        else:
+            await self._client.create_table(
+                TABLE,
+                np.zeros(SIZE),
+                optimizer=Optimizer(name="sgd", learning_rate=1.0),
+                min_slice_bytes=MIN_SLICE_BYTES,
+            )
+
+    def _open(self, index: int) -> TableClient | SparseTableClient:
         me = PeerId(f"client-{index}", FIRST_INCARNATION)
-        attempt = self._maps.view.map.tables[TABLE].attempt
-        return TableClient(self._pool, self._maps, TABLE, attempt, me, timeout=CLIENT_TIMEOUT)
+        entry = self._maps.view.map.tables[TABLE]
+        table = TableClient(
+            self._pool, self._maps, TABLE, entry.attempt, me, timeout=CLIENT_TIMEOUT
+        )
+        return SparseTableClient(table, entry.spec) if self._sparse else table
 
     async def _push(self, index: int, settled: asyncio.Future[None]) -> None:
         table, loop = self._open(index), self._cluster.fabric.loop
+        interval = SPARSE_PUSH_INTERVAL if self._sparse else PUSH_INTERVAL
         while not settled.done():
-            await table.push(np.ones(SIZE, np.float32))
+            if isinstance(table, SparseTableClient):
+                ids = np.append(HOT_IDS, self._sent)
+                self._sent += 1
+                await table.push(ids, np.ones((len(ids), table.dim), np.float32))
+            else:
+                await table.push(np.ones(SIZE, np.float32))
             self._acknowledged += 1
-            await asyncio.sleep(loop.random.uniform(0.0, PUSH_INTERVAL))
+            await asyncio.sleep(loop.random.uniform(0.0, interval))
 
     async def _check_sums(self) -> None:
-        applied, pushes = -np.asarray(await self._open(PUSHERS).pull()), self._acknowledged
+        table, pushes = self._open(PUSHERS), self._acknowledged
+        if isinstance(table, SparseTableClient):
+            if (await table.pull(np.arange(pushes)) != -1).any():
+                raise InvariantViolation("a row that one push has added was lost or doubled")
+            applied = -await table.pull(HOT_IDS)
+        else:
+            applied = -np.asarray(await table.pull())
         if (applied != pushes).any():
             raise InvariantViolation(
                 f"{pushes} pushes were acknowledged, but {applied.min():g} to {applied.max():g} "

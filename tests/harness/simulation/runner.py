@@ -28,6 +28,8 @@ from tests.harness.simulation.loop import START_TIME, InvariantViolation, Proces
 from tests.harness.simulation.moves import Library
 from tests.harness.simulation.neighbors import allotment_errors, train_neighbor
 from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.replicas import ReplicaChecker
+from tests.harness.simulation.rows import small_limits
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
@@ -68,13 +70,18 @@ class SeedResult:
     trace: tuple[str, ...]
 
 
-def simulate(seed: int, *, durable: bool = False, detached: bool = False) -> SeedResult:
-    """Simulate a seed's run, or else its durable table or detached run, and check all invariants."""
+def simulate(
+    seed: int, *, durable: bool = False, detached: bool = False, rows: bool = False
+) -> SeedResult:
+    """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
+
+    With ``rows``, the run always has row tables.
+    """
     if seed % GC_INTERVAL == 0:
         gc.collect()
     started = time.process_time()
-    kind = DurableScenario if durable else DetachedScenario if detached else None
-    scenario = kind.generate(seed) if kind is not None else generate_scenario(seed)
+    generate = DetachedScenario.generate if detached else generate_scenario
+    scenario = DurableScenario.generate(seed) if durable else generate(seed, rows=rows)
     loop, trace = SimulatedLoop(seed), Trace()
     loop.set_exception_handler(lambda _, context: loop.violations.append(_describe_error(context)))
     random.seed(seed)  # for the backoff jitter
@@ -83,6 +90,7 @@ def simulate(seed: int, *, durable: bool = False, detached: bool = False) -> See
         tempfile.TemporaryDirectory(dir=TMPFS if TMPFS.is_dir() else None) as directory,
         suppress_echo(),
         _capture_logs(loop, trace),
+        small_limits(scenario.limits if isinstance(scenario, Scenario) else ()),
     ):
         try:
             loop.run_until_complete(
@@ -149,10 +157,11 @@ async def _run_scenario(
         replicas=scenario.replicas,
         shard_memory=scenario.shard_memory,
     )
-    checkers = [
+    checkers: list[InvariantChecker | ReplicaChecker] = [
         InvariantChecker(cluster, one, expects_repair=scenario.keeps_a_replica)
         for one in (spec, *(neighbor.spec for neighbor in scenario.neighbors))
     ]
+    checkers.append(ReplicaChecker(cluster))
 
     def on_reply(client: Process, process: Process, request: object, reply: object) -> None:
         for checker in checkers:
@@ -189,7 +198,8 @@ async def _run_scenario(
     library, using = None, None
     if scenario.resizes:
         crashes = any(fault.kind == "crash" for fault in scenario.faults)
-        library = Library(cluster, keeps_a_replica=scenario.keeps_a_replica or not crashes)
+        keeps_a_replica = scenario.keeps_a_replica or not crashes
+        library = Library(cluster, keeps_a_replica=keeps_a_replica, sparse=bool(spec.table.rows))
         context = cluster.host.process.context.copy()
         using = loop.create_task(library.run([*scenario.drains]), context=context)
     limit = RUN_TIMEOUT * (1 + len(others))

@@ -16,6 +16,7 @@ from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.faults import KINDS, Fault
 from tests.harness.simulation.neighbors import Neighbor, draw_neighbors
 from tests.harness.simulation.network import MAX_SLOW_LATENCY
+from tests.harness.simulation.rows import describe_rows, draw_limits, draw_rows
 
 RECOVERY_TIMEOUT = 30.0
 STARTUP_TIME = 1.5
@@ -48,6 +49,10 @@ GROUPS_EVERY = 3
 """In one of this many BSP seeds, workers send weights, unused ranges and parameter groups."""
 SHARED_EVERY = 5
 """In one of this many seeds, several runs share the cluster."""
+ROWS_RATE = 0.2
+"""Fraction of the runs that get row tables, unless they have a solver or local steps."""
+SMALL_LIMITS_RATE = 0.4
+"""Fraction of the scenarios with row tables in which even small transfers take several messages."""
 MOVES_DURATION = 1.5
 """Seconds after a shard joins or starts to drain in which faults are likely to hit a move."""
 MAX_WORK = 0.3
@@ -72,6 +77,7 @@ class Scenario:
         controlled: Whether an operator changes the learning rate and disables workers.
         neighbors: Other runs that share the cluster with ``spec``.
         shard_memory: Each shard's memory for slices, in bytes; None for plenty.
+        limits: Smaller values for some of the product's constants, by name.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -87,6 +93,7 @@ class Scenario:
     controlled: bool = False
     neighbors: tuple[Neighbor, ...] = ()
     shard_memory: int | None = None
+    limits: tuple[tuple[str, int], ...] = ()
 
     @property
     def is_fault_free(self) -> bool:
@@ -126,9 +133,14 @@ class Scenario:
         replicas, messages, forwarded = min(self.replicas, self.shards), MESSAGES, BACKUP_MESSAGES
         if spec.uses_solver:
             messages, forwarded = messages + SOLVER_MESSAGES, forwarded + SOLVER_BACKUP_MESSAGES
+        work = self.work
+        if spec.table.rows:  # each microbatch first lists its ids, and pulls their rows
+            messages, work = messages + 2 * rounds, 2 * work
+        if self.limits:
+            return math.inf
         slow = steps * (messages + forwarded * (replicas - 1)) * self.slow
         delays = (slow + SLOW_MARGIN * math.sqrt(slow)) * MAX_SLOW_LATENCY
-        return STARTUP_TIME + steps * (rounds * self.work + 0.02) + delays
+        return STARTUP_TIME + steps * (rounds * work + 0.02) + delays
 
     def __str__(self) -> str:
         spec = self.spec
@@ -145,12 +157,24 @@ class Scenario:
             + "; groups" * (spec.table.optimizer.learning_rate == OVERRIDDEN_RATE)
             + "".join(f"; {neighbor}" for neighbor in self.neighbors)
             + f"; {self.shard_memory} bytes per shard" * bool(self.shard_memory)
+            + f"; {describe_rows(spec.table)}" * bool(spec.table.rows)
+            + "".join(
+                f"; {name.removeprefix('paramserver.')} {value}" for name, value in self.limits
+            )
         )
 
 
-def generate_scenario(seed: int) -> Scenario:
-    """Generate the scenario of a seed."""
+def generate_scenario(seed: int, *, rows: bool = False) -> Scenario:
+    """Generate the scenario of a seed; with ``rows``, its run always has row tables."""
     rng = Random(seed)
+    scenario = _generate_dense(rng, seed, plain=rows)
+    if scenario.spec.uses_solver or scenario.spec.mode != "gradient":
+        return scenario
+    return _with_rows(rng, scenario) if rng.random() < ROWS_RATE or rows else scenario
+
+
+def _generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
+    """Generate a scenario without row tables; if ``plain``, also without a solver or local steps."""
     scenario = _draw_scenario(rng)
     if rng.random() < SERIAL_CRASH_RATE:
         scenario = _with_serial_crashes(rng, scenario)
@@ -165,7 +189,7 @@ def generate_scenario(seed: int) -> Scenario:
         scenario = _with_neighbors(rng, scenario)
     kind, rest = seed % RUN_VARIANTS, seed // RUN_VARIANTS
     consistency = scenario.spec.table.consistency
-    if kind == 0 and consistency == "bsp":
+    if kind == 0 and consistency == "bsp" and not plain:
         return _with_solver(scenario)
     if seed % GROUPS_EVERY == 0 and consistency == "bsp" and not scenario.controlled:
         scenario = _with_optimizer(scenario, learning_rate=OVERRIDDEN_RATE)
@@ -177,9 +201,25 @@ def generate_scenario(seed: int) -> Scenario:
         return replace(scenario, spec=scenario.spec.model_copy(update={"validation_examples": 16}))
     if kind == 3 and consistency == "bsp":
         return _with_clipping(scenario)
-    if kind == 1 and consistency == "asp":
+    if kind == 1 and consistency == "asp" and not plain:
         return _with_local_steps(scenario, 1 + rest % 2, 1 + rest % 5)
     return scenario
+
+
+def _with_rows(rng: Random, scenario: Scenario) -> Scenario:
+    """Give every run row tables."""
+
+    def with_rows(spec: RunSpec) -> RunSpec:
+        return spec.model_copy(update={"table": draw_rows(rng, spec.table)})
+
+    return replace(
+        scenario,
+        spec=with_rows(scenario.spec),
+        neighbors=tuple(one._replace(spec=with_rows(one.spec)) for one in scenario.neighbors),
+        work=scenario.work / 2,  # a minibatch takes two calls, and the faults should hit the run
+        shard_memory=None,  # it was only enough for the dense elements
+        limits=draw_limits(rng) if rng.random() < SMALL_LIMITS_RATE else (),
+    )
 
 
 def _with_neighbors(rng: Random, scenario: Scenario) -> Scenario:

@@ -13,10 +13,15 @@ CHUNK_SIZE = 4
 
 
 def run_seeds(
-    seeds: Iterable[int], jobs: int, *, durable: bool = False, detached: bool = False
+    seeds: Iterable[int],
+    jobs: int,
+    *,
+    durable: bool = False,
+    detached: bool = False,
+    rows: bool = False,
 ) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
-    run = partial(simulate, durable=durable, detached=detached)
+    run = partial(simulate, durable=durable, detached=detached, rows=rows)
     if jobs == 1:
         yield from map(run, seeds)
         return

@@ -12,6 +12,7 @@ from safetensors.numpy import load_file, save_file
 from nodes.driver.solving.objective import RunObjective
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import MODEL_FILE, Checkpoint
+from paramserver.checkpoint.rows import MappedRows
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS
 from paramserver.peer.peer import Peer
@@ -23,6 +24,7 @@ from paramserver.training.result import Result
 from paramserver.training.task import RunSolver, SolverOutcome
 from paramserver.wire.messages.run_document import JournalEvent, RunDocument
 from tests.harness.simulation.blobs import SimulatedData
+from tests.harness.simulation.rows import IDS, SavedRows
 
 MAX_RESTARTS = 1000
 
@@ -108,11 +110,18 @@ class SgdSolver:
 
 @dataclass(slots=True)
 class RunOutcome:
-    """The last attempt's specification, the final state and the final weights of a run."""
+    """The last attempt's specification, the final state, weights and rows of a run."""
 
     spec: RunSpec
     state: RunDocument
     weights: Floats
+    rows: SavedRows
+
+    @classmethod
+    def load(cls, spec: RunSpec, state: RunDocument, model: Path) -> RunOutcome:
+        """Read the weights and rows from a model file."""
+        rows = {name: (len(own), own.lookup(IDS)) for name, own in MappedRows.open(model).items()}
+        return cls(spec, state, load_file(model)["weights"], rows)
 
 
 class SimulatedRun:
@@ -165,4 +174,4 @@ class SimulatedRun:
         assert self.state is not None
         if result.model_file is None:
             raise NoModel(f"the run left no model: {result.status}: {result.error}")
-        return RunOutcome(self._driver._spec, self.state, plan.task.load(self._output / MODEL_FILE))
+        return RunOutcome.load(self._driver._spec, self.state, self._output / MODEL_FILE)
