@@ -42,6 +42,21 @@ def test_no_push_is_lost_or_duplicated(
     assert found["kills"] + found["freezes"] + found["cuts"] == times
 
 
+@pytest.mark.parametrize(
+    ("pushes", "kills"),
+    [(400, 2), pytest.param(10_000, 100, marks=[pytest.mark.long, pytest.mark.timeout(900)])],
+)
+def test_sums_in_a_sparse_table_are_exact(
+    tmp_path: Path, seed: int, pushes: int, kills: int
+) -> None:
+    (found,) = chaos(
+        *("exactly-once", "--sparse", "--seed", str(seed)),
+        *("--pushes", str(pushes), "--kills", str(kills)),
+        directory=tmp_path,
+    )
+    assert (found["lost"], found["doubled"], found["missed"], found["kills"]) == (0, 0, 0, kills)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_pushes_resume_promptly_after_a_primary_dies_or_freezes(tmp_path: Path, seed: int) -> None:

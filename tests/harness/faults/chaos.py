@@ -89,6 +89,7 @@ def exactly_once(
         Literal["kill", "freeze", "cut"],
         typer.Option(help="Kill shards, freeze them, or cut their links in one direction."),
     ] = "kill",
+    sparse: Annotated[bool, typer.Option("--sparse", help="Push to a sparse table.")] = False,
     seed: Annotated[int | None, typer.Option(help="Random seed, to replay faults.")] = None,
     zookeeper: AtZooKeeper = False,
     as_json: AsJson = False,
@@ -101,7 +102,9 @@ def exactly_once(
     async def outcomes() -> AsyncIterator[dict[str, Any]]:
         with _environment("exactly-once-", zookeeper) as (directory, zookeeper_address):
             yield asdict(
-                await trial.run_trial(fault, run_seed, pushes, kills, directory, zookeeper_address)
+                await trial.run_trial(
+                    fault, run_seed, pushes, kills, directory, zookeeper_address, sparse=sparse
+                )
             )
 
     _print_all(outcomes(), as_json)

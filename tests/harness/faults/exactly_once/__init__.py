@@ -1,6 +1,7 @@
 """Checks that each push is applied exactly once while shards fail and links lose messages.
 
 marks        encodes each push in the weights, so that its applications can be counted
+tables       a dense or a sparse table of these marks
 links        client connections that lose requests and replies
 readers      clients that pull concurrently and detect rolled-back pushes
 partitions   one-way network partitions between peers

@@ -9,10 +9,10 @@ import time
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.client.table import TableClient
 from paramserver.cluster.chain import READ_LEASE_DURATION
 from paramserver.errors import NotReady, RequestFailed
-from tests.harness.faults.exactly_once.marks import PARTS, Marks
+from tests.harness.faults.exactly_once.marks import PARTS
+from tests.harness.faults.exactly_once.tables import MarkedTable
 
 REQUEST_INTERVAL = 0.02
 """Seconds between two pulls."""
@@ -27,11 +27,8 @@ class Reader:
         missed: The pushes that a pull should have included but did not.
     """
 
-    def __init__(
-        self, table: TableClient, marks: Marks, acknowledged_at: npt.NDArray[np.float64]
-    ) -> None:
+    def __init__(self, table: MarkedTable, acknowledged_at: npt.NDArray[np.float64]) -> None:
         self._table = table
-        self._marks = marks
         self._acknowledged_at = acknowledged_at
         self._seen = np.zeros((PARTS, len(acknowledged_at)), np.int64)
         self.missed: set[int] = set()
@@ -54,7 +51,7 @@ class Reader:
             RequestFailed, NotReady: The pull timed out.
         """
         due = self._acknowledged_at < time.monotonic() - READ_LEASE_DURATION
-        self.compare(self._marks.counts(await self._table.pull()), due)
+        self.compare(await self._table.counts(), due)
         self.pulls += 1
 
     def compare(self, counts: npt.NDArray[np.int64], due: npt.NDArray[np.bool_]) -> None:

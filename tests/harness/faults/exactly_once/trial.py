@@ -26,12 +26,9 @@ import numpy.typing as npt
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.spans import Span
 from paramserver.client.connect import Client, connect
-from paramserver.client.table import TableClient
 from paramserver.cluster.map import Member
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.errors import NotReady, ParamserverError, RequestFailed
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
@@ -42,6 +39,7 @@ from tests.harness.faults.exactly_once.links import LossyLinks
 from tests.harness.faults.exactly_once.marks import Marks
 from tests.harness.faults.exactly_once.partitions import Partitions
 from tests.harness.faults.exactly_once.readers import Reader
+from tests.harness.faults.exactly_once.tables import TABLE, DenseMarks, MarkedTable, SparseMarks
 
 CLIENTS = 8
 CONCURRENCY = 16
@@ -56,7 +54,6 @@ MIN_ACK_RATE = 0.99
 """Fraction of pushes that must be acknowledged; the rest may time out on the lossy links."""
 MAX_LISTED = 5
 """Maximum number of pushes listed for each kind of failure."""
-TABLE = "sums"
 
 Fault = Literal["kill", "freeze", "cut"]
 
@@ -94,11 +91,14 @@ class Outcome:
 class Trial:
     """Runs pushing clients while shards fail."""
 
-    def __init__(self, cluster: ShardCluster, fault: Fault, seed: int, pushes: int) -> None:
+    def __init__(
+        self, cluster: ShardCluster, fault: Fault, seed: int, pushes: int, *, sparse: bool
+    ) -> None:
         self._cluster = cluster
         self._fault = fault
         self._rng = random.Random(seed)
         self._marks = Marks(pushes)
+        self._kind: type[MarkedTable] = SparseMarks if sparse else DenseMarks
         self._numbers: asyncio.Queue[int] = asyncio.Queue(1)  # of the pushes that come next
         self._acknowledged_at = np.full(pushes, np.inf)
         self._readers: list[Reader] = []
@@ -114,23 +114,17 @@ class Trial:
 
     async def run(self, faults: int) -> Outcome:
         """Inject ``faults`` faults during the pushes, then verify the weights."""
-        zeros = np.zeros(self._marks.size, np.float32)
         async with connect(self._cluster.address) as client:
-            await client.create_table(
-                TABLE,
-                zeros,
-                optimizer=Optimizer(learning_rate=1.0),
-                min_slice_bytes=MIN_SLICE_BYTES,
-            )
+            await self._kind.create(client, self._marks)
             started = time.monotonic()
             await self._push_all(faults)
             self._outcome.seconds = time.monotonic() - started
             try:
-                weights = await (await client.open_table(TABLE)).pull()
+                counts = await (await self._kind.open(client, self._marks)).counts()
             except ParamserverError as error:
                 self._outcome.failures.append(str(error))
             else:
-                self._verify(self._marks.counts(weights))
+                self._verify(counts)
         return self._outcome
 
     async def _push_all(self, faults: int) -> None:
@@ -140,9 +134,7 @@ class Trial:
                 await stack.enter_async_context(self._lossy_client()) for _ in range(CLIENTS)
             ]
             reads = [await stack.enter_async_context(self._lossy_client()) for _ in range(2)]
-            self._readers = [
-                Reader(table, self._marks, self._acknowledged_at) for _, table in reads
-            ]
+            self._readers = [Reader(table, self._acknowledged_at) for _, table in reads]
             self._links = [links for links, _ in writers]
             self._stale = [reads[0][0], *self._links[:STALE_CLIENTS]]
             working = [
@@ -162,7 +154,7 @@ class Trial:
                 task.cancel()
 
     @contextlib.asynccontextmanager
-    async def _lossy_client(self) -> AsyncIterator[tuple[LossyLinks, TableClient]]:
+    async def _lossy_client(self) -> AsyncIterator[tuple[LossyLinks, MarkedTable]]:
         """Connect a client over links that lose pushes."""
         cluster, me = self._cluster.config, new_identity(None)
         identity = Identity(cluster.name, me.name, me.incarnation, "client")
@@ -171,17 +163,17 @@ class Trial:
         maps = RemoteMap(links, [self._cluster.address])
         try:
             client = Client(cluster.name, links, maps, me, cluster.timeout)
-            yield links, await client.open_table(TABLE)
+            yield links, await self._kind.open(client, self._marks)
         finally:
             await maps.close()
             await links.close()
 
-    async def _push(self, table: TableClient) -> None:
+    async def _push(self, table: MarkedTable) -> None:
         """Send queued pushes sequentially until cancelled."""
         while True:
             number = await self._numbers.get()
             try:
-                await table.push(self._marks.gradient(number))
+                await table.push(number)
                 self._acknowledged_at[number] = time.monotonic()
             except (RequestFailed, NotReady):
                 pass  # timed out: the push may or may not have been applied
@@ -312,8 +304,10 @@ async def run_trial(
     faults: int,
     directory: Path,
     zookeeper: str | None = None,
+    *,
+    sparse: bool = False,
 ) -> Outcome:
     """Run a trial; see `open_cluster` for ``directory`` and ``zookeeper``."""
     partitions = Partitions() if fault == "cut" else None
     async with open_cluster(directory, zookeeper, partitions=partitions) as cluster:
-        return await Trial(cluster, fault, seed, pushes).run(faults)
+        return await Trial(cluster, fault, seed, pushes, sparse=sparse).run(faults)
