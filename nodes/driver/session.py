@@ -461,6 +461,11 @@ class TrainingSession(Session[RecipeTask]):
         if diverged and stream.run is not None:
             found = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)
             self._remedy = ("--set", found)
+            if task.model.row_tables and result.error and "train.learning_rate" in result.error:
+                result.error += (
+                    "; that applies only to dense weights: for the rows, lower the sparse layers' "
+                    "optimizer.learning_rate in a new run"
+                )
         if result.status == "done" and recipe.early_stopping.restore_best:
             await restore_best_weights(task, result, self.directory)
 

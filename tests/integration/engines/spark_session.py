@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import resource
+import shutil
 import signal
 import sys
 import time
@@ -36,6 +37,7 @@ from sklearn.metrics import log_loss, roc_auc_score
 import paramserver
 from nodes.data.readers.tabular import spark as reader
 from nodes.errors import DataError, ModelError
+from nodes.inference.trained import TrainedModel
 from paramserver.config.launch import LaunchConfig
 from paramserver.errors import ConfigurationError, NotReady, UserError
 from paramserver.launch.bootstrap import BootstrapInfo
@@ -285,6 +287,26 @@ def test_regressor(spark: Any, tmp_path: Path) -> None:
     assert RegressionEvaluator(metricName="r2").evaluate(output) > 0.8
     assert Path(model.result.output).parent == tmp_path
     assert model.result.settings["data"]["test"] == 0
+
+
+def test_executors_map_the_rows_of_a_sparse_model(
+    spark: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = pa.table({"user": [f"u{i % 50}" for i in range(500)], "label": np.arange(500) % 2})
+    layers = paramserver.Sequential(paramserver.Layer("factorization_machine"))
+    directory = tmp_path / "run"
+    paramserver.train(data=table, model=layers, epochs=3, device="numpy", output=directory)
+    expected, model = paramserver.load(directory).predict(table)[:, 1], SparkModel(directory)
+    shutil.rmtree(directory)
+    model.save(str(tmp_path / "saved"))
+    monkeypatch.setattr(TrainedModel, "__getstate__", lambda _: pytest.fail("rows were pickled"))
+    frame = spark.createDataFrame(table).repartition(2)
+    for one in (model, model, SparkModel.load(str(tmp_path / "saved"))):
+        rows = one.transform(frame).select("user", vector_to_array("probability")[1]).collect()
+        assert dict(rows) == pytest.approx(
+            dict(zip(table["user"].to_pylist(), expected, strict=True))
+        )
+    assert np.ptp(expected) > 0.2
 
 
 def test_invalid_parameters_and_frames(spark: Any) -> None:

@@ -1,0 +1,97 @@
+"""Models with row tables, trained on a cluster."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import paramserver
+from nodes.data import Dataset
+from nodes.driver.best_weights import restore_best_weights
+from nodes.driver.task import RecipeTask
+from nodes.models.file import MODEL_FILE
+from paramserver.training.driver.plan import new_run_name
+from paramserver.training.result import Result
+from tests.harness.cluster import cluster, recipe_of
+from tests.harness.sparse_models import NOISE, deepfm, planted_dataset
+
+FM = [{"type": "factorization_machine", "rank": 4}]
+
+
+@pytest.fixture
+def dataset() -> Dataset:
+    return planted_dataset(4096)
+
+
+async def train(
+    dataset: Dataset, layers: list[dict[str, Any]], output: Path, peers: int = 2, **keys: Any
+) -> Result:
+    keys = {"train": {"epochs": 8, "batch_size": 256}, "cluster__timeout": 30.0, **keys}
+    task = RecipeTask(recipe_of(model={"layers": layers}, **keys), dataset)
+    plan = task.plan(new_run_name("test"))
+    spec = plan.spec(workers=peers, min_workers=peers, min_shards=peers)
+    async with cluster(both=peers, timeout=30.0) as running:
+        result, _ = await running.train(plan, spec, output, lambda _: None)
+    assert result.status == "done", result.error
+    if task.recipe.early_stopping.restore_best:
+        await restore_best_weights(task, result, output)
+    return result
+
+
+def rmse(result: Result) -> float:
+    return float(result.metrics["mse"] ** 0.5)
+
+
+def saved_rmse(output: Path, dataset: Dataset) -> float:
+    x, y = dataset.buffers(len(dataset.test))
+    ids = dataset.test_batch(0, len(x), x, y)
+    return float(np.sqrt(np.mean((paramserver.load(output).run_preprocessed(x, ids=ids) - y) ** 2)))
+
+
+async def test_factorization_machine_recovers_interactions_that_a_linear_model_cannot(
+    dataset: Dataset, tmp_path: Path
+) -> None:
+    linear = await train(dataset, [{"type": "sparse_linear"}], tmp_path / "linear")
+    factored = await train(dataset, FM, tmp_path / "factored")
+    print(f"RMSE: linear {rmse(linear):.4f}, factored {rmse(factored):.4f}")
+    assert rmse(linear) > 0.98 * dataset.test_y.std() > 8 * NOISE
+    assert rmse(factored) < 1.5 * NOISE
+    assert saved_rmse(tmp_path / "factored", dataset) == pytest.approx(
+        rmse(factored), 1e-4
+    )
+    assert len(paramserver.load(tmp_path / "factored").rows["0"]) == 3 * 40
+
+
+@pytest.mark.parametrize("consistency", ["ssp", "asp"])
+async def test_stale_gradients_recover_them_too(
+    dataset: Dataset, tmp_path: Path, consistency: str
+) -> None:
+    result = await train(dataset, FM, tmp_path, consistency=consistency, train__optimizer="sgd")
+    print(f"RMSE: {rmse(result):.4f}")
+    assert result.examples == 8 * 4096
+    assert rmse(result) < 5 * NOISE
+
+
+async def test_deepfm_is_bit_identical_on_any_number_of_peers(
+    dataset: Dataset, tmp_path: Path
+) -> None:
+    layers = deepfm(1)
+    layers[0] |= {"admit_after": 2, "expire_after": 3}
+    settings = {"epochs": 1, "batch_size": 200, "microbatches": 5, "gradient_accumulation_steps": 2}
+    for peers in (1, 3):
+        await train(dataset, layers, tmp_path / str(peers), peers, train=settings)
+    assert (tmp_path / "1" / MODEL_FILE).read_bytes() == (tmp_path / "3" / MODEL_FILE).read_bytes()
+
+
+async def test_best_rows_are_restored_with_the_best_weights(
+    dataset: Dataset, tmp_path: Path
+) -> None:
+    spoiled = {"name": "sgd", "learning_rate": [[0, 0.1], [16, 6.0]]}  # after the first epoch
+    layers = [{"type": "sparse_linear", "optimizer": spoiled}]
+    result = await train(
+        dataset, layers, tmp_path, train__epochs=2, early_stopping__restore_best=True
+    )
+    assert result.restored_epoch == 1
+    assert rmse(result) == pytest.approx(saved_rmse(tmp_path, dataset), 1e-4)
+    assert rmse(result) < 1.03 * dataset.test_y.std()
