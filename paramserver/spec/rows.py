@@ -266,12 +266,32 @@ def _starts(ascending: Keys) -> npt.NDArray[np.bool_]:
     return starts
 
 
+def _stable_sort(keys: Keys) -> tuple[Keys, npt.NDArray[np.intp]]:
+    """Return the keys in ascending order and their positions, as a stable ``argsort`` would.
+
+    Sorting values is several times faster than ``argsort``, so the positions replace the keys' low
+    bits. Keys are hashes, and the other bits almost always decide their order.
+    """
+    low = np.uint64((1 << len(keys).bit_length()) - 1)
+    packed = keys & ~low
+    packed |= np.arange(len(keys), dtype=np.uint64)
+    packed.sort()
+    packed &= low
+    order = packed.view(np.int64)
+    keys = keys.take(order)
+    if (keys[1:] < keys[:-1]).any():
+        repair = keys.argsort(kind="stable")  # in linear time, as nearly all are in place
+        return keys.take(repair), order.take(repair)
+    return keys, order
+
+
 def distinct_keys(ids: Ids) -> tuple[Keys, npt.NDArray[np.intp]]:
     """Return the ascending distinct keys of ids, int64 [n], and each id's position among them."""
-    keys = keys_of(ids)
-    order = keys.argsort()
-    keys = keys.take(order)
+    keys, order = _stable_sort(keys_of(ids))
     starts, positions = _starts(keys), np.empty(len(keys), np.intp)
+    if starts.all():
+        positions[order] = np.arange(len(keys))
+        return keys, positions
     positions[order] = starts.cumsum() - 1
     return keys[starts], positions
 
@@ -281,13 +301,10 @@ def coalesce(ids: Ids, values: Floats) -> RowBlock:
 
     The values of an id that repeats are summed, in an order that depends only on theirs.
     """
-    keys = keys_of(ids)
-    order = keys.argsort()
-    ascending = keys.take(order)
+    ascending, order = _stable_sort(keys_of(ids))
     starts = _starts(ascending)
     if starts.all():
         return RowBlock(ascending, values.take(order, axis=0))
-    order = keys.argsort(kind="stable")  # several times slower
     with np.errstate(all="ignore"):  # callers check the result
         sums = np.add.reduceat(values.take(order, axis=0), np.flatnonzero(starts), axis=0)
     return RowBlock(ascending[starts], sums)

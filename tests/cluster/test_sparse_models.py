@@ -57,9 +57,7 @@ async def test_factorization_machine_recovers_interactions_that_a_linear_model_c
     print(f"RMSE: linear {rmse(linear):.4f}, factored {rmse(factored):.4f}")
     assert rmse(linear) > 0.98 * dataset.test_y.std() > 8 * NOISE
     assert rmse(factored) < 1.5 * NOISE
-    assert saved_rmse(tmp_path / "factored", dataset) == pytest.approx(
-        rmse(factored), 1e-4
-    )
+    assert saved_rmse(tmp_path / "factored", dataset) == pytest.approx(rmse(factored), 1e-4)
     assert len(paramserver.load(tmp_path / "factored").rows["0"]) == 3 * 40
 
 

@@ -61,7 +61,8 @@ class RowFetcher:
         """Note the ids that a call will read; for the compute thread. Raises like `gradients`."""
         for name, own in ids.items():
             self._check_ids(name, own)
-            call.wanted[name] = own, *distinct_keys(own)
+            shared = (planned for planned in call.wanted.values() if planned[0] is own)
+            call.wanted[name] = next(shared, None) or (own, *distinct_keys(own))
 
     async def prefetch(self, call: RowCall) -> None:
         """Pull the rows that `plan` has noted.

@@ -74,3 +74,18 @@ def test_dense_elements_are_spread_over_the_slices_of_rows(size: int) -> None:
     bounds = TableSpec(size=size, rows={"a": RowsSpec(dim=1)}, row_slices=4).bounds
     assert (bounds[0], bounds[-1], len(bounds)) == (0, size, 25 if size > 5000 else 5)
     assert 0 <= np.diff(bounds).min() <= np.diff(bounds).max() <= 4 << 20
+
+
+@pytest.mark.parametrize("count", [0, 1, 64, 500])
+def test_keys_that_differ_only_in_their_low_bits_are_sorted(
+    rng: np.random.Generator, count: int
+) -> None:
+    keys = rng.integers(8, size=count, dtype=np.uint64) << 61 | rng.integers(
+        9, size=count, dtype=np.uint64
+    )
+    values = rng.standard_normal((count, 2), np.float32)
+    np.testing.assert_equal(distinct_keys(ids_of(keys)), np.unique(keys, return_inverse=True))
+    order = keys.argsort(kind="stable")
+    distinct, first = np.unique(keys[order], return_index=True)
+    expected = distinct, np.add.reduceat(values[order], first)
+    np.testing.assert_equal(tuple(coalesce(ids_of(keys), values)), expected)
