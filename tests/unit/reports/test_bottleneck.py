@@ -9,6 +9,7 @@ import pytest
 
 from nodes.recipe.loading import load_recipe
 from nodes.reports.bottleneck import explain_script_speed, explain_speed
+from tests.harness.cluster import recipe_of
 
 USES = ("compute", "network", "waiting")
 COMPUTE, NETWORK, WAITING = [(8, 1, 1)] * 2, [(30, 62, 8)] * 2, [(4, 1, 5)] * 2
@@ -111,3 +112,9 @@ def test_suggested_settings_are_accepted(sets: str) -> None:
 )
 def test_advice_for_a_script(workers: Any, microbatches: int | None, advice: str) -> None:
     assert str(explain_script_speed(breakdown(workers), microbatches)).endswith(advice)
+
+
+def test_local_steps_are_not_suggested_for_sparse_layers() -> None:
+    recipe = recipe_of(model__layers=[{"type": "sparse_linear"}])
+    advice = explain_speed(breakdown(NETWORK), recipe, parameters=1, local=True)
+    assert str(advice).endswith("try a larger --batch-size")
