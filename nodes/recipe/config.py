@@ -14,6 +14,7 @@ from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, mo
 
 from nodes.data.config import PATH_KEYS, TABLE_SOURCES, DataConfig
 from nodes.models.config import ModelConfig
+from nodes.models.layer_config import SPARSE_TYPES
 from nodes.pretraining.config import PretrainConfig
 from paramserver.base.identity import Consistency
 from paramserver.config.launch import LaunchConfig
@@ -372,7 +373,13 @@ class Recipe(Section):
         return self
 
     def _check_sparse(self) -> None:
-        """Reject the ways of training in which a worker or the driver needs all weights."""
+        """Reject rows that stay empty, and methods in which one process needs all weights."""
+        for index, layer in enumerate(self.model.layers):
+            if layer.type in SPARSE_TYPES and layer.frozen and self.model.weights is None:
+                raise field_error(
+                    f"model.layers.{index}.frozen",
+                    "requires model.weights: a frozen sparse layer gets no new rows",
+                )
         if self.mode != "gradient":
             raise field_error(
                 "mode", f'sparse layers require "gradient", in BSP, SSP or ASP, not "{self.mode}"'

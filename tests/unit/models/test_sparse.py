@@ -247,6 +247,7 @@ def test_model_that_does_not_fit_the_data_is_refused(
         (FM, {"mode": "downpour"}, 'mode: sparse layers require "gradient"'),
         (FM, {"mode": "sandblaster"}, "train.solver: cannot be combined with sparse layers"),
         (FM, {"pretrain": {"method": "rbm"}}, "pretrain.method: cannot be combined with sparse"),
+        (FM | {"frozen": True}, {}, "model.layers.0.frozen: requires model.weights"),
         (FM | {"admit_after": 0}, {}, "model.layers.0.admit_after: must be"),
         (FM | {"optimizer": {"l1": 1}}, {}, "model.layers.0.optimizer: adagrad does not use l1"),
         (FM | {"optimizer": {"nam": "sgd"}}, {}, "model.layers.0.optimizer.nam: unknown key"),
