@@ -44,6 +44,7 @@ nav:
       - how-to/detached-runs.md
       - how-to/health.md
       - how-to/bottlenecks.md
+      - how-to/slow-networks.md
       - how-to/tracking.md
       - how-to/packaging.md
       - how-to/library.md
@@ -55,6 +56,7 @@ nav:
       - concepts/architecture.md
       - concepts/consistency.md
       - concepts/scaling.md
+      - concepts/slow-networks.md
       - concepts/failures.md
       - concepts/replication.md
       - concepts/sparse-tables.md

@@ -31,6 +31,7 @@
     │   ├── ShardFull                  exit 3
     │   ├── StaleSequence
     │   ├── StepNotOpen
+    │   ├── ViewLost
     │   ├── WrongAttempt
     │   ├── TableExists
     │   ├── UnknownTable
@@ -217,6 +218,10 @@ class StaleSequence(Rejected):
 
 class StepNotOpen(Rejected):
     """A slice is at an earlier BSP step than the push, as after a failover; see ``detail``."""
+
+
+class ViewLost(Rejected):
+    """A shard lacks the version that a compressed pull starts from; the worker pulls in full."""
 
 
 class WrongAttempt(Rejected):

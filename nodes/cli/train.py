@@ -231,5 +231,7 @@ def _print_result(result: Result) -> None:
             print(f"no model; output: {result.output}")
         if result.resume is not None:
             print(f"resume with: {result.resume}")
+    if result.approximation is not None:
+        print(result.approximation)
     if result.bottleneck is not None:
         print(result.bottleneck)

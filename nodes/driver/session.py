@@ -394,7 +394,9 @@ class TrainingSession(Session[RecipeTask]):
                 )
         solves = recipe.train.solver is not None  # a solver's batch size is only an upper bound
         notes = check_data(dataset, recipe.train.batch_size if not solves else dataset.examples)
-        notes += check_schedule(recipe.train, dataset.examples) + check_reserved_gpus(recipe)
+        notes += check_schedule(recipe.scheduled_train, dataset.examples) + check_reserved_gpus(
+            recipe
+        )
         solver_notes = check_solver(recipe, model, dataset) if solves else []
         notes += solver_notes if checkpoint is None else []  # the stored recipe has every key
         plan = task.plan(result.run, self._join)
@@ -421,7 +423,8 @@ class TrainingSession(Session[RecipeTask]):
         echo(
             f"run {result.run}: {pluralize(model.size - model.state, 'parameter')}"
             + (f" and {pluralize(len(model.row_tables), 'row table')}" if model.row_tables else "")
-            + f", {recipe.consistency}, {pluralize(epochs, 'epoch')}"
+            + f", {'diloco' if recipe.mode == 'diloco' else recipe.consistency}"
+            + f", {pluralize(epochs, 'epoch')}"
             + (f", the first {before} for pretraining" if before else "")
         )
         if checkpoint is not None:

@@ -27,6 +27,7 @@ from paramserver.config.sections import MAX_MICROBATCHES
 from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.scheduler.early_stopping import exploded
 from paramserver.spec.run import EarlyStoppingSpec, RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Combine, Optimizer, TableSpec
 from paramserver.training.driver.plan import Plan
 from paramserver.training.task import MAX_PROBED_PARAMETERS, RunSolver
@@ -110,7 +111,12 @@ class RecipeTask:
             # Only the shards see a whole step. Otherwise a worker has a whole minibatch, and clips it.
             limits = {"clip_value": train.clip_value, "clip_norm": train.clip_norm}
             optimizer = optimizer.model_copy(update=limits)
-        local = optimizer if recipe.mode in ("delta", "average") else None
+        local = optimizer if recipe.mode in ("delta", "average", "diloco") else None
+        outer, diloco = APPLY_DELTA, None
+        min_slice_bytes = recipe.cluster.min_slice_bytes
+        if recipe.mode == "diloco":
+            outer, diloco = recipe.diloco.build_optimizer(), recipe.diloco.build_spec()
+            min_slice_bytes = min_slice_bytes or MIN_SLICE_BYTES  # fragments consist of slices
         combine: Combine = "mean" if recipe.mode == "average" else "update"
         pull_every = train.pull_every or train.local_steps
         stopping = recipe.early_stopping  # restored weights are tested by the driver
@@ -119,12 +125,13 @@ class RecipeTask:
             seed=recipe.seed,
             table=TableSpec(
                 size=self.model.size,
-                optimizer=optimizer if local is None and not solves else APPLY_DELTA,
+                optimizer=optimizer if local is None and not solves else outer,
                 consistency=recipe.consistency,
                 microbatches=microbatches,
                 combine="solver" if solves else combine,
                 state=self.model.state,
-                min_slice_bytes=recipe.cluster.min_slice_bytes,
+                min_slice_bytes=min_slice_bytes,
+                compression=train.build_compression(),
                 rows=self.model.row_specs(recipe.seed),
                 row_slices=train.row_slices,
             ),
@@ -133,6 +140,7 @@ class RecipeTask:
             elastic_microbatches=train.microbatches is None and self._is_split_invariant,
             local_steps=train.local_steps if not solves else 1,
             local_optimizer=local,
+            diloco=diloco,
             pull_every=pull_every if recipe.mode == "downpour" else None,
             epochs=train.epochs + self.pretraining.epochs,
             pretraining=self.pretraining.layers(),

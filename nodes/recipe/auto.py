@@ -86,7 +86,7 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
         size, patience = DataSize.of(dataset), PATIENCE
         document = {
             "model": default_model(size, deterministic=solves),
-            "train": default_training(size, recipe.train, own_model=own_model),
+            "train": default_training(size, recipe.scheduled_train, own_model=own_model),
         }
     else:
         data["sparse"], patience = True, sparse_defaults.PATIENCE

@@ -30,18 +30,34 @@ from paramserver.config.sections import (
     field_error,
 )
 from paramserver.spec.rates import MAX_SAFE_INTEGER
-from paramserver.spec.run import MAX_EPOCHS, MAX_LOCAL_STEPS, MetricName, Mode, check_metric_mode
+from paramserver.spec.run import (
+    MAX_EPOCHS,
+    MAX_LOCAL_STEPS,
+    DilocoSpec,
+    MetricName,
+    Mode,
+    check_metric_mode,
+)
 from paramserver.spec.slicing import MAX_SLICES
-from paramserver.spec.table import Hyperparameters, Limit, Optimizer
+from paramserver.spec.table import (
+    DEFAULT_DENSITY,
+    CodecName,
+    Compression,
+    Hyperparameters,
+    Limit,
+    Optimizer,
+)
 from paramserver_kernels.optimizer import OptimizerName
 
 MAX_BATCH_SIZE = 1 << 20
 DEFAULT_BATCH_SIZE = 128
 MAX_CLASS_WEIGHT = 1e9
 DEFAULT_ROW_SLICES = 4
+DEFAULT_DILOCO_STEPS = 100
 DEFAULT_SOLVER_EPOCHS, DEFAULT_SOLVER_LOCAL_STEPS = 500, 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
 MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
+    "diloco": ("diloco", "asp"),
     "downpour": ("downpour", "asp"),
     "hogwild": ("gradient", "asp"),
     "iterative_reduce": ("average", "bsp"),
@@ -150,7 +166,8 @@ ClassWeights = Annotated[
 class TrainConfig(Section, Hyperparameters):
     """The `train` section of a recipe.
 
-    Schedules count updates applied by the shards, not epochs.
+    Schedules count updates applied by the shards, not epochs. In the mode `"diloco"` they count the
+    minibatches of all workers.
 
     Attributes:
         batch_size: In BSP, the global minibatch of one step; in SSP and ASP, one worker's
@@ -163,7 +180,11 @@ class TrainConfig(Section, Hyperparameters):
         epochs: The number of passes over the training data. With a `solver` it defaults to 500.
         local_steps: In the modes `"delta"`, `"average"` and `"downpour"`, the number of minibatches
             between pushes. With a `solver`, the maximum number of passes over each of several
-            minibatches, 20 by default.
+            minibatches, 20 by default. In the mode `"diloco"`, the steps of the fastest worker between
+            two synchronizations of each weight, 100 by default.
+        compression: Compresses the workers' pushes and pulls, with error feedback: `"bf16"` (2 times),
+            `"int8"` (3.9 times), `"int4"` (7 times) or `"top_k"`. Results are then not bit-identical.
+        top_k_density: The fraction of the elements that `"top_k"` sends, in 4 bytes each.
         pull_every: In the mode `"downpour"`, the number of local steps between pulls. Defaults to
             `local_steps`.
         gradient_accumulation_steps: Computes each gradient in this many sequential chunks to save
@@ -215,6 +236,8 @@ class TrainConfig(Section, Hyperparameters):
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
+    compression: CodecName | None = None
+    top_k_density: Annotated[float, Field(ge=1e-4, le=0.5)] = DEFAULT_DENSITY
     gradient_accumulation_steps: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
     class_weights: ClassWeights = None
     optimizer: OptimizerName = "momentum"
@@ -246,11 +269,45 @@ class TrainConfig(Section, Hyperparameters):
             )
         return self
 
+    def build_compression(self) -> Compression | None:
+        """Return the specification of the compression, if any."""
+        codec = self.compression
+        return None if codec is None else Compression(codec=codec, density=self.top_k_density)
+
     def build_optimizer(self) -> Optimizer:
         """Return the specification of the optimizer and its schedule, for shards and workers."""
         hyperparameters = {key: getattr(self, key) for key in Hyperparameters.model_fields}
         # Unlike the constructor, model_validate accepts hyperparameters that the optimizer ignores.
         return Optimizer.model_validate({"name": self.optimizer, **hyperparameters})
+
+
+class DilocoConfig(Section):
+    """The `diloco` section of a recipe, for the mode `"diloco"`. `train` has the inner optimizer.
+
+    Attributes:
+        learning_rate: The rate of the outer optimizer, which applies the mean change of the workers'
+            weights. At 1, without momentum, it averages their weights.
+        momentum: The outer optimizer's Nesterov momentum.
+        fragments: The number of parts of the model that synchronize in turn.
+        overlap: Whether workers train on while a fragment synchronizes.
+        quorum: The fraction of the workers whose pushes let a round close.
+        grace: The seconds for which a round then waits for the others. A later push joins the next.
+    """
+
+    learning_rate: Annotated[float, Field(gt=0, le=100)] = 0.7
+    momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
+    fragments: Annotated[int, Field(gt=0, le=MAX_SLICES)] = 4
+    overlap: bool = True
+    quorum: Annotated[float, Field(gt=0, le=1)] = 0.5
+    grace: Annotated[float, Field(ge=0, le=3600)] = 2.0
+
+    def build_optimizer(self) -> Optimizer:
+        """Return the outer optimizer."""
+        return Optimizer(name="nesterov", learning_rate=self.learning_rate, momentum=self.momentum)
+
+    def build_spec(self) -> DilocoSpec:
+        """Return how the workers synchronize."""
+        return DilocoSpec(**self.model_dump(exclude={"learning_rate", "momentum"}))
 
 
 def _check_mode(value: object) -> object:
@@ -273,12 +330,15 @@ class Recipe(Section):
         mode: What workers push. `"gradient"`: each minibatch's gradient. `"delta"`: the change of
             the weights after `train.local_steps` local steps. `"average"`: the weights after those
             steps (local SGD; requires BSP). `"downpour"`: the summed gradients of local plain SGD
-            steps (Dean et al. 2012; implies ASP). Aliases: `"hogwild"` is `"gradient"` with ASP,
+            steps (Dean et al. 2012; implies ASP). `"diloco"`: the change of the weights, which the
+            shards merge in rounds (Douillard et al. 2023; implies ASP).
+            Aliases: `"hogwild"` is `"gradient"` with ASP,
             `"iterative_reduce"` is `"average"` with BSP, and `"sandblaster"` is `"gradient"` with
             BSP and `train.solver`, by default L-BFGS.
         model: The architecture, loss and initialization.
         data: The dataset and its preprocessing.
         train: The optimizer, batch size and number of epochs.
+        diloco: The outer optimizer and the rounds of the mode `"diloco"`.
         pretrain: Layer-wise unsupervised pretraining.
         cluster: The peers, replication and timeouts.
         launch: The engine that starts the peers, and their resources.
@@ -297,6 +357,7 @@ class Recipe(Section):
     model: ModelConfig
     data: DataConfig
     train: TrainConfig = Field(default_factory=TrainConfig)
+    diloco: DilocoConfig = Field(default_factory=DilocoConfig)
     pretrain: PretrainConfig = Field(default_factory=PretrainConfig)
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     launch: LaunchConfig = Field(default_factory=LaunchConfig)
@@ -325,6 +386,8 @@ class Recipe(Section):
         train = values.get("train", {})
         if alias == "sandblaster" and isinstance(train, dict):
             values["train"] = {"solver": "lbfgs", **train}
+        if alias == "diloco" and isinstance(train, dict):
+            values["train"] = {"local_steps": DEFAULT_DILOCO_STEPS, **train}
         return values
 
     @model_validator(mode="after")
@@ -346,6 +409,7 @@ class Recipe(Section):
                     raise field_error("train.solver", f'requires {key} = "{required}"')
             if self.pretrain.method is not None:
                 raise field_error("train.solver", "cannot be combined with pretrain.method")
+        self._check_slow_network_settings()
         if self.mode == "average" and self.consistency != "bsp":
             raise field_error(
                 "consistency", f'mode "average" requires "bsp", not "{self.consistency}"'
@@ -361,7 +425,8 @@ class Recipe(Section):
                     )
         if self.mode == "gradient" and self.train.local_steps != 1 and self.train.solver is None:
             raise field_error(
-                "train.local_steps", 'more than 1 requires mode "delta", "average" or "downpour"'
+                "train.local_steps",
+                'more than 1 requires mode "delta", "average", "downpour" or "diloco"',
             )
         if self.mode != "downpour" and self.train.pull_every is not None:
             raise field_error("train.pull_every", f'requires mode "downpour", not "{self.mode}"')
@@ -371,6 +436,34 @@ class Recipe(Section):
                 f'not valid in mode "{self.mode}", which resets the optimizer after every push',
             )
         return self
+
+    @property
+    def scheduled_train(self) -> TrainConfig:
+        """`train` with the ``local_steps`` of one update of a schedule; 1 in DiLoCo."""
+        return (
+            self.train.model_copy(update={"local_steps": 1})
+            if self.mode == "diloco"
+            else self.train
+        )
+
+    def _check_slow_network_settings(self) -> None:
+        if self.train.compression is not None and (self.mode == "average" or self.train.solver):
+            what = (
+                "train.solver" if self.train.solver else 'mode "average": use "delta" or "diloco"'
+            )
+            raise field_error("train.compression", f"cannot be combined with {what}")
+        if self.train.top_k_density != DEFAULT_DENSITY and self.train.compression != "top_k":
+            raise field_error("train.top_k_density", 'requires train.compression = "top_k"')
+        for key in self.diloco.model_dump(exclude_defaults=True) if self.mode != "diloco" else ():
+            raise field_error(f"diloco.{key}", f'requires mode "diloco", not "{self.mode}"')
+        if self.mode == "diloco":
+            unsupported = {
+                "pretrain.method": self.pretrain.method,
+                "train.reset_every": self.train.reset_every,
+            }
+            for key, value in unsupported.items():
+                if value is not None:
+                    raise field_error(key, 'cannot be combined with mode "diloco"')
 
     def _check_sparse(self) -> None:
         """Reject rows that stay empty, and methods in which one process needs all weights."""

@@ -50,7 +50,8 @@ def explain_speed(
     shards = ["more shards"] if parameters >= LARGE_MODEL and not local else []
     if share["network"] >= share["waiting"]:
         use = f"{_percent(share['network'])} of the time went to the network"
-        options = [*_larger_batch(recipe), *_local_steps(recipe), *shards]
+        fewer = _local_steps(recipe) if local else _for_slow_links(recipe)
+        options = [*_larger_batch(recipe), *fewer, *shards]
     elif workers and _are_unequal(workers[0], workers[-1]):
         use = f"{_percent(share['waiting'])} of the time went to waiting, with unequal loads"
         options = _for_unequal_workers(recipe)
@@ -137,6 +138,18 @@ def _local_steps(recipe: Recipe) -> list[str]:
         return []
     mode = "average" if recipe.consistency == "bsp" else "delta"
     return [f"--set mode={mode} --set train.local_steps={LOCAL_STEPS}"]
+
+
+def _for_slow_links(recipe: Recipe) -> list[str]:
+    """Suggest fewer bytes. On one machine, encoding them would take longer than sending them."""
+    train = recipe.train
+    options = _local_steps(recipe)
+    if options and recipe.mode == "gradient" and recipe.pretrain.method is None:
+        consistency = "--consistency asp " if recipe.consistency == "ssp" else ""
+        options = [] if recipe.model.reads_ids else [f"{consistency}--set mode=diloco"]
+    if train.compression is None and train.solver is None and recipe.mode != "average":
+        options.append("--set train.compression=int8")
+    return options
 
 
 def _may_leave_bsp(recipe: Recipe) -> bool:

@@ -203,7 +203,7 @@ class Variants:
 
 
 def _count_steps(recipe: Recipe, dataset: Dataset) -> int:
-    train = recipe.train
+    train = recipe.scheduled_train
     return train.epochs * -(-dataset.examples // (train.batch_size * train.local_steps))
 
 

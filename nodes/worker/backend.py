@@ -17,7 +17,7 @@ from nodes.worker.sparse_compute import SparseModelCompute
 from paramserver.config.sections import DeviceConfig
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import ConfigurationError
-from paramserver.spec.run import RunSpec
+from paramserver.spec.run import MAX_STEPS_PER_CALL, RunSpec
 from paramserver.spec.table import optimizer_spec
 from paramserver.training.task import BlobFetcher, Compute, ReportActivity
 from paramserver_kernels.device.selection import select_device
@@ -115,8 +115,9 @@ def _local_training(spec: RunSpec) -> LocalTraining | None:
     )
     return LocalTraining(
         optimizer,
-        spec.local_steps,
-        average=spec.mode == "average",
+        spec.local_steps if spec.diloco is None else MAX_STEPS_PER_CALL,
+        average=spec.mode in ("average", "diloco"),
+        keeps_state=spec.diloco is not None,
         weighted=spec.table.consistency == "bsp",
         accumulates=spec.mode == "downpour",
     )

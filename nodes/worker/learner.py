@@ -85,6 +85,7 @@ class Learner:
             if local.accumulates:
                 self._gradient = Parameters(model, engine.empty((model.size,)))
         self._local = local
+        self._earlier_steps = 0  # of the local optimizer, since its state was zeroed
         self._stats = engine.staging((steps, len(model.heads), 2))
         self._streams = np.zeros((steps, 4), np.int32)
         self._sums = reductions.workspace(engine, model.size)
@@ -149,7 +150,7 @@ class Learner:
         out: Floats,
         momentum: float | None = None,
     ) -> StepResult:
-        """Take one optimizer step per minibatch, starting from ``weights`` and zero optimizer state.
+        """Take one optimizer step per minibatch, starting from ``weights``.
 
         The minibatches' arrays must not change until this call or `wait` returns.
 
@@ -166,13 +167,16 @@ class Learner:
         local = self._local
         assert local is not None
         given, gradient = self._host.upload(weights), self._host.result(out)
-        self._optimizer.reset()
+        self._earlier_steps *= local.keeps_state
+        if not self._earlier_steps:
+            self._optimizer.reset()
         current: Parameters = given
         examples = steps = 0
         for minibatch in minibatches:
             examples += self._local_step(current, gradient, steps, minibatch, rate, momentum)
             steps += 1
             current = self._trained
+        self._earlier_steps += steps
         if local.average:
             self._host.download(gradient, out, current.flat)
         else:
@@ -294,7 +298,7 @@ class Learner:
             gradient.flat,
             scale=1.0 / rows,
             rate=rate,
-            step=step + 1,
+            step=self._earlier_steps + step + 1,
             momentum=momentum,
             trainable=None
             if self._pretraining is None

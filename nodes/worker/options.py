@@ -47,6 +47,7 @@ class LocalTraining:
         average: Push the new weights instead.
         weighted: Multiply the weight delta by the number of examples.
         accumulates: Push the sum of the steps' mean gradients instead (Downpour SGD).
+        keeps_state: Continue with the optimizer's state from the previous push (DiLoCo).
     """
 
     optimizer: OptimizerSpec
@@ -54,3 +55,4 @@ class LocalTraining:
     average: bool = False
     weighted: bool = False
     accumulates: bool = False
+    keeps_state: bool = False

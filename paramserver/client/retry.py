@@ -147,6 +147,7 @@ async def send_to_all(
     select: Callable[[SliceGroup], bool] | None = None,
     *,
     arrays: int = 1,
+    slices: Sequence[int] | None = None,
 ) -> list[T]:
     """Send a request to each group of a table's slices concurrently, retrying failed requests.
 
@@ -158,6 +159,7 @@ async def send_to_all(
         deadline: Nothing is retried after it. Progress of any group restarts it.
         select: If given, only the groups for which it returns True are sent.
         arrays: See `Router.route`.
+        slices: If given, only these slices get a request.
 
     Returns:
         The replies, in slice order.
@@ -167,6 +169,8 @@ async def send_to_all(
         RequestFailed, NotReady: A group got no reply in time; the message names its peer.
     """
     entry, groups = router.route(arrays)
+    if slices is not None:
+        groups = router.group(slices, arrays)
     if select is not None:
         groups = [group for group in groups if select(group)]
     router.poller.start(deadline)

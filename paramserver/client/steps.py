@@ -21,6 +21,7 @@ from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.client.rows import RowPayload
 from paramserver.cluster.map import TableEntry
+from paramserver.compression.slices import Encoded
 from paramserver.errors import DeadlineExceeded, Moved
 from paramserver.spec.clipping import global_norm
 from paramserver.spec.groups import MAX_UNUSED_RANGES, Groups, Ranges, overlapping
@@ -39,6 +40,7 @@ class PartialSum(NamedTuple):
         microbatches: A subtree; see `paramserver.spec.reduction`.
         examples: The number of examples in these microbatches.
         values: Their sum, float32 [table size].
+        encoded: What is sent instead of ``values``, if the table has compression.
         weight: The sum of their weights, added in the same order; None means ``examples``.
         unused: The trainable elements to which none of them gave a gradient.
         rows: Their sum for each row table, added in the same order.
@@ -50,6 +52,7 @@ class PartialSum(NamedTuple):
     weight: float | None = None
     unused: Ranges = ()
     rows: Rows = ()
+    encoded: Encoded | None = None
 
 
 @dataclass
@@ -104,7 +107,7 @@ class StepPush:
             microbatches,
             [
                 Subtree(span.start, span.stop, examples, weight, unused)
-                for span, examples, _, weight, unused, _ in self._sums
+                for span, examples, _, weight, unused, *_ in self._sums
             ],
             slices=[],
             wait=LONG_POLL_FRACTION * timeout,
@@ -114,6 +117,7 @@ class StepPush:
             learning_rate=learning_rate,
             groups=groups,
             rows_checked=rows_checked,
+            encoded=any(partial.encoded is not None for partial in sums),
         )
         self._rows = [RowPayload(table, s.rows, spec.slices) for s in self._sums if s.rows]
         self._has_unused = any(partial.unused for partial in sums)
@@ -202,7 +206,7 @@ class StepPush:
     ) -> PushSumsReply:
         """Send one request, with the sums unless this primary is known to have them."""
         message, timeout = replace(self._message, slices=refs), self._timeout
-        body = [partial.values[group.start : group.stop].data.cast("B") for partial in self._sums]
+        body = [body_for(group, partial.encoded or partial.values) for partial in self._sums]
         rows: list[list[memoryview]] = []
         if self._delivered.issuperset(refs):
             message, body = replace(message, subtrees=[], groups=()), []
@@ -246,6 +250,13 @@ class StepPush:
             self.result.duplicates += reply.duplicates
             self.result.slices += len(refs) - reply.duplicates
         return reply
+
+
+def body_for(group: SliceGroup, gradient: Floats | Encoded) -> memoryview:
+    """Return the bytes of a gradient's part for a group of slices."""
+    if isinstance(gradient, Encoded):
+        return gradient.of(group.indices)
+    return gradient[group.start : group.stop].data.cast("B")
 
 
 def _restricted(message: PushSums, start: int, stop: int) -> PushSums:

@@ -6,24 +6,34 @@ Each push has a unique ID that `paramserver.client.retry` reuses, so the shards 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Sequence
-from dataclasses import astuple
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import astuple, replace
 from typing import Any
 
+from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.spans import Span
 from paramserver.client.checkpoints import request_checkpoint
+from paramserver.client.compressed import ViewClient
 from paramserver.client.pulled_table import PulledTable
 from paramserver.client.push_result import PushResult
 from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.client.rows import PulledRows, RowPayload, pull_rows
-from paramserver.client.steps import PartialSum, StepOutcome, StepPush
+from paramserver.client.steps import PartialSum, StepOutcome, StepPush, body_for
 from paramserver.client.values import check_integer, check_scale, flatten, unflatten
 from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
-from paramserver.errors import DeadlineExceeded, NotReady, ShardFull, StaleSequence, UserError
+from paramserver.compression.slices import Encoded, ErrorFeedback, SliceCodec
+from paramserver.errors import (
+    DeadlineExceeded,
+    Moved,
+    NotReady,
+    ShardFull,
+    StaleSequence,
+    UserError,
+)
 from paramserver.spec.groups import Groups
 from paramserver.spec.rates import MAX_RATE
 from paramserver.spec.rows import Keys, Rows
@@ -35,6 +45,7 @@ from paramserver.wire.messages.shard import (
     Push,
     PushedSlice,
     PushReply,
+    RoundTerms,
 )
 
 __all__ = ["PartialSum", "PulledTable", "StepOutcome", "TableClient"]
@@ -82,6 +93,8 @@ class TableClient:
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
+        self._views: ViewClient | None = None
+        self._feedback: ErrorFeedback | None = None
 
     def __repr__(self) -> str:
         return f"<TableClient {self.name!r}, {self._sequence} pushes>"
@@ -139,6 +152,25 @@ class TableClient:
     @property
     def _spec(self) -> TableSpec:
         return self._router.route()[0].spec
+
+    def use_compression(self, spec: TableSpec) -> None:
+        """Allocate what `encode` and approximate pulls need, if the table has compression."""
+        if spec.compression is not None:
+            codec = SliceCodec(spec)
+            self._views, self._feedback = (
+                ViewClient(self._pool, codec, str(self._me)),
+                ErrorFeedback(codec),
+            )
+
+    def encode(self, gradient: Floats, slices: Sequence[int] | None = None) -> Floats | Encoded:
+        """Compress slices of a gradient for one push, with error feedback; blocks, on any one thread.
+
+        Without compression, it returns ``gradient``, float32 [size].
+
+        Raises:
+            NonFinite: The gradient contains NaN or infinity.
+        """
+        return gradient if self._feedback is None else self._feedback.encode(gradient, slices)
 
     def _arrays_per_request(self, entry: TableEntry) -> int:
         """Return how many table-sized arrays one request carries."""
@@ -215,7 +247,14 @@ class TableClient:
         return unflatten(spec, buffer.weights)
 
     async def pull_into(
-        self, buffer: PulledTable, *, step: int | None, timeout: float, uncommitted: bool = False
+        self,
+        buffer: PulledTable,
+        *,
+        step: int | None,
+        timeout: float,
+        uncommitted: bool = False,
+        approximate: bool = False,
+        slices: Sequence[int] | None = None,
     ) -> bool:
         """Pull the weights into an existing buffer.
 
@@ -226,6 +265,8 @@ class TableClient:
             timeout: Seconds to wait for the weights to be ready.
             uncommitted: In BSP, do not wait until the previous step is replicated. A failover may
                 then undo it; see ``buffer.committed``.
+            approximate: After `use_compression`, pull a compressed difference to the last such pull.
+            slices: If given, only these slices are pulled.
 
         Returns:
             False if the weights were not ready within ``timeout``.
@@ -234,20 +275,24 @@ class TableClient:
             RequestFailed: A primary did not respond.
         """
         deadline = Deadline(timeout)
-        pending = set(range(self._router.route()[0].slices))
+        pending = set(range(self._router.route()[0].slices) if slices is None else slices)
         not_ready = False
         committed: list[int] = []
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> bool:
             nonlocal not_ready
-            reply = await self._pool.request(
-                group.member.address,
-                Pull(self.name, slice_refs(entry, group), step, uncommitted),
-                timeout=retry.remaining,
-                on_progress=retry.on_progress,
-                into=[buffer.buffer_for(group)],
-                attempt=entry.attempt,
-            )
+            message = Pull(self.name, slice_refs(entry, group), step, uncommitted)
+            if approximate and self._views is not None:
+                reply = await self._views.pull(message, group, buffer.weights, entry.attempt, retry)
+            else:
+                reply = await self._pool.request(
+                    group.member.address,
+                    message,
+                    timeout=retry.remaining,
+                    on_progress=retry.on_progress,
+                    into=[buffer.buffer_for(group)],
+                    attempt=entry.attempt,
+                )
             if reply.ready:
                 buffer.record_versions(group.indices, reply.versions)
                 pending.difference_update(group.indices)
@@ -264,6 +309,7 @@ class TableClient:
                     send_group,
                     deadline,
                     lambda group: not pending.isdisjoint(group.indices),
+                    slices=slices,
                 )
             except DeadlineExceeded:
                 if not not_ready:
@@ -329,6 +375,8 @@ class TableClient:
         learning_rate: float | None = None,
         timeout: float | None = None,
         rows: Rows = (),
+        slices: Sequence[int] | None = None,
+        terms: Callable[[], RoundTerms] | None = None,
     ) -> PushResult:
         """Send a gradient, and wait until the optimizer has applied it on every shard.
 
@@ -344,6 +392,8 @@ class TableClient:
             learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
             rows: The gradients of the row tables, if the table has any.
+            slices: If given, only these slices are pushed.
+            terms: If given, the push joins a DiLoCo round, and the call waits for it.
 
         Returns:
             Staleness (in updates) and duplicates, summed over slices.
@@ -358,7 +408,11 @@ class TableClient:
             RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
         """
         table = self._router.route()[0]
-        values = flatten(self.name, gradient, table.spec, finite=finite)
+        values = (
+            gradient
+            if isinstance(gradient, Encoded)
+            else flatten(self.name, gradient, table.spec, finite=finite)
+        )
         scale = check_scale(scale)
         if (
             learning_rate is not None
@@ -385,7 +439,7 @@ class TableClient:
             is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices
             sent.update(group.indices)
             first, chains = False, entry.chain_versions
-            slices = [PushedSlice(at, chains[at], versions[at]) for at in group.indices]
+            refs = [PushedSlice(at, chains[at], versions[at]) for at in group.indices]
             counts, buffers = payload.of(group) if payload is not None else ((), [])
             while True:
                 message = Push(
@@ -394,16 +448,18 @@ class TableClient:
                     sequence,
                     acknowledged_below,
                     scale,
-                    slices,
+                    refs,
                     first,
                     learning_rate,
                     counts,
+                    isinstance(values, Encoded),
+                    None if terms is None else terms(),
                 )
                 try:
                     reply = await self._pool.request(
                         group.member.address,
                         message,
-                        [values[group.start : group.stop].data.cast("B"), *buffers],
+                        [body_for(group, values), *buffers],
                         timeout=min(retry.remaining, self._timeout),
                         on_progress=retry.on_progress,
                         attempt=entry.attempt,
@@ -416,6 +472,18 @@ class TableClient:
                     if first or is_retry or not error.detail.get("forgotten"):
                         raise
                     first = True
+            while terms is not None and not reply.committed:
+                retry.restart()
+                polled = await self._pool.request(
+                    group.member.address,
+                    replace(message, terms=terms(), poll=True),
+                    timeout=self._timeout,
+                    on_progress=retry.on_progress,
+                    attempt=entry.attempt,
+                )
+                reply = replace(reply, committed=polled.committed)
+                if slice_refs(self._router.route()[0], group) != slice_refs(entry, group):
+                    raise Moved(f"the chains of table {self.name!r} have changed")
             if not reply.committed:
                 raise DeadlineExceeded(
                     f"push {sequence} to table {self.name!r} is still in progress at "
@@ -426,7 +494,7 @@ class TableClient:
         deadline = Deadline(timeout if timeout is not None else self._timeout)
         result = PushResult()
         try:
-            for reply in await send_to_all(self._router, send_group, deadline):
+            for reply in await send_to_all(self._router, send_group, deadline, slices=slices):
                 result.add(reply)
         finally:
             self._in_flight.discard(sequence)  # acknowledged or abandoned: never sent again

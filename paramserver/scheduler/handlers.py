@@ -48,6 +48,8 @@ from paramserver.wire.messages.scheduler import (
     StepPlan,
     StepProgress,
     StopRun,
+    SyncProgress,
+    SyncState,
     TakeSnapshot,
     TrainRange,
 )
@@ -88,7 +90,7 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
 
 def _dispatch(
     run: Run, event: Event, now: float
-) -> Ack | StepPlan | TrainRange | CheckpointRequested | SnapshotAt | None:
+) -> Ack | StepPlan | SyncState | TrainRange | CheckpointRequested | SnapshotAt | None:
     """Call the handler of an event; return the reply, or None if there is no specific reply.
 
     Raises:
@@ -179,7 +181,7 @@ def _tick(run: Run, now: float) -> None:
 # Workers
 
 
-def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | TrainRange | None:
+def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | SyncState | TrainRange | None:
     """Record a worker's report and queue its request for work. An unknown worker joins the run.
 
     Raises:
@@ -195,6 +197,8 @@ def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | TrainRange
     if report.number > worker.last_report:
         worker.last_report = report.number
         _record(run, worker, report, now)
+    if report.sync is not None:
+        return _sync_state(run, worker, report.sync, now)
     if report.reserve and run.stopped_because is None and not workers.is_disabled(worker):
         reserved = run.leases.reserve(worker, run.stride, workers.enabled_count, run.statistics)
         if reserved is not None:
@@ -213,6 +217,25 @@ def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | TrainRange
     if not run.needs_scheduling:  # otherwise `handle` schedules all idle workers
         assignment.assign_tasks(run, (peer,), now)
     return None
+
+
+def _sync_state(run: Run, worker: Worker, progress: SyncProgress, now: float) -> SyncState:
+    """Record a DiLoCo worker's position, and give it the leases that it asks for."""
+    run.workers.raise_if_evicted(worker.id)
+    if worker.assigned_at is not None and (
+        progress.trained != worker.trained or not progress.computing
+    ):
+        worker.assigned_at = now
+    worker.trained, worker.unsynced = progress.trained, progress.unsynced
+    leases = run.leases
+    leases.due = max(leases.due, progress.sync)
+    stopping = run.stopped_because is not None or run.workers.is_disabled(worker)
+    count = max(run.workers.enabled_count, 1)
+    new, drained = leases.extend(
+        worker, progress, run.stride, count, run.statistics, stopping=stopping
+    )
+    rate = run.statistics.fixed_rate
+    return SyncState(leases.due, len(leases.bound.steps), new, drained, run.stride, rate)
 
 
 def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
@@ -247,7 +270,7 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
         assignment.record_completion(run, worker, range_pushes, now)
     if calibrated:
         assignment.postpone_calibration(worker, now)
-    worker.transient_error = report.transient_error
+    worker.transient_error, worker.unsynced = report.transient_error, 0
     run.statistics.count_report(report.pushes, report.versions, report.repeated)
     run.statistics.time_usage.add(worker.id.name, report.seconds, run.workers.by_name)
     worker.pushes += report.repeated > 0  # an abandoned push also used a sequence number

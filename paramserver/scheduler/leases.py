@@ -8,7 +8,7 @@ A disabled worker needs no fencing: its lease ends with its next report of a pus
 again only after the reply to that report.
 
 A worker computes one minibatch ahead of its pushes. To do so across the end of a lease, it reserves
-the next one.
+the next one. In DiLoCo it reserves many, because it reports examples only a round after training them.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.staleness import StalenessBound
 from paramserver.scheduler.state import Lease, MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
-from paramserver.wire.messages.scheduler import TrainRange
+from paramserver.wire.messages.scheduler import LeasedRange, SyncProgress, TrainRange
 
 MAX_LEASE_PUSHES = 32
+MAX_RESERVED = 1024
 TARGET_LEASE_SECONDS = 1.0
 """Intended duration of a lease. Leases are short because other workers may have to wait for one."""
 
@@ -96,6 +97,7 @@ class Leases:
         queue: Examples that remain to be leased.
         withheld: Leases of evicted workers that are not fenced off yet, each with the number of
             pushes that the worker reported.
+        due: In DiLoCo, the number of the newest synchronization that any worker has begun.
     """
 
     spec: Spec = field(repr=False)
@@ -103,6 +105,7 @@ class Leases:
     granted: int = 0
     queue: EpochQueue = field(default_factory=EpochQueue)
     withheld: dict[Peer, tuple[Lease, int]] = field(default_factory=dict)
+    due: int = 0
 
     def grant(self, epoch: int, span: Span, *, evaluate: bool = False) -> Lease:
         """Create a lease with a unique number."""
@@ -161,7 +164,7 @@ class Leases:
         if lease is None or lease.evaluate:
             return None
         step = worker.step + math.ceil(len(lease.remaining) / stride)
-        if worker.reserved is None:
+        if not worker.reserved:
             if self.spec.table.consistency == "ssp" and self.bound.only_one_before(step):
                 return None
             unleased = self.spec.examples - queue.epochs.get(queue.next_epoch, Epoch()).assigned
@@ -169,8 +172,8 @@ class Leases:
                 return None
             if (work := self._next_range(worker, stride, workers, statistics)) is None:
                 return None
-            worker.reserved = self.grant(*work)
-        reserved, span = worker.reserved, worker.reserved.span
+            worker.reserved.append(self.grant(*work))
+        reserved, span = worker.reserved[0], worker.reserved[0].span
         return TrainRange(
             reserved.number,
             reserved.epoch,
@@ -181,8 +184,36 @@ class Leases:
             statistics.fixed_rate,
         )
 
+    def extend(
+        self,
+        worker: Worker,
+        progress: SyncProgress,
+        batch_size: int,
+        workers: int,
+        statistics: Statistics,
+        *,
+        stopping: bool,
+    ) -> tuple[list[LeasedRange], bool]:
+        """Reserve the minibatches that a DiLoCo worker asks for, unless an earlier reply was lost.
+
+        Returns:
+            The leases that the worker does not know, and True if there is none to give it now.
+        """
+        new = [lease for lease in worker.reserved if lease.number > progress.known]
+        drained = stopping or worker.lease is None or len(worker.reserved) >= MAX_RESERVED
+        if progress.wanted and not new and not drained:
+            wanted, queue = progress.wanted, self.queue
+            if self.spec.validation_examples or queue.next_epoch + 1 >= self.spec.epochs:
+                # Leases shrink toward a barrier, so that the workers reach it together.
+                unleased = self.spec.examples - queue.epochs.get(queue.next_epoch, Epoch()).assigned
+                wanted = min(wanted, unleased // (workers * batch_size))
+            work = self._next_range(worker, batch_size, workers, statistics, max(wanted, 1))
+            new, drained = ([], True) if work is None else ([self.grant(*work)], False)
+            worker.reserved += new
+        return [LeasedRange(x.number, x.epoch, x.span.start, x.span.stop) for x in new], drained
+
     def _next_range(
-        self, worker: Worker, stride: int, workers: int, statistics: Statistics
+        self, worker: Worker, stride: int, workers: int, statistics: Statistics, pushes: int = 0
     ) -> tuple[int, Span] | None:
         """Return the next (epoch, range) for a worker, or None if there is none now.
 
@@ -201,7 +232,7 @@ class Leases:
         epoch = queue.epochs.get(number) or queue.epochs.setdefault(number, Epoch())
         by_share = examples // (8 * workers * stride)
         by_time = int(TARGET_LEASE_SECONDS / worker.push_seconds) if worker.push_seconds else 1
-        start, pushes = epoch.assigned, max(min(by_share, by_time, MAX_LEASE_PUSHES), 1)
+        start, pushes = epoch.assigned, pushes or max(min(by_share, by_time, MAX_LEASE_PUSHES), 1)
         epoch.assigned = min(start + pushes * stride, examples)
         if epoch.assigned == examples:
             queue.next_epoch += 1  # before the epoch can finish and be deleted, so it runs once
@@ -235,7 +266,9 @@ class Leases:
         worker.step += 1
         worker.examples += sums.examples
         statistics.count_step(sums, sums.examples, now)
-        if self.spec.table.consistency == "asp":
+        if self.spec.diloco is not None:  # a result may cover several local steps
+            statistics.steps += math.ceil(sums.examples / self.spec.batch_size) - 1
+        elif self.spec.table.consistency == "asp":
             statistics.staleness.add(worker.step - (self.bound.min_step or 0))
         self.queue.epochs[lease.epoch].sums.add(sums)
         return lease
@@ -249,10 +282,10 @@ class Leases:
 
     def finish(self, worker: Worker) -> None:
         """End a worker's completed lease, and continue with the reserved one if there is one."""
-        if worker.reserved is None:
+        if not worker.reserved:
             self.release(worker)
             return
-        worker.lease, worker.reserved = worker.reserved, None
+        worker.lease = worker.reserved.pop(0)
         if self.spec.table.consistency == "asp":  # in SSP, it has already pulled for its next step
             self.bound.leave(worker.step)
             self._enter(worker)
@@ -266,9 +299,8 @@ class Leases:
         self._cancel_reservation(worker)
 
     def _cancel_reservation(self, worker: Worker) -> None:
-        if worker.reserved is not None:
-            self.requeue(worker.reserved)
-            worker.reserved = None
+        while worker.reserved:
+            self.requeue(worker.reserved.pop(0))
 
     def requeue(self, lease: Lease) -> None:
         """Make the unfinished part of a training lease available again."""
@@ -286,7 +318,9 @@ class Leases:
 
     def checkpoint_queue(self, workers: Iterable[Worker]) -> EpochQueue:
         """Return the queue as if all leases ended now. The result shares its epochs with `self`."""
-        leases = [x for worker in workers for x in (worker.lease, worker.reserved) if x is not None]
+        leases = [
+            x for worker in workers for x in (worker.lease, *worker.reserved) if x is not None
+        ]
         leases += [lease for lease, _ in self.withheld.values()]
         ranges = [(x.epoch, x.remaining) for x in leases if not x.evaluate and x.remaining]
         ranges = sorted([*self.queue.requeued, *ranges], key=lambda pair: (pair[0], pair[1].start))

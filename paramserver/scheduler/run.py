@@ -144,8 +144,8 @@ class Run:
 
     @property
     def stride(self) -> int:
-        """Number of examples per step (BSP) or per push (SSP, ASP)."""
-        return self.batch_size * self.spec.local_steps
+        """Number of examples per step (BSP) or per push (SSP, ASP), or local step (DiLoCo)."""
+        return self.batch_size * (self.spec.local_steps if self.spec.diloco is None else 1)
 
     @property
     def final_step(self) -> int | None:
@@ -261,9 +261,10 @@ class Run:
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.revision += 1
         stopping = self.stopped_because is not None
-        if stopping:
+        keeps_leases = self.spec.diloco is not None  # it may have trained them, and gets no more
+        if stopping and not keeps_leases:
             self.leases.release(worker)
-        elif self.workers.is_disabled(worker):
+        elif self.workers.is_disabled(worker) and not keeps_leases:
             self.leases.release(worker)
             self.needs_scheduling = True
         elif lease.position >= lease.span.stop:
@@ -528,6 +529,7 @@ class Run:
         self.idle.pop(peer, None)
         self.leases.bound.waiting.pop(peer, None)
         self.leases.withhold(worker)
+        self.statistics.repeated_examples += worker.unsynced
         self.step.reclaim(worker, self.workers)
         if self.initializer == peer:
             self.initializer = None
@@ -552,7 +554,7 @@ class Run:
         if lease.evaluate:
             self.evaluations.requeue(lease)
         else:
-            if highest >= pushes:
+            if highest >= pushes and self.spec.diloco is None:
                 self.statistics.repeated_examples += min(self.stride, len(lease.remaining))
             self.leases.requeue(lease)
         self.reschedule()

@@ -177,7 +177,9 @@ class Worker:
         pushes: SSP or ASP pushes that it reported, whether applied or abandoned.
         examples: Examples that it has trained on.
         lease: Its current lease.
-        reserved: The training lease that follows `lease`. Nothing has been pushed under it.
+        reserved: The training leases that follow `lease`: at most one, except in DiLoCo.
+        trained: In DiLoCo, see `SyncProgress`.
+        unsynced: In DiLoCo, see `SyncProgress`.
         assigned_at: Time at which it last got a task or reported progress; None while it waits for
             a task or for other workers.
         transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
@@ -206,7 +208,9 @@ class Worker:
     pushes: int = 0
     examples: int = 0
     lease: Lease | None = None
-    reserved: Lease | None = None
+    reserved: list[Lease] = field(default_factory=list)
+    trained: int = 0
+    unsynced: int = 0
     assigned_at: float | None = None
     transferred_at: float | None = None
     push_seconds: float | None = None

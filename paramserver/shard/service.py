@@ -16,17 +16,26 @@ from paramserver.base.waiting import precise_clock
 from paramserver.cluster.admission import table_bytes
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.positions import positions_of
-from paramserver.errors import BadMessage, NonFinite, NotReady, ParamserverError, WrongAttempt
+from paramserver.errors import (
+    BadMessage,
+    NonFinite,
+    NotReady,
+    ParamserverError,
+    Rejected,
+    ViewLost,
+    WrongAttempt,
+)
 from paramserver.shard import snapshots
 from paramserver.shard.applier import Applier
 from paramserver.shard.pushes import SequencedPush, apply_directly
+from paramserver.shard.rounds import RoundWork, closes_at, join_rounds
 from paramserver.shard.rows import requests as row_requests
 from paramserver.shard.rows.leases import LEASE_TIMEOUTS, RowLeases
 from paramserver.shard.slice import DEMOTED, Slice, SliceSnapshot
 from paramserver.shard.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.store import SliceStore
 from paramserver.shard.sums import HeldBodies, HeldBody
-from paramserver.shard.table import ShardTable, TableReplication
+from paramserver.shard.table import ShardTable, TableReplication, require_writable
 from paramserver.shard.vector_ops import ComputeWork
 from paramserver.spec.rows import Rows, read_blocks
 from paramserver.transport.receive_budget import size_class
@@ -59,15 +68,19 @@ from paramserver.wire.messages.shard import (
     PushSums,
     PushSumsReply,
     Restore,
+    RoundTerms,
     SliceRef,
     SliceVersion,
 )
 from paramserver.wire.messages.vectors import Compute, ComputeReply
-from paramserver_kernels.engine.magnitude import euclidean_norm
+from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
 from paramserver_kernels.optimizer import state_count
 
 MAX_INLINE_NORM_SIZE = 1 << 20
 """Largest array, in elements, whose norm is computed on the event loop (about 0.2 ms)."""
+
+MAX_ROUND_POLL = 0.5
+"""Seconds after which a worker polls its round again, with the current number of workers."""
 
 AnyRequest = Request[object]
 Responder = Callable[[bool], HandlerResult]
@@ -225,6 +238,8 @@ class Shard:
         )
 
         def read(ready: bool) -> Response:
+            if ready and message.views:
+                return _compressed_reply(table, slices, message, uncommitted=uncommitted)
             return _pull_reply(slices if ready else (), message.step, uncommitted=uncommitted)
 
         return self._read(request, table, slices, message.step, read, uncommitted=uncommitted)
@@ -302,18 +317,35 @@ class Shard:
         table: ShardTable,
         slices: Sequence[Slice],
         counts: Sequence[Sequence[int]],
+        *,
+        encoded: bool,
     ) -> tuple[Floats, list[list[Rows]]]:
         """Return the dense part of a push, and the rows of each of its gradients by slice."""
-        if not table.spec.rows and not any(counts):
+        has_rows = bool(table.spec.rows) or any(counts)
+        if not has_rows and not encoded:
             return self._body(request, slices, len(counts)), []
-        return row_requests.parse_push(table, slices, counts, request.body)
+        body, codec = request.body, table.codec if encoded else None
+        if encoded and codec is None:
+            raise BadMessage(f"table {table.name!r} has no compression")
+        size = len(counts) * sum([codec.sizes[s.index] if codec else 4 * s.size for s in slices])
+        if len(body) < size or (len(body) > size and not has_rows):
+            raise BadMessage(f"the body has {len(body)} bytes, expected {size}")
+        rows = row_requests.parse_push(table, slices, counts, body[size:]) if has_rows else []
+        if codec is None:
+            return np.frombuffer(body[:size], np.float32), rows
+        indices = [slice_.index for slice_ in slices] * len(counts)
+        return codec.decode(indices, np.frombuffer(body[:size], np.uint8)), rows
 
     @handles(Push)
     def _push(self, request: Request[Push]) -> HandlerResult:
         message = request.message
         table = self._table(request, message.table)
         slices = self._store.find(table, message.slices)
-        gradient, rows = self._pushed(request, table, slices, [message.rows])
+        if message.terms is not None:
+            return self._push_to_round(request, table, slices, message.terms)
+        gradient, rows = self._pushed(
+            request, table, slices, [message.rows], encoded=message.encoded
+        )
         if table.update_limit is not None:
             table.raise_if_paused(min(slice_.n for slice_ in slices))
         runner = self._applier.inline_runner(table, gradient.size) if len(slices) == 1 else None
@@ -340,6 +372,58 @@ class Shard:
             push.original_finished,
             lambda ended: self._push(request) if ended else _push_reply(push, committed=False),
         )
+
+    def _push_to_round(
+        self, request: Request[Push], table: ShardTable, slices: Sequence[Slice], terms: RoundTerms
+    ) -> HandlerResult:
+        """Add a push to its slices' rounds, or wait for them. Polls are what closes a round in time."""
+        message, now = request.message, asyncio.get_running_loop().time()
+        if table.spec.consistency != "asp" or table.spec.rows:
+            raise Rejected(
+                f"table {table.name!r} has no rounds: they require ASP, without row tables"
+            )
+        require_writable(table, slices)
+        worker, sequence = PeerId(message.worker, message.incarnation), message.sequence
+        below = message.acknowledged_below
+        seen = table.dedup.check(worker, sequence, below, first=message.first)
+        new = [s for s in slices if not (seen.applied | seen.in_flight) >> s.index & 1]
+        if new and message.poll:
+            raise NotReady(f"push {sequence} of {worker} was lost with its round: send it again")
+        if new:
+            values, _ = self._pushed(request, table, slices, [()], encoded=message.encoded)
+            if not is_finite(values):
+                table.rejected += 1
+                raise self._rejection(f"a push of {worker} contains NaN or infinity")
+            parts = zip(
+                slices, np.split(values, np.cumsum([s.size for s in slices])[:-1]), strict=True
+            )
+            entry = DedupEntry(*worker, sequence, below)
+            join_rounds([part for part in parts if part[0] in new], entry, terms.examples, now)
+            table.dedup.begin(worker, sequence, below, sum(1 << s.index for s in new))
+        pulled = {ref.slice: ref.n for ref in message.slices}
+        staleness = sum(max(s.n - pulled[s.index], 0) for s in new)
+        pending = PushReply(False, len(slices) - len(new), staleness, len(new))
+        times = {s: closes_at(s.round, terms, now) for s in slices if s.round is not None}
+        if due := [slice_ for slice_, time in times.items() if time <= now]:
+            self._applier.submit(RoundWork(table, due))
+        if not message.poll:  # waiting would keep the body in the receive budget
+            return Response(pending)
+        mask = sum(1 << slice_.index for slice_ in slices)
+
+        def has_ended() -> bool:
+            table.raise_if_moved(slices)
+            return not table.dedup.in_flight(worker, sequence) & mask
+
+        def reply(ended: bool) -> HandlerResult:
+            table.raise_if_stopped()
+            if not ended or table.dedup.check(worker, sequence, below).applied & mask != mask:
+                return Response(pending)
+            return self._after_commit(
+                request, table, slices, lambda: Response(PushReply(True, 0, 0, 0))
+            )
+
+        wait = min([MAX_ROUND_POLL, *(time - now for time in times.values() if time > now)])
+        return self._reply_when(request, table, has_ended, reply, wait)
 
     async def _applied_later(
         self,
@@ -372,7 +456,9 @@ class Shard:
     def _push_sums(self, request: Request[PushSums]) -> HandlerResult:
         message, arrived = request.message, precise_clock()()
         table, slices = self._find(request, message.table, message.slices)
-        values, rows = self._pushed(request, table, slices, [s.rows for s in message.subtrees])
+        values, rows = self._pushed(
+            request, table, slices, [s.rows for s in message.subtrees], encoded=message.encoded
+        )
         if values.size > MAX_INLINE_NORM_SIZE:
             return self._push_large_sums(request, values, rows, arrived)
         return self._accept_sums(request, values, rows, euclidean_norm(values), arrived)
@@ -564,6 +650,9 @@ class Shard:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         highest = table.dedup.evict(PeerId(message.worker, message.incarnation))
+        for slice_ in slices:
+            if slice_.views is not None:
+                slice_.views.release(str(PeerId(message.worker, message.incarnation)))
         if table.replication is not None:
             entry = DedupEntry(message.worker, message.incarnation, EVICTED, 0)
             table.replication.record(slices, entry)
@@ -613,6 +702,25 @@ def _pull_reply(slices: Sequence[Slice], step: int | None, *, uncommitted: bool)
     """Build a reply with the slices' weights (see `Slice.pin`); without slices, "not ready"."""
     versions, body, unpin = _pin(slices, step, uncommitted=uncommitted)
     return Response(PullReply(bool(slices), versions, _committed_step(slices)), body, on_sent=unpin)
+
+
+def _compressed_reply(
+    table: ShardTable, slices: Sequence[Slice], message: Pull, *, uncommitted: bool
+) -> Response:
+    """Build a reply that advances a worker's views of the slices."""
+    views = [slice_.views for slice_ in slices if slice_.views is not None]
+    if len(views) != len(message.views):
+        raise BadMessage(f"a pull has {len(message.views)} views of {len(views)} compressed slices")
+    if not all(own.knows(name) for own, name in zip(views, message.views, strict=True)):
+        raise ViewLost(f"this shard lacks {message.worker}'s version of table {table.name!r}")
+    versions, names, body = [], [], []
+    for slice_, own, old in zip(slices, views, message.views, strict=True):
+        weights = slice_.version(message.step, uncommitted=uncommitted)
+        name, payload = own.pull(message.worker, old, weights.array, weights.n)
+        versions.append(SliceVersion(slice_.chain_version, weights.n, weights.step))
+        names.append(name)
+        body.append(payload)
+    return Response(PullReply(True, versions, _committed_step(slices), tuple(names)), body)
 
 
 def _pin(

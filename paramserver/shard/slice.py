@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from paramserver.base.arrays import Floats
+from paramserver.compression.views import SliceViews
 from paramserver.shard.jobs import Copy
 from paramserver.shard.memory import BufferPool
 from paramserver.shard.rows.partition import RowPartition, RowPin
 from paramserver.shard.sums import StepSums
 from paramserver.shard.vectors import Vectors
+from paramserver.wire.messages.replication import DedupEntry
 
 RETAINED_STEPS = 2
 """The number of previous BSP steps whose weights each replica of a replicated slice keeps.
@@ -67,6 +70,25 @@ class SliceSnapshot:
     rows: RowPin | None = None
 
 
+@dataclass(slots=True)
+class Round:
+    """The pushes that a slice has collected for its next outer step; see `paramserver.shard.rounds`.
+
+    Attributes:
+        total: Their sum, each multiplied by its examples.
+        opened_at: When the first arrived, in seconds.
+        quorum_at: When they became a quorum.
+        examples: Their examples.
+        pushes: Their IDs.
+    """
+
+    total: Floats
+    opened_at: float
+    quorum_at: float = math.inf
+    examples: int = 0
+    pushes: list[DedupEntry] = field(default_factory=list)
+
+
 class Slice:
     """A contiguous range of a table, as stored on its primary.
 
@@ -89,6 +111,8 @@ class Slice:
             newest first. Slices that have to repeat such a step need them for its norm.
         vectors: The solver vectors.
         rows: The slice's part of the row tables, if any. It is updated just before `publish`.
+        round: In DiLoCo, the open round, if any.
+        views: With compression, the weights that the workers hold.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
         on_publish: Called after each update, while a checkpoint chooses its version.
@@ -121,6 +145,8 @@ class Slice:
         self.squares: tuple[float, ...] = ()
         self.vectors = Vectors()
         self.rows: RowPartition | None = None
+        self.round: Round | None = None
+        self.views: SliceViews | None = None
         self.bounded = False
         self.on_publish: Callable[[Slice], None] | None = None
         self._state_pins = 0

@@ -8,6 +8,9 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
 
 from paramserver.base.histogram import Histogram
+from paramserver.base.identity import PeerId
+from paramserver.compression.slices import SliceCodec
+from paramserver.compression.views import SliceViews
 from paramserver.errors import Moved, NotReady, ParamserverError, Quarantined, Rejected
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.jobs import Job
@@ -73,6 +76,7 @@ class ShardTable:
         self.attempt = attempt
         self.has_steps = spec.consistency == "bsp"
         self.bounds = spec.bounds
+        self.codec = SliceCodec(spec) if spec.compression is not None else None
         self.optimizer = optimizer_spec(spec.optimizer)
         self.optimizers: tuple[OptimizerSpec, ...] = ()
         """The optimizers that this table's jobs use; none if updates are averaged."""
@@ -131,12 +135,24 @@ class ShardTable:
         )
         if self.spec.rows:
             self.slices[index].rows = RowPartition(self.spec, self.memory)
+        if self.codec is not None:
+            self.slices[index].views = SliceViews(self.codec, index)
 
     def remove_slice(self, index: int) -> None:
         """Remove a slice, its partial sums and its deduplication records."""
-        self.slices.pop(index).sums.reset()
+        slice_ = self.slices.pop(index)
+        slice_.sums.reset()
+        if slice_.round is not None:
+            self.end_pushes(slice_, slice_.round.pushes, applied=False)
+            slice_.round = None
         self.blocked.pop(index, None)
         self.dedup.drop(index)
+
+    def end_pushes(self, slice_: Slice, pushes: Iterable[DedupEntry], *, applied: bool) -> None:
+        """Record that the pushes of a slice's round are no longer in flight."""
+        bit = 1 << slice_.index
+        for name, incarnation, sequence, _ in pushes:
+            self.dedup.end(PeerId(name, incarnation), sequence, bit, bit if applied else 0)
 
     def discard_sums(self) -> None:
         """Free the partial sums of a stopped table, and the request bodies that they are in."""

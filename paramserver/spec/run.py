@@ -17,10 +17,12 @@ from paramserver.spec.models import FrozenModel
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.table import RUN_TABLE_SUFFIX, Optimizer, TableSpec
 
-Mode = Literal["gradient", "delta", "average", "downpour"]
+Mode = Literal["gradient", "delta", "average", "downpour", "diloco"]
 
 MAX_EXAMPLES = 1 << 31
 MAX_LOCAL_STEPS = 10_000
+MAX_STEPS_PER_CALL = 16
+"""In DiLoCo, the most local steps in one call of `Compute.train_locally`."""
 MAX_ATTEMPTS = 1 << 30
 MAX_EPOCHS = 1_000_000
 
@@ -121,6 +123,22 @@ class PretrainedLayer(FrozenModel):
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)]
 
 
+class DilocoSpec(FrozenModel):
+    """How the workers of a DiLoCo run synchronize (Douillard et al. 2023, 2025).
+
+    Attributes:
+        fragments: The number of parts of the model that synchronize in turn; at most one per slice.
+        overlap: True to train on while a fragment synchronizes.
+        quorum: The fraction of the workers whose pushes let a round close.
+        grace: Seconds for which a round then waits for the others.
+    """
+
+    fragments: Annotated[int, Field(gt=0, le=4096)] = 4
+    overlap: bool = True
+    quorum: Annotated[float, Field(gt=0, le=1)] = 0.5
+    grace: Annotated[float, Field(ge=0, le=3600)] = 2.0
+
+
 class RunSpec(FrozenModel):
     """The specification of one training run, shared by its driver, scheduler, shards and workers.
 
@@ -139,6 +157,8 @@ class RunSpec(FrozenModel):
         pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only
             every ``pull_every`` minibatches, updating their own weights in between (Downpour SGD,
             Dean et al. 2012).
+        diloco: If set (ASP only), ``local_optimizer`` keeps its state, and the table's optimizer
+            applies the workers' mean change after every ``local_steps`` steps of the fastest worker.
         epochs: The total number of epochs, including pretraining.
         max_steps: If set (BSP only), training ends after this many steps, even within an epoch, which
             is then reported and validated like a whole one. A resumed run may change it.
@@ -174,6 +194,7 @@ class RunSpec(FrozenModel):
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     local_optimizer: Optimizer | None = None
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
+    diloco: DilocoSpec | None = None
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
     max_steps: Count | None = None
     pretraining: Annotated[tuple[PretrainedLayer, ...], Field(max_length=64)] = ()
@@ -217,6 +238,29 @@ class RunSpec(FrozenModel):
             )
         return self
 
+    @model_validator(mode="after")
+    def _check_diloco(self) -> Self:
+        if self.diloco is not None and (
+            self.table.consistency != "asp" or self.local_optimizer is None or self.pretraining
+        ):
+            raise ValueError("diloco requires ASP and a local optimizer, without pretraining")
+        return self
+
+    @property
+    def approximation(self) -> str | None:
+        """The guarantee that compression or DiLoCo gives up, for the run's summary; else None."""
+        if self.diloco is not None:
+            return (
+                "DiLoCo is not bit-identical: its rounds depend on timing, and a lost worker takes "
+                "its optimizer state with it"
+            )
+        if self.table.compression is not None:
+            return (
+                "compression is not bit-identical across clusters and failures: each worker keeps "
+                "its own residual"
+            )
+        return None
+
     @property
     def runs_script(self) -> bool:
         """True if the workers are copies of a user's script, which owns the optimizer and the data."""
@@ -227,8 +271,10 @@ class RunSpec(FrozenModel):
         """What workers push.
 
         This is a gradient ("gradient") or the result of local steps: the change of the weights
-        ("delta"), the weights ("average"), or the sum of the gradients ("downpour").
+        ("delta", "diloco"), the weights ("average"), or the sum of the gradients ("downpour").
         """
+        if self.diloco is not None:
+            return "diloco"
         if self.pull_every is not None:
             return "downpour"
         if self.local_optimizer is None:

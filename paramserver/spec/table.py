@@ -35,12 +35,14 @@ from paramserver.spec.slicing import (
 from paramserver_kernels.optimizer import OptimizerName, OptimizerSpec
 
 Combine = Literal["update", "mean", "solver"]
+CodecName = Literal["bf16", "int8", "int4", "top_k"]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 
 MAX_PHASES = 100
 """The maximum number of phases of an optimizer, which is stored in every cluster map."""
 MAX_TABLE_MICROBATCHES = 65536
+DEFAULT_DENSITY = 0.02
 RUN_TABLE_SUFFIX = "/model"
 """Appended to a run's name to form the name of its table."""
 FOLDER_PATTERN = r"^[A-Za-z0-9_-]{1,200}$"
@@ -209,6 +211,18 @@ class Optimizer(Hyperparameters, FrozenModel):
         )
 
 
+class Compression(FrozenModel):
+    """How the workers of a run compress their pushes and pulls.
+
+    Attributes:
+        codec: "bf16", "int8" and "int4" round each element; "top_k" sends only the largest.
+        density: The fraction of the elements that "top_k" sends.
+    """
+
+    codec: CodecName
+    density: Annotated[float, Field(ge=1e-4, le=0.5)] = DEFAULT_DENSITY
+
+
 class TableSpec(FrozenModel):
     """The specification of a table: a flat float32 vector, any row tables, and how they are updated.
 
@@ -230,6 +244,7 @@ class TableSpec(FrozenModel):
         rows: The row tables, by name. Each slice holds a range of their keys beside its dense
             elements, and updates both together. Clipping applies only to the dense elements.
         row_slices: With ``rows``, the number of slices, unless the dense elements need more.
+        compression: If set, workers push the dense elements encoded, and train on approximate weights.
     """
 
     size: Annotated[int, Field(ge=0, le=1 << 40)]
@@ -242,6 +257,7 @@ class TableSpec(FrozenModel):
     min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
     rows: dict[RowTableName, RowsSpec] = Field(default_factory=dict, max_length=MAX_ROW_TABLES)
     row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = DEFAULT_ROW_SLICES
+    compression: Compression | None = None
 
     @property
     def bounds(self) -> tuple[int, ...]:
@@ -271,6 +287,8 @@ class TableSpec(FrozenModel):
             raise ValueError("size: a table needs at least one element")
         if self.rows and self.combine != "update":
             raise ValueError(f"combine={self.combine!r} cannot update row tables")
+        if self.compression is not None and self.combine != "update":
+            raise ValueError(f"combine={self.combine!r} cannot use compression")
         check_shapes(self.shapes, self.size)
         if self.state > self.size:
             raise ValueError(f"state ({self.state}) must not exceed size ({self.size})")

@@ -35,6 +35,7 @@ class Result:
         time_breakdown: Seconds of ``compute``, ``network`` and ``waiting`` in the last attempt, in
             ``total`` and for each of the ``workers``; None if the run never started.
         bottleneck: One line on where most of that time went and what may help, or None.
+        approximation: With compression or DiLoCo, one line on the guarantee that they give up.
         loss: Training loss of the last epoch.
         objective: Final objective value of a full-batch solver, or None.
         test_loss: Loss on the test data, or None without test data.
@@ -76,6 +77,7 @@ class Result:
     samples_per_second: float = 0.0
     time_breakdown: TimeBreakdownDocument | None = None
     bottleneck: str | None = None
+    approximation: str | None = None
     loss: float | None = None
     objective: float | None = None
     test_loss: float | None = None

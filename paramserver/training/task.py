@@ -163,14 +163,16 @@ class Compute(Protocol):
         out: Floats,
         momentum: float | None = None,
     ) -> StepResult:
-        """Take one local optimizer step per minibatch (modes ``delta`` and ``average``).
+        """Take one local optimizer step per minibatch (modes ``delta``, ``average`` and ``diloco``).
+
+        The optimizer starts from zero state, except in ``diloco``, where it goes on from the last call.
 
         Args:
             weights: The weights to start from; None means those that the previous call started from.
             epoch: Index of the epoch, from 0.
             batches: Positions of each minibatch in the epoch's order.
             rate: Learning rate.
-            out: Receives the weight delta or the new weights, depending on the run's mode.
+            out: Receives the weight delta in the mode ``delta``, otherwise the new weights.
             momentum: Scheduled momentum, or None for the optimizer's default.
 
         Returns:

@@ -126,13 +126,13 @@ class Device:
     batches: list[list[int]] = field(default_factory=list)
     iteration: int | None = None
 
-    async def train(self, *args: Any) -> StepResult:
-        _, _, span, batches, _, out, _, info = args
+    async def train(self, *args: Any) -> tuple[StepResult, tuple[()]]:
+        _, _, span, batches, _, out, _, info, _ = args
         if not cast(MicrobatchInfo, info).discarded:
             self.batches.append([len(batch) for batch in batches])
         await asyncio.sleep(self.seconds * len(span))
         out[:] = 0
-        return StepResult(len(span), {"loss": float(len(span))})
+        return StepResult(len(span), {"loss": float(len(span))}), ()
 
     def check_finite(self, *_: object) -> bool:
         return True
@@ -147,7 +147,7 @@ class Device:
     def swap(self, step: int) -> None:
         self.iteration = step
 
-    async def pull_latest(self) -> None:
+    async def pull_latest(self, *, exact: bool) -> None:
         self.iteration = None
 
     async def run(self, function: Callable[[], None]) -> None:

@@ -11,6 +11,7 @@ from paramserver.wire.messages.scheduler import (
     CheckpointRequested,
     SnapshotAt,
     StepPlan,
+    SyncState,
     TrainRange,
     Work,
 )
@@ -19,7 +20,7 @@ from paramserver.wire.messages.scheduler import (
 class Respond(NamedTuple):
     """Send `message` to the peer that sent the event."""
 
-    message: Ack | StepPlan | TrainRange | CheckpointRequested | SnapshotAt
+    message: Ack | StepPlan | SyncState | TrainRange | CheckpointRequested | SnapshotAt
 
 
 class Reject(NamedTuple):

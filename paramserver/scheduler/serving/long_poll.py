@@ -13,12 +13,15 @@ from paramserver.wire.messages.scheduler import (
     CheckpointRequested,
     SnapshotAt,
     StepPlan,
+    SyncState,
     TrainRange,
 )
 
 A = TypeVar("A")
 
-Reply = Ack | StepPlan | TrainRange | CheckpointRequested | SnapshotAt | ParamserverError
+Reply = (
+    Ack | StepPlan | SyncState | TrainRange | CheckpointRequested | SnapshotAt | ParamserverError
+)
 """The outcome of an event, for the peer that sent it."""
 
 

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import numpy as np
-
-from paramserver.base.arrays import Floats
 from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected, StepNotOpen
 from paramserver.shard.rows.update import read_rows, split_rows
 from paramserver.shard.slice import Slice
@@ -26,35 +23,28 @@ def _dims(table: ShardTable, counts: Sequence[int]) -> list[int]:
 
 def parse_push(
     table: ShardTable, slices: Sequence[Slice], counts: Sequence[Sequence[int]], body: memoryview
-) -> tuple[Floats, list[list[Rows]]]:
-    """Split the body of a push.
+) -> list[list[Rows]]:
+    """Return a copy of the rows of each gradient in a push, divided among the slices.
 
     Args:
         table: The table.
         slices: The request's slices.
         counts: For each gradient in the push, its number of rows in each row table.
-        body: The dense part of each gradient, then the rows of each.
-
-    Returns:
-        A view of the dense parts, and a copy of each gradient's rows, divided among the slices.
+        body: What follows the dense parts.
 
     Raises:
         BadMessage, Rejected: The body or ``counts`` do not match the table and the slices.
         NonFinite: The gradient of a row contains NaN or infinity.
     """
-    size = 4 * len(counts) * sum([slice_.size for slice_ in slices])
-    if len(body) < size:
-        raise BadMessage(f"the body has {len(body)} bytes, expected {size} or more")
     shapes = [shape for own in counts for shape in zip(own, _dims(table, own), strict=True)]
-    blocks, tables = read_blocks(body[size:], shapes), len(table.spec.rows)
+    blocks, tables = read_blocks(body, shapes), len(table.spec.rows)
     if not all(is_finite(block.values.reshape(-1)) for block in blocks):
         table.rejected += 1
         raise NonFinite(f"a row's gradient for table {table.name!r} contains NaN or infinity")
     indices, total = [slice_.index for slice_ in slices], len(table.bounds) - 1
-    rows = [
+    return [
         split_rows(blocks[at : at + tables], indices, total) for at in range(0, len(blocks), tables)
     ]
-    return np.frombuffer(body[:size], np.float32), rows
 
 
 def parse_pull(

@@ -174,6 +174,7 @@ class Driver:
             TryAgain: The run was unreachable for ``recovery_timeout`` seconds, or while stopping.
             UserError: Another driver owns the run, or the cluster rejected its specification.
         """
+        result.approximation = self._spec.approximation
         await self._submit()
         try:
             checkpoint = self.plan.resume.checkpoint if self.plan.resume is not None else None

@@ -33,7 +33,7 @@ T = TypeVar("T", bound=Task, covariant=True)
 MUTABLE_ON_RESUME = (
     *("staleness", "local_optimizer", "pull_every", "epochs", "untrained_loss", "early_stopping"),
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
-    *("elastic_microbatches", "max_steps", "max_workers", "pause_timeout", "term"),
+    *("elastic_microbatches", "max_steps", "max_workers", "pause_timeout", "term", "diloco"),
 )
 """Fields of `RunSpec` that a resumed run takes from its task instead of from its checkpoint."""
 

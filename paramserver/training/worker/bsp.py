@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import numpy as np
 
@@ -19,6 +19,7 @@ from paramserver.base.spans import Span
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import precise_clock
 from paramserver.client.table import PartialSum, TableClient
+from paramserver.compression.slices import Encoded
 from paramserver.errors import NonFinite, ParamserverError, StepNotOpen, UserError
 from paramserver.spec.groups import MAX_UNUSED_RANGES, Groups, first_difference, intersection
 from paramserver.spec.reduction import children, subtrees
@@ -145,7 +146,7 @@ class BspTrainer:
         out, started = self._acquire(), self._now()
         for done in range(1, MAX_SAMPLES + 1):
             pulling = self._now()
-            await self._prefetcher.pull_latest()
+            await self._prefetcher.pull_latest(exact=False)
             self._meter.record_transfer(self._now() - pulling, self._now())
             await self._compute_microbatch(work.window, work.window.step, 0, out, discarded=True)
             next_end = (self._now() - started) * (done + 1) / done
@@ -243,13 +244,22 @@ class BspTrainer:
         missing = [subtree for subtree in needed if subtree not in self._sums]
         self._to_compute = sum(map(len, missing))
         for subtree in missing:
-            self._sums[subtree] = await self._sum(window, step, subtree)
+            self._sums[subtree] = await self._encoded(await self._sum(window, step, subtree))
         if self._ranges(step) != ranges:
             return
         await self._push(window, step, [self._sums[subtree] for subtree in needed])
         self._meter.record_step(self._now() - started, self._now())
         if self._ranges(step) in (ranges, ()):
             self._step = step + 1
+
+    async def _encoded(self, total: PartialSum) -> PartialSum:
+        """Compress a sum once, so that every retry sends the same bytes."""
+        if self._spec.table.compression is None:
+            return total
+        started = self._now()
+        encoded = await self._thread.run(self._table.encode, total.values)
+        self._reporter.pending.record_time(network=self._now() - started)
+        return total._replace(encoded=cast(Encoded, encoded))
 
     def _subtrees(self, ranges: Sequence[tuple[int, int]], microbatches: int) -> list[Span]:
         if self._spec.table.combine == "mean":  # the shards weight each microbatch, in float64
@@ -262,7 +272,7 @@ class BspTrainer:
         """Pull the weights of a step, or learn that the step is already committed."""
         buffer, started = self._prefetcher.back_buffer(), self._now()
         pull = self._table.pull_into(
-            buffer, step=step, timeout=self._spec.timeout, uncommitted=True
+            buffer, step=step, timeout=self._spec.timeout, uncommitted=True, approximate=True
         )
         try:
             if not await self._unless_interrupted(pull):
@@ -354,7 +364,8 @@ class BspTrainer:
         early = bool(self._ranges(step + 1)) and not self._leaving
         if early:
             self._last_early = max(self._last_early, step)
-        into = None if self._spec.uses_solver else self._prefetcher.back_buffer()
+        pulls = self._spec.uses_solver or self._spec.table.compression is not None
+        into = None if pulls else self._prefetcher.back_buffer()
         push = self._table.push_sums(
             sums,
             step=step,

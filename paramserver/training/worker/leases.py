@@ -22,6 +22,7 @@ from paramserver.base.spans import Span
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
+from paramserver.compression.slices import Encoded
 from paramserver.errors import DeadlineExceeded, NonFinite
 from paramserver.spec.rows import Rows
 from paramserver.spec.run import RunSpec
@@ -46,7 +47,7 @@ class Update(NamedTuple):
     """A computed push: its values, float32 [size], the slice versions of their weights, and rows."""
 
     result: StepResult
-    values: Floats
+    values: Floats | Encoded
     versions: list[int]
     rows: Rows = ()
 
@@ -193,7 +194,11 @@ class LeaseTrainer:
                     work.learning_rate,
                     call=call,
                 )
-        return Update(result, out, prefetcher.front.versions.tolist(), rows)
+        values: Floats | Encoded = out
+        if self._spec.table.compression is not None and result.finite:
+            with self._stopwatch.measure("network"):
+                values = await self._thread.run(self._table.encode, out)
+        return Update(result, values, prefetcher.front.versions.tolist(), rows)
 
     async def _accumulate(self, *arguments: object) -> StepResult:
         with self._stopwatch.measure("compute"):

@@ -18,6 +18,7 @@ from paramserver.spec.run import RunSpec
 from paramserver.training.task import Compute
 from paramserver.training.worker.bsp import BspTrainer
 from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.training.worker.diloco import DilocoTrainer
 from paramserver.training.worker.leases import LeaseTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
@@ -75,6 +76,10 @@ class RunWorker:
             spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
         )
         self._bsp = BspTrainer(spec, reporter, table, self._prefetcher, self._thread)
+        self._diloco = None
+        if spec.diloco is not None:
+            self._diloco = DilocoTrainer(spec, reporter, table, self._thread, self._stopwatch)
+        table.use_compression(spec.table)
         self._group: asyncio.TaskGroup | None = None
         self._leaving = False
         self._eval_pass = 0
@@ -94,6 +99,8 @@ class RunWorker:
         self._leaving = True
         self._leases.leave()
         self._bsp.leave()
+        if self._diloco is not None:
+            self._diloco.leave()
 
     async def run(self) -> Finished:
         """Work until the run finishes or this worker has left it.
@@ -196,6 +203,8 @@ class RunWorker:
             elif isinstance(work, Calibrate):
                 self._stopwatch.start()
                 await self._bsp.calibrate(work)
+            elif isinstance(work, TrainRange) and self._diloco is not None:
+                await self._diloco.train(work)
             elif isinstance(work, TrainRange):
                 assert self._group is not None
                 await self._leases.train(work, self._group)

@@ -46,6 +46,8 @@ class WeightPrefetcher:
         self.front = PulledTable(spec)
         self._back = PulledTable(spec)
         self._on_device = False
+        self._compresses = spec.compression is not None
+        self._is_approximate = False  # evaluation must measure the weights that will be saved
         self.iteration = NO_WEIGHTS
         """The front buffer's iteration: the step in BSP, the worker's own counter in SSP and ASP."""
         self._task: asyncio.Task[None] | None = None
@@ -79,11 +81,11 @@ class WeightPrefetcher:
 
     async def pull_committed(self, step: int) -> bool:
         """Bring the weights of a committed step to the front; return False if it has passed."""
-        if self.iteration != step:
-            await self._pull(step)
+        if self.iteration != step or self._is_approximate:
+            await self._pull(step, exact=True)
             if self._back.is_at_step(step):
-                self.swap(step)
-        return self.iteration == step
+                self.swap(step, exact=True)
+        return self.iteration == step and not self._is_approximate
 
     # SSP and ASP
 
@@ -110,16 +112,17 @@ class WeightPrefetcher:
         self._task, self._prefetched = None, NO_WEIGHTS
         self.swap(iteration)
 
-    async def pull_latest(self) -> None:
+    async def pull_latest(self, *, exact: bool = True) -> None:
         """Pull the latest weights to the front for evaluation, ignoring the staleness bound."""
         self.stop()
-        await self._pull(None)
-        self.swap(EVAL_WEIGHTS)
+        await self._pull(None, exact=exact)
+        self.swap(EVAL_WEIGHTS, exact=exact)
 
-    def swap(self, iteration: int) -> None:
+    def swap(self, iteration: int, *, exact: bool = False) -> None:
         """Bring the back buffer, which holds the weights of ``iteration``, to the front."""
         self.front, self._back = self._back, self.front
         self.iteration = iteration
+        self._is_approximate = self._compresses and not exact
         self._on_device = False
 
     async def _prefetch(self, iteration: int) -> None:
@@ -136,7 +139,9 @@ class WeightPrefetcher:
             await self._wait_for_permit(iteration)
         await self._pull(None)
 
-    async def _pull(self, step: int | None) -> None:
+    async def _pull(self, step: int | None, *, exact: bool = False) -> None:
         with self._stopwatch.measure("network"):
-            while not await self._table.pull_into(self._back, step=step, timeout=self._timeout):
+            while not await self._table.pull_into(
+                self._back, step=step, timeout=self._timeout, approximate=not exact
+            ):
                 pass

@@ -35,6 +35,8 @@ from paramserver.wire.messages.scheduler import (
     RequestPull,
     Speed,
     StepProgress,
+    SyncProgress,
+    SyncState,
     TimeBreakdown,
     VersionStaleness,
     Work,
@@ -73,6 +75,7 @@ class PendingReport:
     non_finite_error: str | None = None
     transient_error: str | None = None
     fatal_error: str | None = None
+    sync: SyncProgress | None = None
     full_shard: str | None = None
 
     def range_done(self, done: RangeDone, chain_version: int) -> None:
@@ -154,7 +157,7 @@ class Reporter:
         """
         return self._clock.read(asyncio.get_running_loop().time()) - self._last_reply
 
-    async def report(self, *, wants_work: bool, reserve: bool = False) -> Ack | Work:
+    async def report(self, *, wants_work: bool, reserve: bool = False) -> Ack | SyncState | Work:
         """Send the pending report, after resending any earlier ones that were not acknowledged.
 
         A report that the scheduler rejects is discarded, so that the next one can explain the
@@ -199,6 +202,7 @@ class Reporter:
             full_shard=done.full_shard,
             kind=self._kind,
             chain_version=done.chain_version,
+            sync=done.sync,
         )
         self._unacked.append((report, done.measured))
         while True:
@@ -206,7 +210,8 @@ class Reporter:
             last = len(self._unacked) == 1
             try:
                 reply = await self._request(
-                    report if last else replace(report, wants_work=False, reserve=False), body
+                    report if last else replace(report, wants_work=False, reserve=False, sync=None),
+                    body,
                 )
             except ParamserverError as error:
                 if not isinstance(error, TRANSIENT_ERRORS):

@@ -121,6 +121,36 @@ class Finished:
     error: str | None
 
 
+class LeasedRange(NamedTuple):
+    """Positions `[start, stop)` of an epoch, under a lease."""
+
+    lease: int
+    epoch: int
+    start: int
+    stop: int
+
+
+@message(79)
+class SyncState:
+    """Reply to the report of a worker that trains with DiLoCo.
+
+    Attributes:
+        due: The number of the newest synchronization that any worker has begun.
+        workers: The workers that hold leases, and so take part in a round.
+        leases: This worker's leases that it did not know yet, in order.
+        drained: True if it gets no further lease for now, so it must synchronize all that it has.
+        batch_size: Examples per local step.
+        learning_rate: See `TrainRange`.
+    """
+
+    due: int
+    workers: int
+    leases: list[LeasedRange]
+    drained: bool
+    batch_size: int
+    learning_rate: float | None
+
+
 Work = InitWeights | StepPlan | Calibrate | TrainRange | Evaluate | Finished
 
 
@@ -152,6 +182,26 @@ class StepProgress(NamedTuple):
     committed: Increment
     plan: int | None
     remaining: Duration | None = None
+
+
+class SyncProgress(NamedTuple):
+    """The position of a worker that trains with DiLoCo.
+
+    Attributes:
+        sync: The number of the last synchronization that it began.
+        known: The number of the newest lease that it knows.
+        wanted: The minibatches for which it would like another lease.
+        trained: A count of its examples, which grows while it makes progress.
+        unsynced: The examples that it has trained but not reported; they are lost if it dies.
+        computing: True if its device is at work, rather than waiting for a round.
+    """
+
+    sync: Increment
+    known: Increment
+    wanted: Increment
+    trained: Increment
+    unsynced: Increment
+    computing: bool
 
 
 class Speed(NamedTuple):
@@ -224,7 +274,7 @@ class TimeBreakdown(NamedTuple):
 
 
 @message(96)
-class Report(RequestMessage[Ack | Work]):
+class Report(RequestMessage[Ack | SyncState | Work]):
     """A worker's results since its previous report, optionally with a request for work.
 
     The body may contain evaluation statistics for the test examples in `evaluated`, which then has
@@ -251,6 +301,7 @@ class Report(RequestMessage[Ack | Work]):
         kind: Device kind. Devices of the same kind produce bit-identical results.
         chain_version: Newest chain version of the table that the worker knew after the last of
             `ranges` was applied.
+        sync: The worker's position in DiLoCo, to which the reply is a `SyncState`.
     """
 
     control = True  # reports must not queue behind pushes and pulls
@@ -278,6 +329,7 @@ class Report(RequestMessage[Ack | Work]):
     transient_error: str | None = None
     kind: str = ""
     chain_version: int = 0
+    sync: SyncProgress | None = None
     full_shard: str | None = None
 
 

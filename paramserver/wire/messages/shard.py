@@ -56,6 +56,24 @@ class PushedSlice(NamedTuple):
     n: Count
 
 
+class RoundTerms(NamedTuple):
+    """Makes a push part of a DiLoCo round; see `paramserver.shard.rounds`.
+
+    Attributes:
+        examples: The push's weight in the round's mean.
+        workers: The round closes once it has this many pushes.
+        quorum: It also closes ``grace`` seconds after it has this many.
+        grace: Seconds.
+        timeout: In any case it closes this many seconds after its first push.
+    """
+
+    examples: Annotated[int, Field(gt=0, le=1 << 53)]
+    workers: Count
+    quorum: Count
+    grace: Seconds
+    timeout: Seconds
+
+
 class Subtree(NamedTuple):
     """The microbatches ``[start, stop)`` of a `paramserver.client.steps.PartialSum`."""
 
@@ -100,19 +118,23 @@ class PullReply:
     ready: bool
     versions: list[SliceVersion]
     committed: int = 0
+    views: tuple[int, ...] = ()
 
 
 @message(66)
 class Pull(RequestMessage[PullReply]):
     """Request the weights of slices; in BSP, as of the start of ``step``.
 
-    With ``uncommitted``, the reply does not wait until the weights of ``step`` are replicated.
+    With ``uncommitted``, the reply does not wait until the weights of ``step`` are replicated. With the
+    ``views`` that a ``worker`` holds, it is compressed; see `paramserver.compression.views`.
     """
 
     table: str
     slices: list[SliceRef]
     step: Count | None
     uncommitted: bool = False
+    worker: Name = ""
+    views: tuple[int, ...] = ()
 
 
 @message(78)
@@ -171,6 +193,9 @@ class Push(RequestMessage[PushReply]):
         learning_rate: If given, it replaces the scheduled rate for this update, which is the dense
             elements' rate if the table has any.
         rows: The rows in the body.
+        encoded: True if the gradient is in the table's compression.
+        terms: If given, the gradient joins a round. The reply is then immediate.
+        poll: True to wait for the round of a push that the shard already has. There is no body.
     """
 
     table: str
@@ -183,6 +208,9 @@ class Push(RequestMessage[PushReply]):
     first: bool = False
     learning_rate: RateValue | None = None
     rows: RowCounts = ()
+    encoded: bool = False
+    terms: RoundTerms | None = None
+    poll: bool = False
 
 
 @message(70)
@@ -228,6 +256,7 @@ class PushSums(RequestMessage[PushSumsReply]):
         groups: If given, they replace the table's hyperparameters and ``learning_rate``. They cover
             at least the trainable part of ``slices``, and are the same in all pushes of a step.
         rows_checked: True if the rows were pulled with `PullRows.in_step`, so a full shard takes them.
+        encoded: True if the dense sums are in the table's compression.
     """
 
     lends_body = True
@@ -247,6 +276,7 @@ class PushSums(RequestMessage[PushSumsReply]):
     learning_rate: RateValue | None = None
     groups: BoundedGroups = ()
     rows_checked: bool = False
+    encoded: bool = False
 
 
 @message(73)

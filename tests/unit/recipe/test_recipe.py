@@ -166,8 +166,8 @@ def test_missing_model_is_inferred_from_data(
 
 def test_unknown_mode_is_rejected() -> None:
     assert error_lines("digits", sets=["mode=sync"]) == [
-        "--set mode: must be one of gradient, delta, average, downpour, hogwild, iterative_reduce, "
-        "sandblaster, not 'sync'"
+        "--set mode: must be one of gradient, delta, average, downpour, diloco, hogwild, "
+        "iterative_reduce, sandblaster, not 'sync'"
     ]
 
 
@@ -209,7 +209,8 @@ def test_solver_deerrors_to_full_batch() -> None:
         ),
         (
             ["train.local_steps=10"],
-            '--set train.local_steps: more than 1 requires mode "delta", "average" or "downpour"',
+            '--set train.local_steps: more than 1 requires mode "delta", "average", "downpour" or '
+            '"diloco"',
         ),
         (
             ["mode=delta", "train.reset_every=5"],
@@ -219,6 +220,15 @@ def test_solver_deerrors_to_full_batch() -> None:
         (
             ["mode=delta", "train.pull_every=5"],
             '--set train.pull_every: requires mode "downpour", not "delta"',
+        ),
+        (["diloco.grace=1"], '--set diloco.grace: requires mode "diloco", not "gradient"'),
+        (
+            ["mode=average", "train.compression=int8"],
+            '--set train.compression: cannot be combined with mode "average": use "delta" or "diloco"',
+        ),
+        (
+            ["train.top_k_density=0.1"],
+            '--set train.top_k_density: requires train.compression = "top_k"',
         ),
         (
             ["mode=downpour", "consistency=ssp"],

@@ -66,8 +66,10 @@ def test_advice_fits_the_run(workers: list[tuple[int, int, int]], sets: str, end
     assert explain(workers, sets).endswith(ending)
 
 
-def test_more_shards_are_suggested_only_across_machines() -> None:
-    assert explain(NETWORK, local=False) == f"{explain(NETWORK)}, or more shards"
+def test_fewer_bytes_and_more_shards_are_suggested_only_across_machines() -> None:
+    assert explain(NETWORK, local=False).endswith(
+        "--batch-size, or --set mode=diloco, or --set train.compression=int8, or more shards"
+    )
 
 
 def test_no_worker_is_blamed_if_all_wait_alike() -> None:
@@ -90,12 +92,14 @@ def test_steps_too_small_for_a_second_worker_are_not_an_unequal_load() -> None:
     "sets",
     [
         *("", "consistency=ssp", "consistency=asp", AVERAGE, SOLVER, "mode=delta", "mode=downpour"),
-        *("train.gradient_accumulation_steps=2", "train.reset_every=100"),
+        *("train.gradient_accumulation_steps=2", "train.reset_every=100", "mode=diloco"),
     ],
 )
 def test_suggested_settings_are_accepted(sets: str) -> None:
     for workers in (NETWORK, WAITING, UNEQUAL):
-        for option in explain(workers, sets).split(", or "):
+        for option in f"{explain(workers, sets)}, or {explain(workers, sets, local=False)}".split(
+            ", or "
+        ):
             suggested = re.findall(r"--set (\S+)", option)
             suggested += [f"consistency={x}" for x in re.findall(r"--consistency (\w+)", option)]
             load_recipe("digits", sets=[*sets.split(), *suggested], environ={})

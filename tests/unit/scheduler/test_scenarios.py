@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 13, "bad2f3d93137146162d21574fec8519794e75021584fe25d811db167a5a6ede6"
+STATES = 14, "922f3f0b2a97ce8b3619c06786c1d4c9ab9fb0798156b7493aeb45714704321e"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

@@ -1,0 +1,367 @@
+"""DiLoCo: a worker trains its own copy of the model, and synchronizes one fragment at a time.
+
+After ``local_steps / fragments`` steps of the fastest worker, all workers push the next fragment's
+change since its last synchronization. They train on while the shards merge these changes, and then
+rebase the fragment on the result. Examples count as trained once every fragment has carried them to the
+shards. See `docs/concepts/slow-networks.md`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from paramserver.base.arrays import Floats, aligned
+from paramserver.base.spans import Span
+from paramserver.base.timing import MIN_RETRY_DELAY, report_interval
+from paramserver.base.waiting import Notifier, root_cause
+from paramserver.client.pulled_table import PulledTable
+from paramserver.client.table import TableClient
+from paramserver.compression.slices import Encoded
+from paramserver.spec.run import MAX_STEPS_PER_CALL, RunSpec
+from paramserver.training.task import StepResult
+from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
+from paramserver.training.worker.stopwatch import Stopwatch
+from paramserver.wire.messages.scheduler import RangeDone, SyncProgress, SyncState, TrainRange
+from paramserver.wire.messages.shard import RoundTerms
+
+log = logging.getLogger(__name__)
+
+CALL_SECONDS = 0.05
+"""The intended duration of one call of the `Compute`; only between calls can a worker synchronize."""
+LEASE_SECONDS = 0.5
+"""A worker asks for this much work whenever it has less. At a validation, others may wait for it."""
+
+
+@dataclass(slots=True)
+class Fragment:
+    """Adjacent slices that synchronize together.
+
+    Attributes:
+        slices: Their indices.
+        span: Their elements.
+        sent: The worker's count of trained examples at the last push.
+        synced: That count at the last push that was acknowledged.
+        in_flight: True from a push until its result is merged.
+        arrived: True if the result is waiting to be merged.
+    """
+
+    slices: range
+    span: slice
+    sent: int = 0
+    synced: int = 0
+    in_flight: bool = False
+    arrived: bool = False
+
+
+@dataclass(slots=True)
+class _Session:
+    """The state of one call of `DilocoTrainer.train`.
+
+    Attributes:
+        fragments: The model's fragments.
+        leases: The ranges to train, the first from its ``start`` on.
+        known: The number of the newest lease.
+        state: The scheduler's last reply; None until the first.
+        trained: The examples trained so far.
+        unsynced: Their results that are not reported yet, each with ``trained`` after it.
+        sync: The number of the last synchronization that this worker began.
+        steps: Its local steps since then.
+        computing: True while the device works.
+        flushing: True once it takes no more steps.
+    """
+
+    fragments: list[Fragment]
+    leases: deque[TrainRange]
+    known: int
+    state: SyncState | None = None
+    trained: int = 0
+    unsynced: deque[tuple[int, RangeDone]] = field(default_factory=deque)
+    sync: int = 0
+    steps: int = 0
+    computing: bool = False
+    flushing: bool = False
+
+    @property
+    def unsynced_examples(self) -> int:
+        return self.trained - min(fragment.synced for fragment in self.fragments)
+
+
+class DilocoTrainer:
+    """Trains on the leases of one incarnation of a worker, in the mode "diloco".
+
+    Args:
+        spec: The run.
+        reporter: This incarnation's client of the scheduler.
+        table: This incarnation's client of the run's weights.
+        thread: Does the numerical work, and keeps the inner optimizer's state.
+        stopwatch: Records how the time is spent.
+    """
+
+    def __init__(
+        self,
+        spec: RunSpec,
+        reporter: Reporter,
+        table: TableClient,
+        thread: ComputeThread,
+        stopwatch: Stopwatch,
+    ) -> None:
+        assert spec.diloco is not None
+        self._spec, self._settings = spec, spec.diloco
+        self._reporter, self._table = reporter, table
+        self._thread, self._stopwatch = thread, stopwatch
+        self._now = asyncio.get_running_loop().time
+        self._shared = PulledTable(spec.table)  # as of each fragment's last pull
+        self._local, self._result = aligned(spec.table.size), aligned(spec.table.size)
+        self._pushed = aligned(spec.table.size)  # the local weights at each fragment's last push
+        self._step_seconds = CALL_SECONDS
+        self._changes = Notifier()
+        self._report_now = asyncio.Event()
+        self._leaving = False
+
+    def leave(self) -> None:
+        """Make `train` synchronize what it has trained, and return."""
+        self._leaving = True
+        self._changes.notify()
+
+    async def train(self, work: TrainRange) -> None:
+        """Train on a range and on further leases until there are none, and synchronize all fragments.
+
+        The last results, or a non-finite one, are left in the pending report.
+
+        Raises:
+            ParamserverError: A pull, push or report failed; unsynchronized examples are trained again.
+        """
+        self._stopwatch.start()
+        bounds, count = self._spec.table.bounds, self._spec.table.slices
+        spans = Span(0, count).split(min(self._settings.fragments, count))
+        fragments = [
+            Fragment(range(s.start, s.stop), slice(bounds[s.start], bounds[s.stop])) for s in spans
+        ]
+        session = _Session(fragments, deque([work]), work.lease)
+        try:
+            async with asyncio.TaskGroup() as group:
+                reporting = group.create_task(self._report(session))
+                await self._pull(range(count))
+                await self._thread.run(np.copyto, self._local, self._shared.weights)
+                if await self._train(session, group):
+                    await self._flush(session, group)
+                reporting.cancel()
+        except BaseExceptionGroup as errors:
+            self._reporter.pending.repeated += session.unsynced_examples
+            raise root_cause(errors) from errors
+        finally:
+            self._reporter.pending.sync = None
+
+    async def _train(self, session: _Session, group: asyncio.TaskGroup) -> bool:
+        """Train until no lease is left; return False if a result was not finite."""
+        interval = math.ceil(self._spec.local_steps / len(session.fragments))
+        await self._until(lambda: session.state is not None)
+        assert session.state is not None
+        session.sync = session.state.due
+        while not self._leaving:
+            await self._merge(session)
+            if not session.leases:
+                if session.state.drained:
+                    break
+                self._report_now.set()
+                await self._until(
+                    lambda: bool(session.leases) or _is_drained(session) or self._leaving
+                )
+                continue
+            if not await self._take_steps(session, interval - session.steps):
+                return False
+            if session.steps >= interval or session.state.due > session.sync:
+                # A worker that is behind skips to the fragment that the others are waiting for.
+                session.sync, session.steps = max(session.sync + 1, session.state.due), 0
+                self._report_now.set()
+                fragment = session.fragments[session.sync % len(session.fragments)]
+                await self._synchronize(session, fragment, group)
+                if not self._settings.overlap:
+                    await self._wait_for(session, fragment)
+        return True
+
+    async def _take_steps(self, session: _Session, most: int) -> bool:
+        """Train the next minibatches of the first lease; return False if the result was not finite."""
+        work = session.leases[0]
+        count = max(min(most, MAX_STEPS_PER_CALL, int(CALL_SECONDS / self._step_seconds)), 1)
+        size, stop = work.batch_size, min(work.start + count * work.batch_size, work.stop)
+        batches = [Span(at, min(at + size, stop)) for at in range(work.start, stop, size)]
+        span, started = Span(work.start, stop), self._now()
+        # Schedules count the minibatches of all workers, so a recipe means the same on any cluster.
+        update = work.epoch * -(-self._spec.examples // size) + work.start // size
+        session.computing = True
+        with self._stopwatch.measure("compute"):
+            result, _ = await self._thread.train(
+                self._local, work.epoch, span, batches, update, self._result, work.learning_rate
+            )
+            await self._thread.run(np.copyto, self._local, self._result)
+        session.computing = False
+        if not self._thread.check_finite(
+            result, f"positions {span.start} to {stop} of epoch {work.epoch}"
+        ):
+            return False
+        seconds = max((self._now() - started) / len(batches), 1e-5)
+        self._step_seconds = (self._step_seconds + seconds) / 2
+        session.steps += len(batches)
+        session.trained += len(span)
+        session.unsynced.append((session.trained, _done(work, span, result)))
+        session.leases[0] = replace(work, start=stop)
+        if stop == work.stop:
+            session.leases.popleft()
+        if self._wanted(session) and not _is_drained(session):
+            self._report_now.set()
+        return True
+
+    # Synchronization
+
+    async def _synchronize(
+        self, session: _Session, fragment: Fragment, group: asyncio.TaskGroup, *, last: bool = False
+    ) -> None:
+        """Start a fragment's exchange with the shards, once its previous one has ended."""
+        await self._wait_for(session, fragment)
+        examples, fragment.sent = session.trained - fragment.sent, session.trained
+        if examples:
+            fragment.in_flight = True
+            with self._stopwatch.measure("network"):
+                change = await self._thread.run(self._change_of, fragment)
+            group.create_task(self._exchange(session, fragment, change, examples, last=last))
+
+    def _change_of(self, fragment: Fragment) -> Floats | Encoded:
+        """Return the fragment's outer gradient. Its buffer is free until the pull that follows."""
+        span, shared = fragment.span, self._shared.weights
+        self._pushed[span] = self._local[span]
+        with np.errstate(all="ignore"):  # the shard or the encoder checks it
+            shared[span] -= self._local[span]
+        return self._table.encode(shared, fragment.slices)
+
+    async def _exchange(
+        self,
+        session: _Session,
+        fragment: Fragment,
+        change: Floats | Encoded,
+        examples: int,
+        *,
+        last: bool,
+    ) -> None:
+        def terms() -> RoundTerms:
+            assert session.state is not None
+            workers = max(session.state.workers, 1)
+            grace = self._settings.grace
+            # The others need up to two leases to get to their last push.
+            grace += 4 * LEASE_SECONDS if last and not self._leaving else 0
+            quorum = math.ceil(self._settings.quorum * workers)
+            return RoundTerms(examples, workers, quorum, grace, grace + self._spec.timeout)
+
+        with self._stopwatch.measure("network"):
+            outcome = await self._table.push(
+                change,
+                finite=True,
+                computed_from=self._shared.versions.tolist(),
+                timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
+                slices=fragment.slices,
+                terms=terms,
+            )
+        self._reporter.pending.pushed(outcome)
+        fragment.synced = fragment.sent
+        synced = min(other.synced for other in session.fragments)
+        while session.unsynced and session.unsynced[0][0] <= synced:
+            self._reporter.pending.range_done(
+                session.unsynced.popleft()[1], self._table.chain_version
+            )
+        if not last:
+            await self._pull(fragment.slices)
+        fragment.arrived, fragment.in_flight = not last, not last
+        self._changes.notify()
+
+    async def _pull(self, slices: range) -> None:
+        timeout = self._spec.recovery_timeout
+        with self._stopwatch.measure("network"):
+            while not await self._table.pull_into(
+                self._shared, step=None, timeout=timeout, slices=slices, approximate=True
+            ):
+                pass
+
+    async def _merge(self, session: _Session) -> None:
+        """Rebase the fragments whose result has arrived, keeping the steps taken since their push."""
+
+        def rebase(span: slice) -> None:
+            self._local[span] -= self._pushed[span]
+            self._local[span] += self._shared.weights[span]
+
+        for fragment in session.fragments:
+            if fragment.arrived:
+                await self._thread.run(rebase, fragment.span)
+                fragment.in_flight = fragment.arrived = False
+
+    async def _wait_for(self, session: _Session, fragment: Fragment) -> None:
+        await self._until(lambda: fragment.arrived or not fragment.in_flight)
+        await self._merge(session)
+
+    async def _flush(self, session: _Session, group: asyncio.TaskGroup) -> None:
+        """Push what any fragment has not carried to the shards yet."""
+        session.flushing = True
+        for fragment in session.fragments:
+            await self._synchronize(session, fragment, group, last=True)
+        await self._until(lambda: not any(fragment.in_flight for fragment in session.fragments))
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        """Wait for an exchange or a report, whose own timeouts end the task group."""
+        while not await self._changes.until(condition, self._spec.timeout):
+            pass
+
+    # Reports
+
+    def _wanted(self, session: _Session) -> int:
+        """Return the number of minibatches to ask for."""
+        left = sum((work.stop - work.start) / work.batch_size for work in session.leases)
+        steps = math.ceil(LEASE_SECONDS / self._step_seconds)
+        return steps if left < steps and not self._leaving and not session.flushing else 0
+
+    async def _report(self, session: _Session) -> None:
+        """Report until cancelled. Training continues while the scheduler fails over."""
+        while True:
+            self._report_now.clear()
+            self._stopwatch.lap()
+            self._reporter.pending.sync = SyncProgress(
+                session.sync,
+                session.known,
+                self._wanted(session),
+                session.trained,
+                session.unsynced_examples,
+                session.computing,
+            )
+            try:
+                reply = await self._reporter.report(wants_work=False)
+            except TRANSIENT_ERRORS as error:
+                if self._reporter.seconds_since_reply > self._spec.recovery_timeout:
+                    raise
+                log.debug("a report failed and will be sent again: %s", error)
+                await asyncio.sleep(MIN_RETRY_DELAY)
+                continue
+            assert isinstance(reply, SyncState)
+            for lease, epoch, start, stop in reply.leases:
+                size, rate = reply.batch_size, reply.learning_rate
+                session.leases.append(TrainRange(lease, epoch, start, stop, size, 0, rate))
+                session.known = lease
+            session.state = reply
+            self._changes.notify()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(report_interval(reply.workers)):
+                    await self._report_now.wait()
+
+
+def _is_drained(session: _Session) -> bool:
+    return session.state is not None and session.state.drained
+
+
+def _done(work: TrainRange, span: Span, result: StepResult) -> RangeDone:
+    return RangeDone(work.lease, span.stop, result.examples, dict(result.sums))
