@@ -30,6 +30,7 @@ from nodes.errors import DataError
 from paramserver.base.wording import did_you_mean
 
 ID_SAMPLE_ROWS = 1000
+"""The rows of a text or category by which its default steps in a sparse model are chosen."""
 
 FITTERS: dict[StepType, type[Operation]] = {
     "drop": Drop,
