@@ -23,7 +23,7 @@ from tests.harness.simulation.durability import MemoryDirectory, virtual_wall_cl
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric
-from tests.harness.simulation.runner import unwind
+from tests.harness.simulation.runner import simulate, unwind
 from tests.harness.simulation.scenario import generate_scenario
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import ArithmeticTask, RunOutcome, SimulatedRun
@@ -37,6 +37,7 @@ class World:
     def __init__(self, loop: SimulatedLoop, consistency: str, output: Path) -> None:
         self.loop, self.output = loop, output
         specs = (generate_scenario(seed).spec for seed in range(1000))
+        specs = (one for one in specs if not one.table.rows)
         spec = next(
             one
             for one in specs
@@ -103,6 +104,16 @@ def play(
     finally:
         unwind(loop)
         loop.close()
+
+
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 100), marks=pytest.mark.long)])
+def test_runs_survive_random_faults(seeds: range) -> None:
+    results = (simulate(seed, storage=True) for seed in seeds)
+    assert not "\n".join(
+        f"scripts/simulate --storage --seed {result.seed}: {result.failure}"
+        for result in results
+        if result.failure is not None
+    )
 
 
 @pytest.mark.parametrize(

@@ -263,7 +263,8 @@ class RunSaver:
             await self._remove_stored(list_checkpoints(checkpoint.parent))
             await self._storage.collect(attempt_and_step(checkpoint)[1] + 1, ())
         except (OSError, ParamserverError) as error:
-            log.warning("could not delete runs/%s in cluster.storage: %s", self._spec.name, error)
+            advice = f"`paramserver delete {self._spec.name}` does"
+            log.warning("could not delete the run's old checkpoints (%s): %s", advice, error)
 
     async def _remove_stored(self, checkpoints: list[Path]) -> None:
         for directory in checkpoints:

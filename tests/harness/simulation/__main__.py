@@ -46,6 +46,9 @@ def simulate(
         bool, typer.Option("--detached", help="Simulate a run whose drivers fail over.")
     ] = False,
     rows: Annotated[bool, typer.Option("--rows", help="Give every run row tables.")] = False,
+    storage: Annotated[
+        bool, typer.Option("--storage", help="Let the shards write the runs' checkpoints.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -60,7 +63,9 @@ def simulate(
     count = seeds or (1 if seed is not None else DEFAULT_SEEDS)
     completed, failed = 0, 0
     selected, jobs = range(seed or 0, (seed or 0) + count), min(jobs, count)
-    for result in run_seeds(selected, jobs, durable=durable, detached=detached, rows=rows):
+    for result in run_seeds(
+        selected, jobs, durable=durable, detached=detached, rows=rows, storage=storage
+    ):
         completed += 1
         failed += result.failure is not None
         _print(result, as_json, verbose=count == 1)

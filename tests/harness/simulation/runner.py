@@ -11,7 +11,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,12 @@ from paramserver.wire.messages.run_document import RunDocument
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
 from tests.harness.simulation.detached import DetachedScenario, run_detached_scenario
-from tests.harness.simulation.durability import DurableScenario, run_durable_scenario
+from tests.harness.simulation.durability import (
+    DurableScenario,
+    MemoryDirectory,
+    run_durable_scenario,
+    virtual_wall_clock,
+)
 from tests.harness.simulation.faults import inject
 from tests.harness.simulation.invariants import InvariantChecker, check_final_state
 from tests.harness.simulation.loop import START_TIME, InvariantViolation, Process, SimulatedLoop
@@ -71,11 +76,16 @@ class SeedResult:
 
 
 def simulate(
-    seed: int, *, durable: bool = False, detached: bool = False, rows: bool = False
+    seed: int,
+    *,
+    durable: bool = False,
+    detached: bool = False,
+    rows: bool = False,
+    storage: bool = False,
 ) -> SeedResult:
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
-    With ``rows``, the run always has row tables.
+    With ``rows``, the run always has row tables. With ``storage``, the shards have one.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
@@ -91,6 +101,7 @@ def simulate(
         suppress_echo(),
         _capture_logs(loop, trace),
         small_limits(scenario.limits if isinstance(scenario, Scenario) else ()),
+        virtual_wall_clock(loop) if storage else nullcontext(),
     ):
         try:
             loop.run_until_complete(
@@ -98,7 +109,7 @@ def simulate(
                 if isinstance(scenario, DurableScenario)
                 else run_detached_scenario(scenario, loop, trace, Path(directory))
                 if isinstance(scenario, DetachedScenario)
-                else _run_scenario(scenario, loop, trace, Path(directory))
+                else _run_scenario(scenario, loop, trace, Path(directory), storage=storage)
             )
             pending = [task for task in asyncio.all_tasks(loop) if not task.done()]
             gc.collect(0)  # reports task exceptions that were never retrieved
@@ -142,7 +153,7 @@ def unwind(loop: SimulatedLoop) -> None:
 
 
 async def _run_scenario(
-    scenario: Scenario, loop: SimulatedLoop, trace: Trace, directory: Path
+    scenario: Scenario, loop: SimulatedLoop, trace: Trace, directory: Path, *, storage: bool
 ) -> None:
     """Start the cluster, train while injecting faults, and shut down."""
     spec = scenario.spec
@@ -157,6 +168,9 @@ async def _run_scenario(
         replicas=scenario.replicas,
         shard_memory=scenario.shard_memory,
     )
+    # The library's table must not be restored where its checks expect it to be lost.
+    if storage and (scenario.keeps_a_replica or not scenario.resizes):
+        cluster.storage = MemoryDirectory()
     checkers: list[InvariantChecker | ReplicaChecker] = [
         InvariantChecker(cluster, one, expects_repair=scenario.keeps_a_replica)
         for one in (spec, *(neighbor.spec for neighbor in scenario.neighbors))

@@ -19,9 +19,10 @@ def run_seeds(
     durable: bool = False,
     detached: bool = False,
     rows: bool = False,
+    storage: bool = False,
 ) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
-    run = partial(simulate, durable=durable, detached=detached, rows=rows)
+    run = partial(simulate, durable=durable, detached=detached, rows=rows, storage=storage)
     if jobs == 1:
         yield from map(run, seeds)
         return
