@@ -13,7 +13,7 @@ from nodes.worker.compute import ModelCompute
 from nodes.worker.sparse_compute import SparseModelCompute
 from paramserver.base.arrays import Floats
 from paramserver.base.wording import echo
-from paramserver.checkpoint.rows import MappedRows, add_rows
+from paramserver.checkpoint.rows import MappedRows, add_rows, dense_part
 from paramserver.errors import ParamserverError
 from paramserver.scheduler.evaluation import EVAL_RANGE_SIZE
 from paramserver.spec.rows import Ids
@@ -50,13 +50,9 @@ def _save(task: RecipeTask, path: Path, weights: Floats, rows: Mapping[str, Mapp
     if not rows:
         task.save(path, weights, {})
         return
-    partial = path.with_name(f".{path.name}.restored")
-    try:
-        task.save(partial, weights, {})
-        add_rows(partial, rows)
-        partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
+    with dense_part(path) as dense:
+        task.save(dense, weights, {})
+        add_rows(dense, rows, path)
 
 
 @dataclass(frozen=True)

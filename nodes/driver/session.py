@@ -30,7 +30,7 @@ from nodes.driver.solving.checks import check_solver
 from nodes.driver.task import RecipeTask
 from nodes.driver.tracking import create_trackers
 from nodes.models.file import MODEL_FILE, read_table_schema
-from nodes.models.warm_start import warm_start
+from nodes.models.warm_start import matching_rows, warm_start
 from nodes.recipe.config import CheckpointConfig, Recipe, TrackingConfig
 from nodes.recipe.loading import RECIPE_FILE, RECIPE_HEADER, recipe_file
 from nodes.reports.bottleneck import explain_speed
@@ -403,7 +403,7 @@ class TrainingSession(Session[RecipeTask]):
         if recipe.model.weights is not None and checkpoint is None:
             weights = pretraining.initial_weights(recipe.seed)
             notes.append(warm_start(model, recipe.model.weights, weights, dataset.schema))
-            plan = replace(plan, weights=weights)
+            plan = replace(plan, weights=weights, rows=matching_rows(model, recipe.model.weights))
         if checkpoint is not None:
             plan = resume_plan(checkpoint, plan, self.directory)
             changed = changes(checkpoint, recipe)

@@ -60,7 +60,8 @@ class ModelConfig(Section):
             all weights to 0. Biases always start at 0.
         init_scale: The bound of `"uniform"`, or the standard deviation of `"normal"`.
         weights: A safetensors file to warm-start from, such as a trained model. Tensors that match
-            by name and shape are loaded; the rest are initialized by `init`.
+            by name and shape are loaded, as are the rows of sparse layers that match by name and
+            dimension; the rest are initialized by `init`.
     """
 
     layers: Annotated[tuple[LayerConfig, ...], Strict(False), Field(min_length=1, max_length=2048)]

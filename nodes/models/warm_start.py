@@ -22,6 +22,8 @@ from nodes.models.layers.wrappers import unwrap
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
 from paramserver.base.files import regular_file_size
+from paramserver.checkpoint.rows import MappedRows
+from paramserver.errors import BadCheckpoint
 
 MAX_LISTED_NAMES = 6
 MAX_RESCALE = 5.0
@@ -48,7 +50,7 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
 
     Returns:
         A log line that lists the randomly initialized layers, the frozen layers, and the layers
-        that could not be rescaled.
+        that could not be rescaled. It also counts the `matching_rows`, which the caller uploads.
 
     Raises:
         ModelError: The file is unreadable, no tensor matches, or a matching tensor is not finite.
@@ -75,8 +77,8 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
                 if not np.isfinite(values).all():
                     raise ModelError(f"model.weights: {path}: tensor {tensor.name} is not finite")
                 if tensor.name in features:
-                    rows = features[tensor.name][0]
-                    values = np.where(rows[:, None] >= 0, values[rows], np.float32(0))
+                    order = features[tensor.name][0]
+                    values = np.where(order[:, None] >= 0, values[order], np.float32(0))
                 target = weights[tensor.span].reshape(tensor.shape)
                 if (axis := axes.get(tensor.name, -1)) < 0:
                     target[...] = values
@@ -93,7 +95,8 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
         raise ModelError(f"model.weights: {path}: cannot be read: {text}") from None
     except (SafetensorError, ValueError, TypeError, IndexError) as error:
         raise ModelError(f"model.weights: {path}: not a valid safetensors file: {error}") from None
-    if not matched:
+    rows = matching_rows(model, path)
+    if not matched and not rows:
         expected = ", ".join(
             f"{tensor.name} {list(tensor.shape)}" for tensor in model.layout[:MAX_LISTED_NAMES]
         )
@@ -113,6 +116,9 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
         f"warm start from {path}; randomly initialized: {_format_layers(missing)}; frozen: "
         f"{_format_layers(frozen)}"
     )
+    if model.row_tables:
+        counts = [f"{len(rows.get(name, ())):,} in layer {name}" for name in model.row_tables]
+        text += f"; rows: {join_first(counts, MAX_LISTED_NAMES)}"
     if axes and (new := [repr(name) for name in classes if name not in known]):
         noun = "characters" if model.positions > 1 else "classes"
         text += f"; new {noun}: {join_first(new, MAX_LISTED_NAMES)}"
@@ -127,6 +133,20 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
             "scale them yourself, and set data.standardize = false"
         )
     return text
+
+
+def matching_rows(model: Model, path: Path) -> dict[str, MappedRows]:
+    """Map the row tables of a file that match the model's by name and dimension.
+
+    Raises:
+        ModelError: The file is unreadable, or its row tensors are malformed.
+    """
+    try:
+        tables = MappedRows.open(path) if model.row_tables else {}
+    except BadCheckpoint as error:
+        raise ModelError(f"model.weights: {error}") from None
+    dims = {name: spec.dim for name, spec in model.row_tables.items()}
+    return {name: rows for name, rows in tables.items() if dims.get(name) == rows.dim}
 
 
 def _match_features(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 
 from paramserver.base.identity import PeerId
@@ -21,7 +22,7 @@ from paramserver.errors import (
     WrongAttempt,
 )
 from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.durability import CheckpointTable, CountUnloaded
+from paramserver.wire.messages.durability import CheckpointTable, CountUnloaded, SlicesLeft
 
 MAX_TRIES = 3
 """Tries that a checkpoint gets even if they take longer than the timeout: each may be slow."""
@@ -96,19 +97,22 @@ async def wait_until_loaded(
         UnknownTable: The table was dropped or rolled back.
     """
 
-    async def count(entry: TableEntry, group: SliceGroup, retry: RetryState) -> int:
-        reply = await pool.request(
+    async def count(entry: TableEntry, group: SliceGroup, retry: RetryState) -> SlicesLeft:
+        return await pool.request(
             group.member.address,
             CountUnloaded(name, slice_refs(entry, group)),
             timeout=retry.remaining,
             attempt=entry.attempt,
         )
-        return reply.slices
 
-    deadline, fewest, delay = Deadline(timeout), None, MIN_RETRY_DELAY
-    while unloaded := sum(await send_to_all(router, count, Deadline(timeout))):
-        if fewest is None or unloaded < fewest:
-            fewest = unloaded
+    deadline, fewest, furthest, delay = Deadline(timeout), math.inf, 0, MIN_RETRY_DELAY
+    while True:
+        replies = await send_to_all(router, count, Deadline(timeout))
+        if not (unloaded := sum(reply.slices for reply in replies)):
+            return
+        progress = sum(reply.progress for reply in replies)
+        if unloaded < fewest or progress != furthest:
+            fewest, furthest = min(fewest, unloaded), progress
             deadline.restart()
         elif deadline.remaining <= 0:
             raise NotReady(

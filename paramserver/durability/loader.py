@@ -13,9 +13,10 @@ from paramserver.cluster.map_view import MapView
 from paramserver.durability.calls import THREADS, StorageCalls
 from paramserver.durability.log import SliceFiles, list_tables
 from paramserver.durability.runs import RunSlices
+from paramserver.durability.transfer import restore_slice
 from paramserver.errors import BadCheckpoint, BadMessage, NotReady, ParamserverError, WrongAttempt
 from paramserver.shard.applier import Applier
-from paramserver.shard.images import load_image, weights_of
+from paramserver.shard.images import weights_of
 from paramserver.shard.slice import DEMOTED, Slice
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable
@@ -129,9 +130,11 @@ class SliceLoader:
     async def _load_slice(
         self, table: ShardTable, slice_: Slice, files: SliceFiles, checkpoint: str, file: SliceFile
     ) -> None:
-        image = await self._calls.run(files.read_slice, checkpoint, slice_.index, file)
-        if table.holds(slice_) and _needs_loading(slice_):
-            load_image(table, slice_, image)
+        def is_wanted() -> bool:
+            is_current = self._store.tables.get(table.name) is table
+            return is_current and table.holds(slice_) and _needs_loading(slice_)
+
+        if await restore_slice(self._calls, files, checkpoint, file, table, slice_, is_wanted):
             table.restore_error = None
             self._applier.published.notify()
 
@@ -212,7 +215,7 @@ class SliceLoader:
         unloaded = sum(map(_needs_loading, slices)) if table.restoring else 0
         if unloaded and table.restore_error is not None:
             raise table.restore_error.copy()
-        return Response(SlicesLeft(unloaded))
+        return Response(SlicesLeft(unloaded, table.restored_rows))
 
     @handles(ListStoredTables)
     async def _list(self, request: Request[ListStoredTables]) -> Response:

@@ -2,7 +2,7 @@
 
     tables/FOLDER/log/EPOCH-NUMBER.json                        a manifest; if empty, a seal
     tables/FOLDER/log/dropped                                  the table was dropped
-    tables/FOLDER/slices/EPOCH-NUMBER-WRITER/INDEX.safetensors
+    tables/FOLDER/slices/EPOCH-NUMBER-WRITER/INDEX.safetensors  with any rows: see `transfer`
 
 A checkpoint is committed by creating its manifest at the next position, which only one writer can
 do. Each restore starts a new epoch, and first seals the earlier ones by taking their next position,
@@ -78,19 +78,23 @@ class SliceFiles:
         self._prefix = prefix
         self.location = f"{storage.location}/{prefix}"
 
-    def write_slice(self, checkpoint: str, index: int, image: SliceImage) -> SliceFile:
-        """Store a slice of a checkpoint, and return its entry for the manifest."""
-        parts, entry = encode_slice(image)
-        self._storage.write(self._slice_key(checkpoint, index), *parts)
+    def write_slice(
+        self, checkpoint: str, index: int, image: SliceImage, part: int | None = None
+    ) -> SliceFile:
+        """Store the tensors of a slice, or of a ``part`` of its rows; return the file's entry."""
+        pieces, entry = encode_slice(image)
+        self._storage.write(self._slice_key(checkpoint, index, part), *pieces)
         return entry
 
-    def read_slice(self, checkpoint: str, index: int, entry: SliceFile) -> SliceImage:
-        """Read a slice of a checkpoint.
+    def read_slice(
+        self, checkpoint: str, index: int, entry: SliceFile, part: int | None = None
+    ) -> SliceImage:
+        """Read the tensors of a slice of a checkpoint, or of a ``part`` of its rows.
 
         Raises:
             BadCheckpoint: Its file is missing or corrupt.
         """
-        key = self._slice_key(checkpoint, index)
+        key = self._slice_key(checkpoint, index, part)
         content = self._storage.read(key, entry.size + 1)
         try:
             if content is None:
@@ -122,8 +126,9 @@ class SliceFiles:
     def _corrupt(self, key: str, checkpoint: str, error: Exception) -> BadCheckpoint:
         return BadCheckpoint(f"{self._storage.location}/{key} is damaged ({error})")
 
-    def _slice_key(self, checkpoint: str, index: int) -> str:
-        return f"{self._prefix}/slices/{checkpoint}/{index:04d}.safetensors"
+    def _slice_key(self, checkpoint: str, index: int, part: int | None = None) -> str:
+        name = f"{index:04d}" if part is None else f"{index:04d}-{part:06d}"
+        return f"{self._prefix}/slices/{checkpoint}/{name}.safetensors"
 
 
 class TableLog(SliceFiles):

@@ -15,6 +15,7 @@ from paramserver.cluster.map_view import MapView
 from paramserver.durability.calls import THREADS, StorageCalls
 from paramserver.durability.log import SliceFiles
 from paramserver.durability.runs import RunSlices
+from paramserver.durability.transfer import write_image
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
 from paramserver.shard.applier import Applier
 from paramserver.shard.images import Cut, CutAt
@@ -36,6 +37,8 @@ from paramserver.wire.messages.durability import (
     WriteSlicesReply,
 )
 
+ROW_WRITERS = 2
+"""The slices with rows that are written at a time; each reads its chunks on the event loop."""
 SESSION_TIMEOUTS = 3
 """Multiple of ``cluster.timeout`` after which a silent checkpointer's slices are unpinned."""
 
@@ -268,15 +271,16 @@ class SliceWriter:
             for slice_ in slices:
                 image = cut.take(slice_)
                 try:
-                    files[slice_.index] = await self._calls.run(
-                        session.log.write_slice, folder, slice_.index, image
+                    files[slice_.index] = await write_image(
+                        self._calls, session.log, folder, slice_.index, image
                     )
                 finally:
                     image.release()
 
         try:
             await self._settle(cut, exact=message.exact)
-            await gather_or_cancel(map(write, [iter(cut.slices)] * THREADS))
+            writers = ROW_WRITERS if cut.table.spec.rows else THREADS
+            await gather_or_cancel(map(write, [iter(cut.slices)] * writers))
             return [files[slice_.index] for slice_ in cut.slices]
         except ParamserverError as error:
             return error.copy()

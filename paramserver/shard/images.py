@@ -1,7 +1,7 @@
 """Images of slices, and the choice of the versions that form a table's checkpoint. No I/O.
 
-An image is a set of named arrays of any type and size. `pin_image` and `load_image` are all that
-`paramserver.durability` knows about the content of a slice.
+An image is a set of named arrays of any type and size, and any rows. `pin_image` and `load_image` are
+all that `paramserver.durability` knows about the arrays.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import numpy.typing as npt
 from paramserver.errors import BadCheckpoint
 from paramserver.shard import snapshots
 from paramserver.shard.jobs import Job
+from paramserver.shard.rows.partition import RowPartition, RowPin
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.optimizer import state_count
@@ -28,29 +29,35 @@ MIN_VERSIONS, MAX_VERSIONS, VERSIONS_BYTES = 2, 256, 64 << 20
 class SliceImage:
     """A slice's durable state after ``updates`` updates, at the start of BSP step ``step``.
 
-    ``tensors`` do not change until ``release`` is called.
+    ``tensors`` and ``rows`` do not change until ``release`` is called.
     """
 
     updates: int
     step: int
     tensors: Mapping[str, npt.NDArray[Any]]
     release: Callable[[], None] = lambda: None
+    rows: RowPin | None = None
 
 
 def pin_image(slice_: Slice) -> SliceImage:
     """Return a slice's newest state without copying it. No update of the slice may be running."""
     (weights,), state = slice_.pin_newest(previous=0), slice_.pin_state()
+    rows = slice_.rows.pin() if slice_.rows is not None else None
 
     def release() -> None:
         slice_.unpin(weights)
         slice_.unpin_state(state)
+        if rows is not None:
+            rows.release()
 
     tensors = dict(zip(_tensor_names(len(state)), (weights.array, *state), strict=True))
-    return SliceImage(weights.n, weights.step, tensors, release)
+    return SliceImage(weights.n, weights.step, tensors, release, rows)
 
 
-def load_image(table: ShardTable, slice_: Slice, image: SliceImage) -> None:
-    """Initialize a slice from an image, and replicate it.
+def load_image(
+    table: ShardTable, slice_: Slice, image: SliceImage, rows: RowPartition | None = None
+) -> None:
+    """Initialize a slice from an image and the ``rows`` that were loaded for it, and replicate it.
 
     Raises:
         BadCheckpoint: The tensors do not match the slice.
@@ -61,6 +68,7 @@ def load_image(table: ShardTable, slice_: Slice, image: SliceImage) -> None:
     if found != dict.fromkeys(names, (np.dtype(np.float32), (slice_.size,))):
         raise BadCheckpoint(f"the stored arrays of slice {slice_.name} do not match its table")
     values = np.stack([image.tensors[name] for name in names])
+    slice_.rows = rows
     snapshots.restore(table, [slice_], values, [(image.updates, image.step)])
 
 

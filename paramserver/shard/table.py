@@ -100,6 +100,8 @@ class ShardTable:
         """True if slices without weights get them from the storage, not from a client."""
         self.restore_error: ParamserverError | None = None
         """Why the last attempt to read slices from the storage failed."""
+        self.restored_rows = 0
+        """The number of rows read from the storage, which shows progress within a large slice."""
         self.update_limit: int | None = None
         """During a shutdown, the number of updates after which a slice accepts no more pushes."""
 

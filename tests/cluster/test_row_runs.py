@@ -14,7 +14,14 @@ import pytest
 from safetensors.numpy import load_file
 
 from paramserver.checkpoint import checkpointer
-from paramserver.checkpoint.files import MODEL_FILE, STATE_FILE, list_checkpoints, load, load_latest
+from paramserver.checkpoint.files import (
+    MODEL_FILE,
+    STATE_FILE,
+    attempt_and_step,
+    list_checkpoints,
+    load,
+    load_latest,
+)
 from paramserver.checkpoint.row_state import write_rows
 from paramserver.checkpoint.rows import MappedRows, add_rows
 from paramserver.checkpoint.tensors import write_safetensors
@@ -103,7 +110,7 @@ class Periodic:
     def on_step(self, step: int) -> None:
         assert step < 3 or self.requested.wait(60)
 
-    async def train(self, cluster: RowCluster, output: Path, restarts: int = 0) -> Result:
+    async def train(self, cluster: RowCluster, output: Path) -> Result:
         def is_requested() -> bool:
             slices = cluster.slices()
             steps = [s._snapshot_request.step for s in slices if s._snapshot_request is not None]
@@ -114,7 +121,7 @@ class Periodic:
             self.requested.set()
 
         plan = RowTask().plan(checkpoint_interval=0.0)
-        return (await asyncio.gather(cluster.train(plan, output, restarts=restarts), release()))[0]
+        return (await asyncio.gather(cluster.train(plan, output), release()))[0]
 
 
 async def test_a_checkpoint_taken_while_training_resumes_on_other_shards(
@@ -184,6 +191,38 @@ async def test_a_run_restarts_from_its_rows_when_slices_are_lost(
 
         plan = resuming(load_latest(tmp_path, print).directory, tmp_path)
         result, _ = await asyncio.gather(cluster.train(plan, tmp_path, restarts=1), lose_a_shard())
+    assert result.restarts == 1
+    assert hashes(result) == hashes(undisturbed)
+
+
+@pytest.mark.long
+async def test_shards_with_storage_checkpoint_and_restore_a_runs_rows(
+    undisturbed: Result, tmp_path: Path
+) -> None:
+    holds, output = {3: threading.Event(), STEPS - 1: threading.Event()}, tmp_path / "run"
+
+    def on_step(step: int) -> None:
+        assert step not in holds or holds[step].wait(60)
+
+    async with row_cluster(2, 1, on_step, storage=str(tmp_path / "storage")) as cluster:
+
+        def is_requested() -> bool:
+            cuts: Any = [s.on_publish for s in cluster.slices() if s.on_publish is not None]
+            return len(cuts) == 6 and all(cut.__self__._target > 3 for cut in cuts)
+
+        def is_stored() -> bool:
+            newest = list_checkpoints(output / "checkpoints")[:1]
+            return any(attempt_and_step(one)[1] > 3 and one.suffix == ".stored" for one in newest)
+
+        async def lose_a_shard() -> None:
+            await until(is_requested)
+            holds[3].set()
+            await until(is_stored)
+            await cluster.stop(next(shard for shard in cluster.shards if shard.store.tables))
+            holds[STEPS - 1].set()
+
+        training = cluster.train(RowTask().plan(checkpoint_interval=0.0), output, restarts=1)
+        result, _ = await asyncio.gather(training, lose_a_shard())
     assert result.restarts == 1
     assert hashes(result) == hashes(undisturbed)
 

@@ -24,6 +24,7 @@ from paramserver.shard.slice import Slice
 from paramserver.spec.rows import Ids, RowsSpec, SparseOptimizer
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.storage.directory import open_storage
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive
@@ -172,23 +173,17 @@ class RowCluster:
     workers: int
     _tasks: dict[Peer, asyncio.Task[None]]
 
-    async def train(
-        self,
-        plan: Plan[Task],
-        output: Path,
-        on_driver: Callable[[Driver], None] = lambda _: None,
-        restarts: int = 0,
-    ) -> Result:
-        """Drive a run to its end."""
+    async def train(self, plan: Plan[Task], output: Path, restarts: int = 0) -> Result:
+        """Drive a run to its end. It starts on all shards, and restarts on those that are left."""
         await asyncio.to_thread(output.mkdir, exist_ok=True)
-        count = self.workers
-        spec = plan.spec(
-            workers=count, min_workers=count, min_shards=1 if restarts else len(self.shards)
-        )
+        result, count = Result(run=plan.run, recipe="test"), self.workers
+
+        def on_driver(driver: Driver) -> None:
+            driver.require_peers(workers=count, shards=len(self.shards) - result.restarts)
+
+        spec = plan.spec(workers=count, min_workers=count, min_shards=1)
         driver = Driver(plan, spec, self.host, output, lambda _: None)
-        return await drive(
-            driver, Result(run=plan.run, recipe="test"), on_driver, restarts=restarts
-        )
+        return await drive(driver, result, on_driver, restarts=restarts)
 
     async def stop(self, peer: Peer) -> None:
         """Stop a peer as if it had crashed, and the leader had noticed."""
@@ -226,6 +221,7 @@ async def row_cluster(
                 role=None if is_shard else WorkerRole(cast(Backend, _Backend(on_step))),
                 join=host.address,
                 candidate=False,
+                storage=open_storage(config.cluster) if is_shard else None,
                 open_optimizer_device=partial(open_optimizer_device, "numpy"),
             )
             tasks[peer] = group.create_task(serve(peer, started))

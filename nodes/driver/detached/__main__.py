@@ -20,6 +20,7 @@ from nodes.driver.detached.submitting import (
     DATA_PREFIX,
     FINGERPRINT_INPUT,
     MANIFEST_INPUT,
+    ROWS_INPUT,
     WEIGHTS_INPUT,
 )
 from nodes.driver.detached.successor import SuccessorSession
@@ -94,7 +95,8 @@ class HostedRun:
 
         # Only these names are written: the directory also links to the shard's file of the output.
         checkpoint = [name for name in files if name.startswith(f"{CHECKPOINTS_DIR}/")]
-        initial = [RECIPE_FILE, EVENTS_FILE, *(() if writer.state.checkpoint else checkpoint)]
+        start = [*checkpoint, ROWS_INPUT]
+        initial = [RECIPE_FILE, EVENTS_FILE, *(() if writer.state.checkpoint else start)]
         fresh = [name for name in initial if not (writer.directory / name).exists()]
         writer.download({name: files[name] for name in fresh if name in files})
         fingerprint = read(FINGERPRINT_INPUT).decode(errors="replace")
@@ -107,11 +109,15 @@ class HostedRun:
             weights = np.frombuffer(content, np.float32, len(content) // 4).copy()
         name = checkpoint[0].split("/")[1] if checkpoint else None
         writer.inheritable.update(filter(None, [name]))
+        rows = (
+            writer.directory / ROWS_INPUT if ROWS_INPUT in fresh and ROWS_INPUT in files else None
+        )
         self._session.take_over(
             recipe,
             dataset,
             writer.state.term,
             weights=weights,
+            rows=rows,
             submitted_checkpoint=name,
             inheritable=writer.inheritable.copy,
         )

@@ -33,6 +33,8 @@ MANIFEST_INPUT = "manifest.json"
 FINGERPRINT_INPUT = "fingerprint"
 WEIGHTS_INPUT = "weights.f32"
 """The input with the initial weights of a warm start."""
+ROWS_INPUT = "rows.safetensors"
+"""The input with the model file of a warm start, if the run starts from its rows."""
 
 
 def _connect(
@@ -122,6 +124,8 @@ async def _submit(
     }
     if plan.weights is not None:
         files[WEIGHTS_INPUT] = plan.weights.tobytes
+    if plan.rows and recipe.model.weights is not None:
+        files[ROWS_INPUT] = recipe.model.weights
     if plan.resume is not None and (name := submitted_checkpoint(plan)):
         checkpoint = plan.resume.checkpoint
         await _check_replaceable(runs, plan.run, name)

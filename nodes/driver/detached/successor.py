@@ -12,6 +12,7 @@ from nodes.driver.joined import train_on_cluster
 from nodes.driver.resume import resume_plan, without_operators_rate
 from nodes.driver.session import TrainingSession
 from nodes.driver.task import RecipeTask
+from nodes.models.warm_start import matching_rows
 from nodes.recipe.config import Recipe
 from paramserver.base.arrays import Floats
 from paramserver.base.wording import echo
@@ -64,6 +65,7 @@ class SuccessorSession(TrainingSession):
         term: int,
         *,
         weights: Floats | None = None,
+        rows: Path | None = None,
         submitted_checkpoint: str | None = None,
         inheritable: Callable[[], Iterable[str]] = tuple,
     ) -> None:
@@ -74,6 +76,7 @@ class SuccessorSession(TrainingSession):
             dataset: Its prepared data.
             term: This driver's term.
             weights: The initial weights of a warm start, float32 [size].
+            rows: The model file with its initial rows, if it has any.
             submitted_checkpoint: The name of the checkpoint that ``recipe`` was derived from, if any.
             inheritable: See `Plan.inheritable`.
 
@@ -85,6 +88,8 @@ class SuccessorSession(TrainingSession):
         if weights is not None and weights.size != task.model.size:
             raise UserError(f"{weights.size:,} initial weights for a model of {task.model.size:,}")
         plan = replace(task.plan(run), weights=weights, cluster_options=(), inheritable=inheritable)
+        if rows is not None:
+            plan = replace(plan, rows=matching_rows(task.model, rows))
         if list_checkpoints(directory / CHECKPOINTS_DIR):
             checkpoint = load_latest(directory, echo)
             if checkpoint.spec.name != run:

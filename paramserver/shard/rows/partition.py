@@ -78,13 +78,13 @@ class RowMemory:
         """The bytes of the rows and of the dense weights."""
         return self.dense + sum([partition.nbytes for partition in self.partitions])
 
-    def has_room(self, size: int) -> bool:
-        """Return True if new rows of ``size`` bytes fit."""
-        return not size or self.used + size <= self.limit
+    def has_room(self, size: int, *, margin: float = 0.0) -> bool:
+        """Return True if new rows of ``size`` bytes fit in the limit and this fraction more."""
+        return not size or self.used + size <= self.limit * (1 + margin)
 
-    def require_room(self, table: str, size: int) -> None:
-        """Raise `ShardFull` unless new rows of ``size`` bytes fit."""
-        if not self.has_room(size):
+    def require_room(self, table: str, size: int, *, margin: float = 0.0) -> None:
+        """Raise `ShardFull` unless the shard `has_room`."""
+        if not self.has_room(size, margin=margin):
             raise ShardFull(
                 f"{self.shard} has no room for new rows of table {table!r}: it holds "
                 f"{self.used / 2**20:,.1f} of {self.limit / 2**20:,.1f} MiB; add a shard, raise its "

@@ -159,7 +159,6 @@ class RunSaver:
         else:
             # Who asks for a checkpoint, or for a URL as the output, wants to use it elsewhere.
             portable = requested or self._plan.url is not None or not self._storage.available
-            portable |= bool(self._spec.table.rows)  # the images of slices have no rows
             self._saving = group.create_task(self._save(number, portable=portable))
 
     async def _save(self, number: int, *, portable: bool) -> None:

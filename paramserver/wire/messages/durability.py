@@ -82,9 +82,13 @@ class CheckpointTable(RequestMessage[CheckpointStatus]):
 
 @message(238)
 class SlicesLeft:
-    """Reply to `ReserveBuffers`, `CountUnloaded` and `LoadSlices`: the slices not done yet."""
+    """Reply to `ReserveBuffers`, `CountUnloaded` and `LoadSlices`: the slices not done yet.
+
+    ``progress`` grows while a primary loads a slice that has many rows.
+    """
 
     slices: Count
+    progress: Count = 0
 
 
 @message(239)

@@ -8,10 +8,16 @@ import numpy as np
 import pytest
 
 from nodes.data import Schema, Transform
+from nodes.data.schema import IdSchema
+from nodes.errors import ModelError
 from nodes.models import Model, ModelConfig
 from nodes.models.file import write_model
 from nodes.models.forward import HostForward
-from nodes.models.warm_start import warm_start
+from nodes.models.warm_start import matching_rows, warm_start
+from paramserver.checkpoint.rows import add_rows
+from paramserver.checkpoint.tensors import write_safetensors
+from paramserver.spec.rows import coalesce
+from tests.harness.sparse_models import deepfm
 
 
 @pytest.fixture
@@ -100,3 +106,17 @@ def test_reordered_classes_are_matched_or_reported(tmp_path: Path, is_dense: boo
     line = warm_start(model, path, weights, Schema("classification", (3,), 2, ("b", "a")))
     assert ("matched by position" in line) != is_dense
     np.testing.assert_array_equal(weights, saved.reshape(3, 2)[:, ::-1].flat if is_dense else saved)
+
+
+def test_row_tables_are_matched_by_name_and_dimension(tmp_path: Path) -> None:
+    path, schema = tmp_path / "old.safetensors", Schema("regression", (0,), 1, ids=IdSchema(3))
+    config = ModelConfig.model_validate({"layers": deepfm(1)})
+    model = Model(config, (0,), 1, ids=schema.ids)
+    write_safetensors(path, {}, {})
+    blocks = {dim: coalesce(np.arange(5), np.ones((5, dim), np.float32)) for dim in (3, 4)}
+    add_rows(path, {"fields": blocks[3], "other": blocks[4]})
+    with pytest.raises(ModelError, match="no tensor matches"):
+        warm_start(model, path, model.initial_weights(1), schema)
+    add_rows(path, {"fields": blocks[4]})
+    assert "rows: 5 in layer fields" in warm_start(model, path, model.initial_weights(1), schema)
+    assert [*matching_rows(model, path)] == ["fields"]
