@@ -18,6 +18,7 @@ from scripts.benchmarks.harness.machine import cpu_name
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites import (
+    billion,
     checkpoint,
     conv,
     data,
@@ -32,6 +33,7 @@ from scripts.benchmarks.suites import (
     scaling,
     scheduler,
     serving,
+    sparse,
     start,
     step,
     tables,
@@ -58,6 +60,8 @@ SUITES: dict[str, Suite] = {
         durability.SUITE,
         replication.SUITE,
         memory.SUITE,
+        sparse.SUITE,
+        billion.SUITE,
         faults.SUITE,
         start.SUITE,
         tables.SUITE,

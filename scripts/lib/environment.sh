@@ -215,6 +215,15 @@ ensure_promtool() {
     { apt-get -qq update >/dev/null 2>&1 && apt_unpack "$venv/prometheus" prometheus; }
 }
 
+# Make a Redis server available, or fail. Like promtool, it is only unpacked into .venv, where
+# scripts/benchmarks/suites/sparse/redis_baseline.py finds it.
+ensure_redis() {
+  local packages=(redis-server redis-tools libatomic1 libjemalloc2 liblzf1)
+  [[ ! -x $venv/redis/usr/bin/redis-server ]] && ! command -v redis-server >/dev/null || return 0
+  apt_unpack "$venv/redis" "${packages[@]}" ||
+    { apt-get -qq update >/dev/null 2>&1 && apt_unpack "$venv/redis" "${packages[@]}"; }
+}
+
 # Install Slurm and MUNGE, or fail. The tests start their own daemons, so the services of the packages
 # that this installs are stopped and disabled.
 ensure_slurm() {

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import re
 import statistics
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -19,14 +18,12 @@ import numpy as np
 import paramserver
 from paramserver.base.arrays import Floats
 from paramserver.client.table import TableClient
-from paramserver.errors import NotReady
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import Push
-from scripts.benchmarks.harness.processes import START_TIMEOUT
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Measurements, build_row
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.training_run import log_tail, start_module
+from scripts.benchmarks.suites.standing_cluster import durable_shards
 
 ROUNDS, QUICK_ROUNDS = 5, 2
 BYTES, QUICK_BYTES = 10**9, 16 * 10**6
@@ -34,7 +31,6 @@ SHARDS = 2
 MAX_PAUSE = 0.5
 """Seconds for which a checkpoint may hold up pushes."""
 TIMEOUT = 60.0
-POLL_INTERVAL = 0.05
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
@@ -46,8 +42,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     with TemporaryDirectory(prefix="bench-") as directory:
         reporter.note(f"written to {directory} (set TMPDIR to use another disk)")
         async with (
-            _shards(Path(directory), settings) as address,
-            paramserver.connect(address, timeout=TIMEOUT) as client,
+            durable_shards(Path(directory), SHARDS, settings) as shards,
+            paramserver.connect(shards.address, timeout=TIMEOUT) as client,
         ):
             gradient = np.ones(size // 8, np.float32)
             optimizer = paramserver.Optimizer(name="momentum")
@@ -110,36 +106,6 @@ def _acknowledgments() -> Iterator[list[float]]:
 
     with mock.patch.object(ConnectionPool, "request", timed):
         yield times
-
-
-@contextlib.asynccontextmanager
-async def _shards(directory: Path, settings: Settings) -> AsyncIterator[str]:
-    """Start the shards, and yield the address of the first."""
-    keys = (
-        f"cluster.storage={directory}",
-        "cluster.checkpoint_interval=86400",
-        f"device.select={settings.device}",
-    )
-    addresses: list[str] = []
-    processes = []
-    try:
-        for index in range(SHARDS):
-            log = directory / f"shard-{index}.log"
-            coordinator = ("--join", addresses[0]) if addresses else ("--embedded",)
-            command = ["paramserver", "serve", *coordinator, *(f"--set={key}" for key in keys)]
-            processes.append(await start_module(command, settings.cores, log))
-            deadline = time.monotonic() + START_TIMEOUT
-            while not (found := re.findall(r"listening on (\S+)", log.read_text())):
-                if processes[-1].returncode is not None or time.monotonic() > deadline:
-                    raise NotReady(f"paramserver serve did not start: {log_tail(log)}")
-                await asyncio.sleep(POLL_INTERVAL)
-            addresses += found
-        yield addresses[0]
-    finally:
-        for process in processes:  # SIGTERM would take another checkpoint
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
 
 
 SUITE = Suite(

@@ -19,7 +19,8 @@ BENCH = (sys.executable, "-m", "scripts.benchmarks")
 FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"}
 SUITES = (
     "gemm, conv, step, optimizers, wire, tls, latency, scheduler, train, scaling, checkpoint, "
-    "durability, replication, memory, faults, start, tables, data, engines, serving, torch"
+    "durability, replication, memory, sparse, billion, faults, start, tables, data, engines, "
+    "serving, torch"
 )
 
 
@@ -155,3 +156,19 @@ def test_torch_script_trains_on_both_sides_and_loses_no_example() -> None:
     assert (rows["cnn/one-replica"]["target"], rows["cnn/two-replicas"]["target"]) == (1.0, 0.85)
     kills = rows["kills/goodput/torchrun"]
     assert (kills["ours_lost"], kills["other_lost"]) == (0, 0)
+
+
+@pytest.mark.integration
+def test_sparse_table_computes_what_pytorch_does() -> None:
+    pytest.importorskip("torch")
+    row, _ = parse_rows(bench("sparse", "--quick", "--json", "--case=torch/one-replica"))
+    assert (row["against"], row["target"]) == ("torch", 0.3)
+
+
+@pytest.mark.long
+def test_large_sparse_table_is_restored_and_moves_only_touched_rows() -> None:
+    result = bench("billion", "--quick", "--json", "--device=numpy")
+    rows = {row["case"]: row for row in parse_rows(result)}
+    assert "restored rows are bit-identical" in result.stderr
+    for way in ("sent", "received"):
+        assert 4096 * 64 / 1e6 < rows[f"traffic/{way}"]["ours"] < rows[f"traffic/{way}"]["other"]

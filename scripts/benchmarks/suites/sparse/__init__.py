@@ -1,0 +1,37 @@
+"""Benchmarks sparse tables. Each module with a function ``run`` contributes some rows."""
+
+from __future__ import annotations
+
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.cluster import client_role
+from scripts.benchmarks.suites.replication import shard_role
+from scripts.benchmarks.suites.sparse import redis_baseline, throughput, torch_baseline
+from scripts.benchmarks.suites.sparse.workload import BATCH, DIM, EXPONENT
+
+PARTS = (throughput.run,)
+"""Each part starts its processes only if `Reporter.selects` one of its cases."""
+
+
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Measure the cases of every part."""
+    for part in PARTS:
+        await part(settings, reporter)
+
+
+SUITE = Suite(
+    "sparse",
+    "rows pulled and pushed per second, vs. Redis and an in-process torch.nn.Embedding",
+    (
+        f"a step pulls and pushes {BATCH:,} distinct ids (Zipf, exponent {EXPONENT}) of width {DIM}",
+        "ours and PyTorch apply AdaGrad; Redis only returns and stores the rows (MGET and MSET)",
+    ),
+    run,
+)
+
+ROLES = {
+    "shard": shard_role,
+    "ours": client_role(throughput.Ours),
+    "redis": redis_baseline.role,
+    "torch": torch_baseline.role,
+}
