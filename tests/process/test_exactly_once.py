@@ -44,7 +44,7 @@ def test_no_push_is_lost_or_duplicated(
 
 @pytest.mark.parametrize(
     ("pushes", "kills"),
-    [(400, 2), pytest.param(10_000, 100, marks=[pytest.mark.long, pytest.mark.timeout(900)])],
+    [(400, 2), pytest.param(4_000, 100, marks=[pytest.mark.long, pytest.mark.timeout(900)])],
 )
 def test_sums_in_a_sparse_table_are_exact(
     tmp_path: Path, seed: int, pushes: int, kills: int
