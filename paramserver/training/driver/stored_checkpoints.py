@@ -25,7 +25,7 @@ from paramserver.cluster.map import TableEntry
 from paramserver.durability.checkpointer import MAX_ABANDONED
 from paramserver.durability.primaries import Primaries
 from paramserver.durability.runs import CheckpointId
-from paramserver.errors import NotReady, Rejected, StorageFailed
+from paramserver.errors import NotReady, OutOfMemory, Rejected, StorageFailed
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.durability import (
@@ -186,12 +186,12 @@ class StoredCheckpoints:
                         on_progress=retry.on_progress,
                         attempt=entry.attempt,
                     )
-                except StorageFailed:
+                except (StorageFailed, OutOfMemory):
                     failed.add(group.indices)
                     raise
                 if not reply.slices:
                     return
-                if group.indices not in failed:  # or a storage that hangs would be retried forever
+                if group.indices not in failed:  # or a slow failure would be retried forever
                     retry.restart()
 
         await send_to_all(self._router, send, Deadline(self._spec.recovery_timeout))
