@@ -43,6 +43,14 @@ groups:
           summary: "{{ $labels.instance }} is disconnected from the coordinator."
           description: It uses the last known cluster map. Check ZooKeeper, or the peer that hosts the coordinator.
 
+      - alert: ParamserverShardFull
+        expr: max by (job, peer) (paramserver_health_problems{kind="shard_full"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Shard {{ $labels.peer }} is over 90 % full.
+          description: A full shard refuses new rows. Add a shard, or raise `cluster.shard_memory`.
+
       - alert: ParamserverUnderReplicated
         expr: max by (job, peer) (paramserver_health_problems{kind="under_replicated"}) > 0
         for: 5m

@@ -64,7 +64,17 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="checkpoint_failed", peer=""}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="shard_full", peer="b"}'
+        values: 0x19 1x20
     alert_rule_test:
+      - { eval_time: 20m, alertname: ParamserverShardFull }
+      - eval_time: 21m
+        alertname: ParamserverShardFull
+        exp_alerts:
+          - exp_labels: { job: lab, peer: b, severity: warning }
+            exp_annotations:
+              summary: "Shard b is over 90 % full."
+              description: "A full shard refuses new rows. Add a shard, or raise `cluster.shard_memory`."
       - { eval_time: 20m, alertname: ParamserverTableUnavailable }
       - eval_time: 21m
         alertname: ParamserverTableUnavailable

@@ -10,7 +10,7 @@ import typer
 
 from nodes.reports.bottleneck import format_shares
 from paramserver.base.loop import run_loop
-from paramserver.base.wording import format_columns, pluralize
+from paramserver.base.wording import format_bytes, format_columns, pluralize
 from paramserver.cli.operate import connect_operator, resolve_cluster
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper, load_peer
 from paramserver.cli.tables import TableDocument, describe
@@ -63,17 +63,21 @@ def status(
     async def fetch() -> dict[str, Any]:
         members = await list_members(target.cluster, target.join, target.secret)
         async with connect_operator(target, [member.address for member in members]) as client:
-            cluster_map, problems = await client.cluster_map(), await client.problems()
-            tables = describe(cluster_map)
+            cluster_map, health = await client.cluster_map(), await client.health()
+            tables = describe(cluster_map, health.rows)
             listed, queue = list_active(cluster_map, members), list_queued(cluster_map)
             if target.run is not None and cluster_map.queued(target.run) is None:
                 listed = [run for run in listed if run["name"] == client.run]
             runs = await asyncio.gather(*(_with_state(client, run) for run in listed))
         return {
             "cluster": target.cluster.name,
-            "problems": problems,
+            "problems": health.problems,
             "peers": [_peer(member, tables, target.join) for member in members],
             "tables": tables,
+            "shard_memory": {
+                name: {"used": report["used"], "limit": report["limit"]}
+                for name, report in health.rows.items()
+            },
             "run": runs[0]["state"]
             if len(runs) == 1 and target.run in (None, runs[0]["name"])
             else None,
@@ -121,6 +125,7 @@ def _lines(document: dict[str, Any]) -> list[str]:
         *problems,
         *format_columns(rows),
         *summarize_tables(document["tables"]),
+        *_memory_lines(document),
     ]
     runs = [line for run in document["runs"] for line in _run_lines(run)]
     runs += [
@@ -133,6 +138,20 @@ def _lines(document: dict[str, Any]) -> list[str]:
             return [*lines, f"a run is waiting to start: see {_page(driver, multi_host)}"]
         return [*lines, "no run in progress"]
     return [*lines, *runs]
+
+
+def _memory_lines(document: dict[str, Any]) -> list[str]:
+    """Describe each shard that has row tables: its primary rows, and how full it is."""
+    row_tables = [
+        rows for table in document["tables"].values() for rows in table.get("rows", {}).values()
+    ]
+    lines = []
+    for name, memory in sorted(document["shard_memory"].items()):
+        rows = sum(one["shards"][name]["rows"] for one in row_tables if name in one["shards"])
+        used = f"{format_bytes(memory['used'])} of {format_bytes(memory['limit'])}"
+        full = f"{100 * memory['used'] / max(memory['limit'], 1):.0f} % full"
+        lines.append((f"shard {name}", pluralize(rows, "primary row"), used, full))
+    return format_columns(lines, "<>>>")
 
 
 def _run_lines(run: dict[str, Any]) -> list[str]:

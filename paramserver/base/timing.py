@@ -128,6 +128,8 @@ FORGET_FAILED_DIAL_AFTER = 2.5
 """Seconds without another attempt after which a failure to connect no longer counts. Longer than
 any retry delay, and shorter than `PROBLEM_GRACE`.
 """
+ROW_REPORT_INTERVAL = 5.0
+"""Seconds between the leader's writes of row counts to the coordinator, which every peer reads."""
 NEW_LEADER_HEALTH_DELAY = 8.0
 """Seconds that a new leader needs to rediscover a problem, and so keeps its predecessor's."""
 DIAL_BACK_TIMEOUT = 3.0

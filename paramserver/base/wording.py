@@ -30,6 +30,15 @@ def format_age(seconds: float) -> str:
     return f"{minutes} min" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
 
 
+def format_bytes(size: float) -> str:
+    """Return a size in its largest binary unit, such as "512 B", "1.5 MiB" or "120 GiB"."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size < 1024:
+            return f"{size:.{int(unit != 'B' and size < 100)}f} {unit}"
+        size /= 1024
+    return f"{size:,.1f} TiB"
+
+
 def escape_controls(text: str) -> str:
     r"""Escape control characters (as \\x1b) so that untrusted text cannot drive a terminal.
 

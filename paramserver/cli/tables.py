@@ -5,18 +5,22 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, TypedDict
 
 import typer
 
 from paramserver.base.loop import run_loop
-from paramserver.base.wording import echo, format_columns, pluralize
+from paramserver.base.wording import echo, format_bytes, format_columns, pluralize
 from paramserver.cli.operate import operator
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.errors import UserError
+from paramserver.status.summary import describe_row_table, is_only_rows
 
 if TYPE_CHECKING:
     from paramserver.cluster.map import ClusterMap, Member
+    from paramserver.cluster.row_usage import RowTableDocument
+    from paramserver.wire.messages.health import ShardRows
 
 
 def tables(
@@ -43,7 +47,7 @@ def tables(
                 echo(f"dropped table {name}")
             if names:
                 return
-            documents = describe(await client.cluster_map())
+            documents = describe(await client.cluster_map(), (await client.health()).rows)
             if json_:
                 print(json.dumps(documents))
             elif documents:
@@ -67,8 +71,9 @@ class TableDocument(TypedDict):
     """One table in the output of ``paramserver tables --json``.
 
     Attributes:
-        size: Number of values.
+        size: Number of dense values; 0 in a sparse table.
         optimizer: Name of the server-side optimizer.
+        rows: The row tables by name.
         slices: Number of slices.
         replicas: Smallest replica count of any slice.
         checkpoint_age: Seconds since a durable table's last checkpoint, otherwise None.
@@ -77,14 +82,17 @@ class TableDocument(TypedDict):
 
     size: int
     optimizer: str
+    rows: dict[str, RowTableDocument]
     slices: int
     replicas: int
     checkpoint_age: float | None
     peers: list[PeerSlices]
 
 
-def describe(cluster_map: ClusterMap) -> dict[str, TableDocument]:
-    """Describe each table in the cluster map, keyed by table name."""
+def describe(cluster_map: ClusterMap, rows: Mapping[str, ShardRows]) -> dict[str, TableDocument]:
+    """Describe each table in the cluster map, keyed by table name, given the shards' ``rows``."""
+    from paramserver.cluster.row_usage import describe_rows
+
     documents: dict[str, TableDocument] = {}
     for name, entry in sorted(cluster_map.tables.items()):
         served: Counter[Member] = Counter()
@@ -93,9 +101,11 @@ def describe(cluster_map: ClusterMap) -> dict[str, TableDocument]:
             primary, *others = (cluster_map.members[number] for number in block.chain)
             served[primary] += block.slices
             backups.update(dict.fromkeys(others, block.slices))
+        spec = entry.spec
         documents[name] = {
-            "size": entry.spec.size,
-            "optimizer": entry.spec.optimizer.name,
+            "size": spec.size,
+            "optimizer": (spec if spec.size else spec.row_tables[0][1]).optimizer.name,
+            "rows": describe_rows(cluster_map, name, rows),
             "slices": entry.slices,
             "replicas": min(len(chain.members) for chain in cluster_map.chains_of(name)),
             "checkpoint_age": entry.storage.age(time.time()) if entry.storage else None,
@@ -113,7 +123,7 @@ def describe(cluster_map: ClusterMap) -> dict[str, TableDocument]:
 
 
 def _print(documents: dict[str, TableDocument]) -> None:
-    """Print one line for each table, in columns."""
+    """Print one line for each table, in columns, and below it the sizes of its row tables."""
     rows = []
     for name, table in documents.items():
         where = ", ".join(
@@ -126,5 +136,16 @@ def _print(documents: dict[str, TableDocument]) -> None:
         backups = [f"{one['backups']} at {one['name']}" for one in table["peers"] if one["backups"]]
         if backups:
             slices += f"; backups: {', '.join(backups)}"
-        rows.append((name, pluralize(table["size"], "value"), table["optimizer"], slices))
-    print("\n".join(format_columns(rows)))
+        size = pluralize(table["size"], "value") if table["size"] else "sparse"
+        rows.append((name, size, table["optimizer"], slices))
+    for line, table in zip(format_columns(rows), documents.values(), strict=True):
+        print(line)
+        for name, entry in table["rows"].items():
+            title = "" if is_only_rows(table) else f"{name} ({entry['optimizer']}): "
+            print(f"  {title}{describe_row_table(entry)}")
+            parts = [
+                (f"    {shard}", pluralize(part["rows"], "row"), format_bytes(part["bytes"]))
+                for shard, part in entry["shards"].items()
+            ]
+            for part in format_columns(parts, "<>>"):
+                print(part)

@@ -19,7 +19,7 @@ from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.cluster import DrainPeer, DrainStatus
-from paramserver.wire.messages.health import GetProblems, Problem
+from paramserver.wire.messages.health import GetHealth, GetHealthReply
 from paramserver.wire.messages.replication import CountSlices
 from paramserver.wire.messages.run_document import RunDocument
 from paramserver.wire.messages.scheduler import (
@@ -78,9 +78,9 @@ class Operator(Client):
             return None
         return status.state
 
-    async def problems(self) -> list[Problem]:
-        """Return the cluster's problems, the most serious first; none if it is healthy."""
-        return (await self._maps.request(GetProblems(), self._timeout)).problems
+    async def health(self) -> GetHealthReply:
+        """Return the cluster's problems, and what its shards hold of row tables."""
+        return await self._maps.request(GetHealth(), self._timeout)
 
     async def checkpoint(self, report: Callable[[str], None] = lambda _: None) -> str:
         """Ask the run's driver to write a checkpoint, and wait for it.

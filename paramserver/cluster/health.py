@@ -10,7 +10,7 @@ from pydantic import BaseModel, Field
 
 from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import PROBLEM_GRACE
-from paramserver.base.wording import pluralize
+from paramserver.base.wording import format_bytes, pluralize
 from paramserver.cluster.map import Chain, Member
 from paramserver.cluster.view import LeaderView, is_registered
 from paramserver.wire.messages.health import (
@@ -19,6 +19,7 @@ from paramserver.wire.messages.health import (
     Problem,
     ProblemKind,
     RunCheckpoint,
+    ShardRows,
 )
 
 MAX_PROBLEMS_PER_KIND = 8
@@ -26,6 +27,8 @@ MAX_NAMES = 3
 """Number of tables or peers that a message names before it counts the rest."""
 MAX_PEERS = 16
 MAX_MESSAGE_LENGTH = 1000
+NEARLY_FULL = 0.9
+"""The fraction of its memory from which a shard with row tables has a problem."""
 
 
 class HealthReport(BaseModel):
@@ -34,10 +37,12 @@ class HealthReport(BaseModel):
     Attributes:
         problems: The cluster's problems, the most serious first.
         checkpoints: The checkpoint of each active run, by name.
+        rows: What each shard with row tables holds, by name.
     """
 
     problems: list[Problem] = Field(default_factory=list, max_length=256)
     checkpoints: dict[str, RunCheckpoint] = Field(default_factory=dict)
+    rows: dict[str, ShardRows] = Field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +132,20 @@ class _Assessment:
         return sorted(names - {member.name})
 
     def findings(self) -> list[_Finding]:
-        return [*self._replication(), *self._reachability()]
+        return [*self._replication(), *self._reachability(), *self._memory()]
+
+    def _memory(self) -> Iterator[_Finding]:
+        for name, report in sorted(self._evidence.reports.items()):
+            if (
+                report.rows is not None
+                and report.rows["used"] >= NEARLY_FULL * report.rows["limit"]
+            ):
+                text = (
+                    f"over {100 * NEARLY_FULL:g} % of its {format_bytes(report.rows['limit'])} are "
+                    "used, and a full shard refuses new rows; add a shard, or raise its "
+                    "cluster.shard_memory"
+                )
+                yield _Finding("shard_full", f"shard {name}", text, (name,))
 
     def _reachability(self) -> Iterator[_Finding]:
         for member, others in self._blocked.items():

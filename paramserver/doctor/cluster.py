@@ -24,7 +24,7 @@ from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.sockets import is_local
 from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.health import DialBack, DialBackReply, GetProblems
+from paramserver.wire.messages.health import DialBack, DialBackReply, GetHealth
 
 MAX_CONCURRENT_TESTS = 32
 
@@ -180,7 +180,7 @@ async def _report_health(
         findings.problem("no peer can be asked about the cluster's health")
         return
     try:
-        reply = await pool.request(reachable[0].address, GetProblems(), timeout=DIAL_BACK_TIMEOUT)
+        reply = await pool.request(reachable[0].address, GetHealth(), timeout=DIAL_BACK_TIMEOUT)
     except ParamserverError as error:
         findings.problem(f"cannot ask {reachable[0].name} about the cluster's health: {error}")
         return

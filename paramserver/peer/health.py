@@ -2,6 +2,7 @@
 
 Each peer reports what only it knows in its replies to the leader's probes. The leader assesses the
 cluster (see `paramserver.cluster.health`) and writes the result to the coordinator when it changes.
+It also holds the sizes of row tables, which change all the time, and so are written less often.
 Every peer watches that document, so even one that nobody can connect to learns of its problem.
 """
 
@@ -15,11 +16,17 @@ from collections.abc import Callable
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import NEW_LEADER_HEALTH_DELAY, POLL_INTERVAL, PROBLEM_GRACE
+from paramserver.base.timing import (
+    NEW_LEADER_HEALTH_DELAY,
+    POLL_INTERVAL,
+    PROBLEM_GRACE,
+    ROW_REPORT_INTERVAL,
+)
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.health import Evidence, HealthReport, HealthTracker, merge_problems
 from paramserver.cluster.leader import Leader
 from paramserver.cluster.map_view import MapView
+from paramserver.cluster.row_usage import have_same_slices, limit_reports
 from paramserver.config.untrusted import parse_strict
 from paramserver.coordination.coordinator import Coordinator
 from paramserver.errors import InvalidDocument, ParamserverError
@@ -27,12 +34,14 @@ from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.store import SliceStore
 from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.wire.messages.health import (
-    GetProblems,
-    GetProblemsReply,
+    GetHealth,
+    GetHealthReply,
     PeerHealth,
+    PrimaryRows,
     Problem,
     ProblemKind,
     RunCheckpoint,
+    ShardRows,
 )
 from paramserver.wire.messages.run_document import checkpoint_age
 
@@ -88,9 +97,13 @@ class HealthMonitor:
         """This service's request handlers by message type."""
         return collect_handlers(self)
 
-    @handles(GetProblems)
-    def _get_problems(self, request: Request[GetProblems]) -> Response:
-        return Response(GetProblemsReply(self.problems()))
+    @handles(GetHealth)
+    def _get_health(self, request: Request[GetHealth]) -> Response:
+        return Response(GetHealthReply(self.problems(), self.rows()))
+
+    def rows(self) -> dict[str, ShardRows]:
+        """Return what each shard with row tables held when the leader last published it, by name."""
+        return self._published.rows
 
     def problems(self) -> list[Problem]:
         """Return the problems that this peer sees or the leader published, the most serious first."""
@@ -158,7 +171,11 @@ class HealthMonitor:
                 problems.append(_problem("checkpoint_failed", text))
         checkpoints = {key[0]: checkpoint for key, checkpoint in self._checkpoints.items()}
         self.own = PeerHealth(
-            self._unreachable(), merge_problems(problems), checkpoints, self.own.owns_cluster
+            self._unreachable(),
+            merge_problems(problems),
+            checkpoints,
+            self.own.owns_cluster,
+            self._own_rows(),
         )
         has_candidate = any(not member.driver for member in coordinator.members.current.values())
         if (
@@ -169,6 +186,26 @@ class HealthMonitor:
             self._leaderless_since = None
         elif self._leaderless_since is None:
             self._leaderless_since = self._clock()
+
+    def _own_rows(self) -> ShardRows | None:
+        memory, cluster_map = self._store.memory, self._view.map
+        if not any(
+            member.id == self._me
+            for name, entry in cluster_map.tables.items()
+            if entry.spec.rows
+            for chain in cluster_map.chains_of(name)
+            for member in chain.all_members
+        ):
+            return None
+        tables = {}
+        for name, table in self._store.tables.items():
+            if held := [one.rows for one in table.slices.values() if one.rows is not None]:
+                tables[name] = PrimaryRows(
+                    slices=len(held),
+                    rows=[*map(sum, zip(*(one.counts for one in held), strict=True))],
+                    bytes=[*map(sum, zip(*(one.table_bytes for one in held), strict=True))],
+                )
+        return ShardRows(used=memory.used, limit=int(memory.limit), tables=tables)
 
     def _log_changes(self, *, driver: bool) -> None:
         """Log new problems and resolved ones. A driver's terminal shows only those due to a peer."""
@@ -194,6 +231,7 @@ class HealthMonitor:
     ) -> None:
         """Keep the coordinator's report up to date while this peer leads, until cancelled."""
         tracker, elected = HealthTracker(), self._clock()
+        rows_due = elected
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             view, now = leader.last_view, self._clock()
@@ -212,7 +250,12 @@ class HealthMonitor:
             for report in evidence.reports.values():
                 known |= report.checkpoints
             checkpoints = {name: known[name] for name in view.map.runs if name in known}
-            assessed = HealthReport(problems=problems, checkpoints=checkpoints)
+            rows = limit_reports({name: one.rows for name, one in reports.items() if one.rows})
+            if now < rows_due and have_same_slices(rows, self._published.rows):
+                rows = self._published.rows
+            elif rows != self._published.rows:
+                rows_due = now + ROW_REPORT_INTERVAL
+            assessed = HealthReport(problems=problems, checkpoints=checkpoints, rows=rows)
             try:
                 if assessed != self._published:
                     await coordinator.records.put_health(assessed.model_dump())

@@ -12,6 +12,7 @@ from paramserver.base.identity import PeerId
 from paramserver.cluster.listing import list_active, list_queued
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
+from paramserver.cluster.row_usage import describe_rows
 from paramserver.coordination.coordinator import Coordinator
 from paramserver.peer.health import HealthMonitor
 from paramserver.peer.role import Role
@@ -120,6 +121,10 @@ class PeerStatus:
             "coordinator": self._coordinator_document(),
             "members": self.coordinator.members_document() if self.coordinator is not None else {},
             "map": {"revision": cluster_map.revision, "tables": self._tables(cluster_map)},
+            "shard_memory": {
+                name: {"used": report["used"], "limit": report["limit"]}
+                for name, report in self._health.rows().items()
+            },
             "run": run_document(),
             "last_run": self._runs.last_document() if between_runs else None,
             "runs": list_active(cluster_map, members.values()),
@@ -165,6 +170,7 @@ class PeerStatus:
                 "target_replicas": entry.replicas,
                 "local_slices": 0,
                 "checkpoint_age": entry.storage.age(time.time()) if entry.storage else None,
+                "rows": describe_rows(cluster_map, name, self._health.rows()),
             }
             if local is not None:
                 table |= {

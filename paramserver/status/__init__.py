@@ -32,12 +32,15 @@ any other key being missing or null.
 - ``members``: by name, ``incarnation roles address device driver``; ``status``, the host:port
   of the member's status server; and a worker's ``task`` and the only ``run`` it works for, or null,
   and the runs that it ``declined``; a shard's ``memory`` for slices, in bytes.
-- ``map``: the cluster map's ``revision``, and ``tables`` by name: ``size`` in float32 values,
+- ``map``: the cluster map's ``revision``, and ``tables`` by name: ``size`` in dense float32 values,
   ``slices``, ``replicas`` (the minimum over slices), ``target_replicas``, and ``local_slices``,
   the number for which this peer is the primary. If it has any, also ``step applied duplicate
   rejected staleness``, and ``stopped``: why the table accepts no more updates, or null.
   ``checkpoint_age`` is null unless the table is durable: the seconds since the storage was last
-  known to have all acknowledged pushes, or since the table's creation.
+  known to have all acknowledged pushes, or since the table's creation. ``rows`` has its row tables by
+  name, each a `paramserver.cluster.row_usage.RowTableDocument`.
+- ``shard_memory``: by name, the bytes that each shard with row tables has ``used``, and its ``limit``.
+  Like the sizes of row tables, they are the same on all peers, and some seconds old.
 - ``run``: null without a run. On the scheduler's peer and on the driver it is a
   `paramserver.wire.messages.run_document.RunDocument`; other peers have only ``run`` (the name)
   and ``at`` (the scheduler's peer). The driver adds ``output``, the run directory, and has only

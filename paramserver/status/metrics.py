@@ -51,7 +51,7 @@ CHECKPOINTS = (
     ),
 )
 TABLES = (
-    MetricSpec("paramserver_table_values", "size", "Float32 values in the whole table."),
+    MetricSpec("paramserver_table_values", "size", "Dense float32 values in the whole table."),
     MetricSpec("paramserver_table_slices", "slices", "Slices of the whole table."),
     MetricSpec("paramserver_table_replicas", "replicas", "Minimum replicas of any slice."),
     MetricSpec(
@@ -83,6 +83,25 @@ TABLES = (
         "paramserver_table_staleness_max_updates",
         "staleness.max",
         "Maximum number of updates between a pull and the push that followed it.",
+    ),
+)
+ROW_TABLES = (
+    MetricSpec("paramserver_row_table_rows", "rows", "Rows of the whole row table."),
+    MetricSpec("paramserver_row_table_bytes", "bytes", "Memory of one replica of the row table."),
+    MetricSpec("paramserver_row_table_skew", "skew", "Rows of the largest shard over the mean."),
+)
+LOCAL_ROWS = (
+    MetricSpec("paramserver_row_table_local_rows", "rows", "Rows in this peer's primary slices."),
+    MetricSpec("paramserver_row_table_local_bytes", "bytes", "Memory of those rows."),
+)
+SHARD_MEMORY = (
+    MetricSpec(
+        "paramserver_shard_memory_used_bytes", "used", "Memory of all replicas on this shard."
+    ),
+    MetricSpec(
+        "paramserver_shard_memory_limit_bytes",
+        "limit",
+        "Memory beyond which this shard refuses new rows.",
     ),
 )
 RUN = (
@@ -177,6 +196,7 @@ class StatusCollector(Collector):
             yield from _health(health, document)
         tables = _as_dict(_lookup(document, "map.tables"))
         yield from _families(TABLES, ["table"], [([name], table) for name, table in tables.items()])
+        yield from _rows(tables, document)
         run = _as_dict(document.get("run"))
         if "phase" in run:
             yield from _run(run)
@@ -245,6 +265,20 @@ def _health(health: dict[str, object], document: dict[str, object]) -> Iterator[
     yield runs
     checkpoints = _as_dict(health.get("checkpoints")).items()
     yield from _families(CHECKPOINTS, ["run"], [([run], one) for run, one in checkpoints])
+
+
+def _rows(tables: dict[str, object], document: dict[str, object]) -> Iterator[Metric]:
+    """Yield only this shard's own part: all parts from all peers would be quadratically many."""
+    me, labels = _as_label(_lookup(document, "peer.name")), ["table", "row_table"]
+    whole = [
+        ([table, name], rows)
+        for table, entry in tables.items()
+        for name, rows in _as_dict(_lookup(entry, "rows")).items()
+    ]
+    yield from _families(ROW_TABLES, labels, whole)
+    own = [(names, _as_dict(_lookup(rows, "shards")).get(me)) for names, rows in whole]
+    yield from _families(LOCAL_ROWS, labels, own)
+    yield from _families(SHARD_MEMORY, [], [([], _as_dict(document.get("shard_memory")).get(me))])
 
 
 def _run(run: dict[str, object]) -> Iterator[Metric]:

@@ -36,7 +36,7 @@ STATIC_FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
     **{
         f"/static/{name}.js": (f"{name}.js", "text/javascript; charset=utf-8")
-        for name in ("page", "run", "health", "cluster", "curves", "time", "dom", "text")
+        for name in ("page", "rows", "run", "health", "cluster", "curves", "time", "dom", "text")
     },
     "/static/page.css": ("page.css", "text/css; charset=utf-8"),
     "/static/icon.svg": ("icon.svg", "image/svg+xml; charset=utf-8"),

@@ -1,11 +1,11 @@
-"""Summarizes a status document's runs and checkpoints in lines of text, for the log and probes."""
+"""Summarizes a status document's runs, checkpoints and row tables in lines, for logs and probes."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
-from paramserver.base.wording import format_age
+from paramserver.base.wording import format_age, format_bytes, pluralize
 
 MAX_LINES = 16
 """Maximum number of lines about runs, and about tables."""
@@ -21,7 +21,7 @@ def describe_checkpoint(age: float, *, saved: bool) -> str:
 
 
 def summarize(document: Mapping[str, Any]) -> list[str]:
-    """Return a line for each active run, queued run and durable table of a status document."""
+    """Return a line for each run, durable table and row table of a status document."""
     checkpoints = (document.get("health") or {}).get("checkpoints") or {}
     runs = []
     for run in document.get("runs") or ():
@@ -38,11 +38,29 @@ def summarize(document: Mapping[str, Any]) -> list[str]:
 
 
 def summarize_tables(tables: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """Return a line for each table that has a ``checkpoint_age``, the oldest checkpoint first."""
+    """Return a line for each durable table, the oldest checkpoint first, and for each row table."""
     ages = {name: table.get("checkpoint_age") for name, table in tables.items()}
     durable = sorted(((age, name) for name, age in ages.items() if age is not None), reverse=True)
     lines = [f"table {name}: {describe_checkpoint(age, saved=True)}" for age, name in durable]
-    return _limit(lines, "tables")
+    sparse = [
+        f"table {name}{'' if is_only_rows(table) else f', rows {inner}'}: {describe_row_table(rows)}"
+        for name, table in tables.items()
+        for inner, rows in (table.get("rows") or {}).items()
+    ]
+    return [*_limit(lines, "tables"), *_limit(sparse, "row tables")]
+
+
+def is_only_rows(table: Mapping[str, Any]) -> bool:
+    """Return True for a library's sparse table, whose one row table needs no name of its own."""
+    return not table["size"] and len(table["rows"]) == 1
+
+
+def describe_row_table(rows: Mapping[str, Any]) -> str:
+    """Describe the size of a `paramserver.cluster.row_usage.RowTableDocument`."""
+    if rows["rows"] is None:
+        return f"rows of width {rows['dim']}, not all counted yet"
+    size = f"{pluralize(rows['rows'], 'row')} of width {rows['dim']}, {format_bytes(rows['bytes'])}"
+    return size if rows["skew"] is None else f"{size}, skew {rows['skew']:.2f}"
 
 
 def _limit(lines: list[str], plural: str) -> list[str]:

@@ -44,7 +44,7 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
             return done.returncode, done.stdout, done.stderr
 
         def shares() -> dict[str, tuple[int, int]]:
-            peers = describe(client.call(client._client.cluster_map()))["t"]["peers"]
+            peers = describe(client.call(client._client.cluster_map()), {})["t"]["peers"]
             return {peer["name"]: (peer["slices"], peer["backups"]) for peer in peers}
 
         def holders() -> set[PeerId]:

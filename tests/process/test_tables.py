@@ -45,6 +45,7 @@ async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
         assert tables["line"] == {
             "size": 3,
             "optimizer": "sgd",
+            "rows": {},
             "slices": 1,
             "replicas": 1,
             "checkpoint_age": None,

@@ -9,18 +9,25 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import ROW_REPORT_INTERVAL
+from paramserver.client.connect import Client
+from paramserver.cluster.map_view import RemoteMap
 from paramserver.coordination.store.interface import ANY, Delete, Set
 from paramserver.errors import NotReady
 from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import TableSpec
 from paramserver.training.driver.saver import RunSaver
+from paramserver.transport.pool import ConnectionPool
+from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.cluster import CreateTable
 from tests.harness.simulation.cluster import Cluster, Member
-from tests.harness.simulation.loop import SimulatedLoop
-from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.loop import Process, SimulatedLoop
+from tests.harness.simulation.network import Fabric, SimulatedNetwork
 from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
@@ -33,7 +40,7 @@ TABLE = TableSpec(size=64 * 128, min_slice_bytes=MIN_SLICE_BYTES)
 class Lab:
     """A cluster with two replicas per slice, one peer per host, and the leader "peer-0"."""
 
-    def __init__(self, roles: Sequence[tuple[bool, bool]]) -> None:
+    def __init__(self, roles: Sequence[tuple[bool, bool]], memory: int | None = None) -> None:
         self.loop = SimulatedLoop(1)
         self.fabric = Fabric(self.loop, Trace())
         self.cluster = Cluster(
@@ -43,6 +50,7 @@ class Lab:
             recovery_timeout=60.0,
             work=1.0,
             replicas=2,
+            shard_memory=memory,
             hosts=[f"host-{index}" for index in range(len(roles))],
         )
         self.report = f"{self.cluster.base}/health"
@@ -107,10 +115,12 @@ class Lab:
 
 
 def simulate(
-    roles: Sequence[tuple[bool, bool]], scenario: Callable[[Lab], Awaitable[None]]
+    roles: Sequence[tuple[bool, bool]],
+    scenario: Callable[[Lab], Awaitable[None]],
+    memory: int | None = None,
 ) -> None:
     random.seed(1)
-    lab = Lab(roles)
+    lab = Lab(roles, memory)
     try:
         lab.loop.run_until_complete(lab.start())
         lab.loop.run_until_complete(scenario(lab))
@@ -241,3 +251,50 @@ def test_every_peer_knows_the_age_and_the_failure_of_checkpoints(
         assert not training.done()
 
     simulate([BOTH, SHARD, WORKER], scenario)
+
+
+def test_every_peer_knows_the_rows_and_a_shard_that_fills_up() -> None:
+    async def scenario(lab: Lab) -> None:
+        name, me = lab.cluster.config.cluster.name, PeerId("client", 1)
+        network = SimulatedNetwork(
+            lab.fabric, Process("client"), Identity(name, *me, "client"), 60.0
+        )
+        pool, host = ConnectionPool(network), await lab.cluster.host.running()
+        client = Client(name, pool, RemoteMap(pool, [host.address]), me, 30.0)
+        table = await client.create_sparse_table("t", dim=19, optimizer="sgd", slices=4)
+
+        async def grow(start: int, stop: int) -> None:
+            await table.push(np.arange(start, stop), np.ones((stop - start, 19)))
+
+        def check(rows: int, shards: int) -> None:
+            for one in (lab.cluster.host, *lab.cluster.members):
+                if one.document is not None and not one.down:
+                    document: Any = one.document.status()
+                    found = document["map"]["tables"]["t"]["rows"]["rows"]
+                    assert (found["rows"], found["bytes"]) == (rows, 100 * rows)
+                    parts = [part["rows"] for part in found["shards"].values()]
+                    assert (len(parts), found["skew"]) == (shards, max(parts) * shards / rows)
+                    memory = {"used": 100 * rows, "limit": 100_000}
+                    assert [*document["shard_memory"].values()] == [memory] * shards
+
+        await grow(0, 100)
+        await lab.stays("ok", 10)
+        check(100, 2)
+        written = lab.cluster.tree.get(lab.report)[1].version
+        for second in range(30):
+            await grow(100 + 20 * second, 120 + 20 * second)
+            await lab.stays("ok", 1)
+        await lab.stays("ok", 10)
+        check(700, 2)
+        writes = lab.cluster.tree.get(lab.report)[1].version - written
+        assert 4 <= writes <= 30 / ROW_REPORT_INTERVAL + 2
+
+        await grow(700, 950)
+        await lab.all_report(("shard_full", ["peer-0"]), ("shard_full", ["peer-1"]))
+        lab.cluster.member("peer-0").crash(silently=False)
+        await asyncio.sleep(2 * REPORTED_WITHIN)
+        check(950, 1)
+        await client.drop_table("t")
+        await lab.all_report()
+
+    simulate([SHARD, SHARD, WORKER], scenario, memory=100_000)

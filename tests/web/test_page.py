@@ -477,3 +477,30 @@ async def test_health_is_at_the_top(tab: Tab) -> None:
     await expect(tab.page.locator("#problems")).to_be_hidden()
     await expect(tab.page.locator("#runs")).to_be_hidden()
     assert not tab.errors
+
+
+async def test_row_tables(tab: Tab) -> None:
+    await tab.open()
+    await expect(tab.page.locator("#rows-section")).to_be_hidden()
+    shards = {
+        "peer-0": {"rows": 3000, "bytes": 3 << 20},
+        "peer-1": {"rows": 1000, "bytes": 1 << 20},
+    }
+    users = {"dim": 16, "optimizer": "adam", "rows": 4000, "bytes": 4 << 20, "skew": 1.5}
+    tables = tab.document["map"]["tables"]
+    tables["mnist-mlp/model"]["rows"] = {"users": {**users, "shards": shards}}
+    tables["other"] |= {"size": 0, "rows": {"rows": {"dim": 1, "optimizer": "ftrl", "rows": None}}}
+    tab.document["shard_memory"] = {"peer-0": {"used": 15 << 29, "limit": 8 << 30}}
+    await expect(tab.page.locator("#rows-section")).to_be_visible()
+    await tab.page.locator("#rows-section summary").click()
+    assert await tab.rows("row-tables") == [
+        ["mnist-mlp/model: users", "adam", "16", "4,000", "4.0 MiB", "1.50"],
+        ["other", "ftrl", "1", "–", "–", "–"],
+    ]
+    assert await tab.rows("shard-memory") == [["peer-0", "7.5 GiB", "8.0 GiB", "93.8 %"]]
+    assert await tab.rows("rows-by-shard") == [
+        ["mnist-mlp/model: users", "peer-0", "3,000", "3.0 MiB"],
+        ["mnist-mlp/model: users", "peer-1", "1,000", "1.0 MiB"],
+    ]
+    assert [row[1] for row in await tab.rows("tables")] == ["6.6 MiB", "–"]
+    assert tab.errors == []

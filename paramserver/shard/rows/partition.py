@@ -147,6 +147,14 @@ class RowPartition:
         """The bytes of the keys, records and index of all rows and counters."""
         return sum([len(store) * store.row_bytes for store in self.stores])
 
+    @property
+    def table_bytes(self) -> list[int]:
+        """The part of `nbytes` of each row table, with its counters."""
+        sizes = iter([len(store) * store.row_bytes for store in self.stores])
+        rows = [next(sizes) for _ in self.tables]
+        pairs = zip(rows, self.tables, strict=True)
+        return [size + (next(sizes) if table.admit_after > 1 else 0) for size, table in pairs]
+
     def read(self, store: int, keys: Keys, n: int) -> Floats:
         """Return the records of ascending keys at update count ``n``, which `log` must reach."""
         records = self.stores[store].take(self.stores[store].find(keys))

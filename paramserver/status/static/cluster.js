@@ -39,7 +39,7 @@ function renderTables(status) {
     "tables",
     [
       ["Table", ([name]) => name],
-      ["Size", ([, entry]) => bytes(entry.size), true],
+      ["Size", ([, entry]) => bytes(size(entry)), true],
       ["Replicas", ([, entry]) => `${count(entry.replicas)} of ${count(entry.target_replicas)}`, true],
       ["Local slices", ([, entry]) => `${count(entry.local_slices)} of ${count(entry.slices)}`, true],
       ["Step", ([, entry]) => count(entry.step), true],
@@ -51,6 +51,11 @@ function renderTables(status) {
     entries(clusterMap.tables),
     "No tables yet.",
   );
+}
+
+// Returns the bytes of a table's dense values and of its rows; NaN while a part is unknown.
+function size(entry) {
+  return entries(entry.rows).reduce((sum, [, rows]) => sum + (rows.bytes ?? NaN), 4 * (entry.size ?? NaN));
 }
 
 function staleness(value) {

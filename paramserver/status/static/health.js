@@ -10,6 +10,7 @@ const KIND_LABELS = {
   unavailable: "Unavailable",
   restore_failed: "Restore failed",
   table_stopped: "Table stopped",
+  shard_full: "Shard nearly full",
   under_replicated: "Under-replicated",
   peer_unreachable: "Unreachable",
   checkpoint_failed: "Checkpoint failed",

@@ -3,6 +3,7 @@
 import { renderCluster } from "/static/cluster.js";
 import { byId, show, write } from "/static/dom.js";
 import { renderHealth } from "/static/health.js";
+import { renderRows } from "/static/rows.js";
 import { renderRun, selectRun, progressOf } from "/static/run.js";
 import { list, map, text, withToken } from "/static/text.js";
 
@@ -50,6 +51,7 @@ function render(status, state, message) {
   renderHeader(status);
   renderHealth(status);
   renderRun(status);
+  renderRows(status);
   const cluster = byId("cluster");
   const known = status.members !== undefined;
   if (known && cluster.hidden) cluster.open = selectRun(status)[0].run === undefined || Object.keys(map(map(status.coordinator).faults)).length > 0;

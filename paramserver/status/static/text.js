@@ -39,9 +39,9 @@ export function clock(seconds) {
   return hours > 0 ? `${hours}:${pad(minutes)}:${pad(total % 60)}` : `${minutes}:${pad(total % 60)}`;
 }
 
-export function bytes(values) {
-  if (!isNumber(values)) return DASH;
-  let size = 4 * values;
+export function bytes(value) {
+  if (!isNumber(value)) return DASH;
+  let size = value;
   for (const unit of ["B", "KiB", "MiB", "GiB"]) {
     if (size < 1024) return `${size.toFixed(unit === "B" || size >= 100 ? 0 : 1)} ${unit}`;
     size /= 1024;

@@ -9,6 +9,7 @@ from typing_extensions import TypedDict
 
 from paramserver.wire.registry import RequestMessage, message
 
+Size = Annotated[int, Field(ge=0, lt=1 << 63)]
 ProblemKind = Literal[
     "coordinator_disconnected",
     "invalid_document",
@@ -16,6 +17,7 @@ ProblemKind = Literal[
     "unavailable",
     "restore_failed",
     "table_stopped",
+    "shard_full",
     "under_replicated",
     "peer_unreachable",
     "checkpoint_failed",
@@ -51,6 +53,34 @@ class RunCheckpoint(TypedDict):
     saved: bool
 
 
+class PrimaryRows(TypedDict):
+    """The rows in those slices of a table of which one shard is the primary.
+
+    Attributes:
+        slices: The number of these slices.
+        rows: The rows of each row table, in the order of `TableSpec.row_tables`.
+        bytes: The memory of each, with its admission counters.
+    """
+
+    slices: int
+    rows: list[Size]
+    bytes: list[Size]
+
+
+class ShardRows(TypedDict):
+    """What a shard with row tables holds.
+
+    Attributes:
+        used: The bytes of all its replicas, including dense ones.
+        limit: Its ``cluster.shard_memory``, beyond which it refuses new rows.
+        tables: Its primary slices with rows, by table.
+    """
+
+    used: Size
+    limit: Size
+    tables: dict[str, PrimaryRows]
+
+
 class PeerHealth(NamedTuple):
     """What only one peer knows about the cluster's health; it tells the leader when it is probed.
 
@@ -59,24 +89,32 @@ class PeerHealth(NamedTuple):
         problems: The problems of the slices and schedulers that it serves.
         checkpoints: The checkpoint of each run whose scheduler it serves.
         owns_cluster: True for a driver that started the cluster for its own run.
+        rows: Set by a shard that holds slices with row tables.
     """
 
     unreachable: list[str]
     problems: list[Problem]
     checkpoints: dict[str, RunCheckpoint]
     owns_cluster: bool = False
+    rows: ShardRows | None = None
 
 
 @message(151)
-class GetProblemsReply:
-    """Reply to `GetProblems`: the most serious first; none if the cluster is healthy."""
+class GetHealthReply:
+    """Reply to `GetHealth`.
+
+    Attributes:
+        problems: The most serious first; none if the cluster is healthy.
+        rows: What each shard with row tables held a few seconds ago, by name.
+    """
 
     problems: list[Problem]
+    rows: dict[str, ShardRows]
 
 
 @message(150)
-class GetProblems(RequestMessage[GetProblemsReply]):
-    """Ask any peer for the cluster's problems."""
+class GetHealth(RequestMessage[GetHealthReply]):
+    """Ask any peer for the cluster's problems, and for the sizes of its row tables."""
 
 
 @message(153)

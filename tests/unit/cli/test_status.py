@@ -7,7 +7,7 @@ from typing import Any
 from nodes.cli.status import _lines
 from tests.harness.run_states import notice, state
 
-LAB: dict[str, Any] = {"cluster": "lab", "problems": [], "tables": {}}
+LAB: dict[str, Any] = {"cluster": "lab", "problems": [], "tables": {}, "shard_memory": {}}
 
 
 def peer(name: str, *roles: str, **more: Any) -> dict[str, Any]:

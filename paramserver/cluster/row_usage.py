@@ -1,0 +1,107 @@
+"""The sizes of row tables, from what the shards have reported to the leader. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypedDict
+
+from paramserver.cluster.map import ClusterMap
+from paramserver.wire.messages.health import PrimaryRows, ShardRows
+
+MAX_COUNTS = 4096
+"""The most pairs of a shard and a row table in the leader's report, which must stay small."""
+
+
+class RowCount(TypedDict):
+    """Some ``rows``, and their ``bytes`` in memory: ids, weights, optimizer state and index."""
+
+    rows: int
+    bytes: int
+
+
+class RowTableDocument(TypedDict):
+    """A row table in status documents. Each row counts once, on its primary.
+
+    Attributes:
+        dim: The number of weights in a row.
+        optimizer: The name of its optimizer.
+        rows: The number of rows, including expired ones that are not freed yet. Like the next two,
+            it is None unless all slices are reported.
+        bytes: The memory of one replica.
+        skew: The rows of the largest shard over the mean; 1 is even. None without rows.
+        shards: The part of each shard that has reported, by name.
+    """
+
+    dim: int
+    optimizer: str
+    rows: int | None
+    bytes: int | None
+    skew: float | None
+    shards: dict[str, RowCount]
+
+
+def describe_rows(
+    cluster_map: ClusterMap, table: str, reports: Mapping[str, ShardRows]
+) -> dict[str, RowTableDocument]:
+    """Describe the row tables of a table, by name, given each shard's report."""
+    entry = cluster_map.tables[table]
+    if not (row_tables := entry.spec.row_tables):
+        return {}
+    nothing = PrimaryRows(slices=0, rows=[0] * len(row_tables), bytes=[0] * len(row_tables))
+    holders = {member.name for chain in cluster_map.chains_of(table) for member in chain.members}
+    parts = {
+        shard: part
+        for shard in sorted(holders & reports.keys())
+        # A report may be about an earlier table of that name.
+        if len((part := reports[shard]["tables"].get(table, nothing))["rows"])
+        == len(part["bytes"])
+        == len(row_tables)
+    }
+    complete = sum(part["slices"] for part in parts.values()) == entry.slices
+    documents = {}
+    for index, (name, spec) in enumerate(row_tables):
+        shards = {
+            shard: RowCount(rows=part["rows"][index], bytes=part["bytes"][index])
+            for shard, part in parts.items()
+        }
+        rows = [count["rows"] for count in shards.values()]
+        total = sum(rows)
+        documents[name] = RowTableDocument(
+            dim=spec.dim,
+            optimizer=spec.optimizer.name,
+            rows=total if complete else None,
+            bytes=sum(count["bytes"] for count in shards.values()) if complete else None,
+            skew=max(rows) * len(holders) / total if complete and total else None,
+            shards=shards,
+        )
+    return documents
+
+
+def limit_reports(reports: Mapping[str, ShardRows]) -> dict[str, ShardRows]:
+    """Leave out the smallest tables, as far as `MAX_COUNTS` requires."""
+    sizes: dict[str, tuple[int, int]] = {}
+    for report in reports.values():
+        for table, part in report["tables"].items():
+            size, counts = sizes.get(table, (0, 0))
+            sizes[table] = size + sum(part["bytes"]), counts + len(part["rows"])
+    kept, room = set(), MAX_COUNTS
+    for table in sorted(sizes, key=lambda table: (-sizes[table][0], table)):
+        if sizes[table][1] <= room:
+            kept.add(table)
+            room -= sizes[table][1]
+    return {
+        shard: {**report, "tables": {t: part for t, part in report["tables"].items() if t in kept}}
+        for shard, report in sorted(reports.items())
+    }
+
+
+def have_same_slices(one: Mapping[str, ShardRows], other: Mapping[str, ShardRows]) -> bool:
+    """Return True if two reports differ at most in their sizes."""
+    first, second = (
+        {
+            shard: {t: part["slices"] for t, part in own["tables"].items()}
+            for shard, own in r.items()
+        }
+        for r in (one, other)
+    )
+    return first == second
