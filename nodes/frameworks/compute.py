@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from queue import SimpleQueue
@@ -13,8 +13,10 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.task import description_of
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
+from paramserver.checkpoint.rows import MappedRows
 from paramserver.errors import ParamserverError, Unsupported, UserError
 from paramserver.scheduler.evaluation import Split
+from paramserver.spec.rows import Ids
 from paramserver.spec.run import RunSpec
 from paramserver.training.task import (
     FULL_BATCH,
@@ -22,6 +24,7 @@ from paramserver.training.task import (
     Compute,
     MicrobatchInfo,
     ReportActivity,
+    RowReader,
     StepResult,
 )
 
@@ -52,7 +55,7 @@ class Request:
 
 
 class ScriptBackend:
-    """Implements `paramserver.training.task.Backend` and `Compute` by passing on each call.
+    """Implements `paramserver.training.task.Backend` and `SparseCompute` by passing on each call.
 
     Args:
         description: What this copy of the script trains.
@@ -63,6 +66,8 @@ class ScriptBackend:
         state: "training" while the script is in its loop, "completed" once it has the final weights,
             and "left" if it has ended the loop in any other way.
         final_weights: The argument of `finish`, once `requests` has ended.
+        final_rows: Likewise.
+        rows: Reads the run's row tables during a call, if it has any.
         on_close: Called when the loop ends, before the open call fails.
     """
 
@@ -70,6 +75,8 @@ class ScriptBackend:
         self._description, self.device, self.kind = description, device, kind
         self.state: Literal["training", "completed", "left"] = "training"
         self.final_weights: Floats | None = None
+        self.final_rows: Mapping[str, MappedRows] = {}
+        self.rows: RowReader | None = None
         self.on_close: Callable[[], None] = lambda: None
         self._seed = description.seed
         self._queue: SimpleQueue[Request | Floats | BaseException] = SimpleQueue()
@@ -78,8 +85,9 @@ class ScriptBackend:
 
     # Any thread
 
-    def finish(self, weights: Floats) -> None:
-        """End the script's loop with the run's final weights, float32 [table size]."""
+    def finish(self, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
+        """End the script's loop with the final weights, float32 [table size], and row tables."""
+        self.final_rows = rows
         self._queue.put(weights)
 
     def abort(self, error: BaseException) -> None:
@@ -138,6 +146,14 @@ class ScriptBackend:
     def release_buffers(self) -> None:
         """Let the script drop its views of earlier arrays."""
         self._call(Request("release_buffers", self._seed))
+
+    def use_rows(self, reader: RowReader) -> None:
+        """Keep the reader for the script's thread; see `SparseCompute.use_rows`."""
+        self.rows = reader
+
+    def row_ids(self, *_: object, **__: object) -> Mapping[str, Ids]:
+        """Return no ids: only the forward pass knows them."""
+        return {}
 
     def initial_weights(self, seed: int) -> Floats:
         """Return the weights with which the script created its model."""

@@ -278,8 +278,9 @@ class Copy:
             assert backend is not None
             assert description is not None
             weights = await link.fetch_weights(description.size)
+            rows = await link.fetch_rows() if description.rows else {}
             self._finishing = self.output.recording = True
-            backend.finish(weights)
+            backend.finish(weights, rows)
 
     def _dismiss(self, end: ScriptEnd) -> None:
         """End the script: by `SystemExit` from its loop, or else by force."""

@@ -9,15 +9,20 @@ from itertools import zip_longest
 from typing import Annotated, Literal, NamedTuple, Self
 
 from pydantic import Field, model_validator
+from xxhash import xxh32_intdigest
 
+from paramserver.checkpoint.rows import ROWS_PREFIX
 from paramserver.config.sections import MAX_MICROBATCHES
 from paramserver.spec.models import FrozenModel
+from paramserver.spec.rows import MAX_ROW_TABLES, RowsSpec, RowTableName
 from paramserver.spec.run import MAX_EPOCHS, MAX_EXAMPLES, Count, EarlyStoppingSpec
+from paramserver.spec.slicing import MAX_SLICES
 from paramserver.spec.table import Optimizer
 
 ALIGNMENT = 16
 """Parameters start at multiples of this many elements: 64 bytes, like PyTorch's own allocations."""
 MAX_TENSORS = 4096
+ROW_SLICES = 8
 MAX_TABLE_SIZE = 1 << 40
 TOLERANCE = 0.02
 """The relative difference up to which two machines' floating-point examples count as equal."""
@@ -125,6 +130,8 @@ class Description(FrozenModel):
         framework: "torch" or "jax".
         tensors: The model's tensors.
         optimizer: The table's optimizer. A worker's parameter groups override its hyperparameters.
+        rows: The row tables by name. `row_tables` adds their seeds.
+        row_slices: The number of the table's slices, if it has row tables.
         counts_steps: True if the table records how many steps each parameter has skipped.
         settings: Further settings on which the copies must agree, such as parameter groups.
         data: The training set.
@@ -140,6 +147,8 @@ class Description(FrozenModel):
     framework: Name
     tensors: Annotated[tuple[TensorInfo, ...], Field(max_length=MAX_TENSORS)]
     optimizer: Optimizer
+    rows: dict[RowTableName, RowsSpec] = Field(default_factory=dict, max_length=MAX_ROW_TABLES)
+    row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = ROW_SLICES
     counts_steps: bool = False
     settings: dict[Name, Name] = Field(default_factory=dict, max_length=MAX_TENSORS)
     data: DataInfo
@@ -157,6 +166,9 @@ class Description(FrozenModel):
             raise ValueError("the model has no trainable parameters")
         if self.size > MAX_TABLE_SIZE:
             raise ValueError(f"the model has {self.size:,} weights: the limit is 2^40")
+        for name in (name for tensor in self.tensors for name in tensor.names if self.rows):
+            if name.startswith(ROWS_PREFIX) and name.endswith((".keys", ".weights")):
+                raise ValueError(f"model files reserve the name {name} for a row table: rename it")
         if not self.data.examples:
             raise ValueError("drop_last leaves no batch, because the dataset is smaller than one")
         if (self.microbatches or 1) > self.data.batch_size:
@@ -171,7 +183,10 @@ class Description(FrozenModel):
     @cached_property
     def parameters(self) -> tuple[Slot, ...]:
         """The slots of the trainable parameters."""
-        return self._slots(("parameter",), 0, ALIGNMENT)
+        slots = self._slots(("parameter",), 0, ALIGNMENT)
+        if self.rows and slots and not slots[-1].stop:  # a run's table cannot be empty
+            return (*slots[:-1], slots[-1]._replace(stop=ALIGNMENT))
+        return slots
 
     @cached_property
     def buffers(self) -> tuple[Slot, ...]:
@@ -202,13 +217,20 @@ class Description(FrozenModel):
         """The number of table elements."""
         return int(self.step_counts.stop)
 
+    def row_tables(self) -> dict[str, RowsSpec]:
+        """Return the row tables, each with its own seed: equal rows might stay equal for ever."""
+        return {
+            name: rows.model_copy(update={"seed": xxh32_intdigest(f"{self.seed} {name}".encode())})
+            for name, rows in self.rows.items()
+        }
+
     def first_difference(self, other: Description, resuming: bool = False) -> str | None:
         """Describe the first thing in which this copy differs from the run; None if there is none.
 
         Args:
             other: The run's description.
             resuming: True if ``other`` is from a checkpoint. The duration of training and the
-                optimizer's hyperparameters may then differ.
+                optimizers' hyperparameters may then differ.
         """
         return next(self._differences(other, resuming), None)
 
@@ -229,6 +251,14 @@ class Description(FrozenModel):
 
     def _plain_settings(self, resuming: bool) -> dict[str, object]:
         fixed: dict[str, object] = {"optimizer": self.optimizer.name}
+        fixed["the list of row tables"] = sorted(self.rows)
+        fixed["row_slices"] = self.row_slices if self.rows else None
+        for name, rows in self.rows.items():
+            own: dict[str, object] = {"the width": rows.dim, "the optimizer": rows.optimizer.name}
+            own |= {"admission": rows.admit_after > 1, "expiry": rows.expire_after is not None}
+            if not resuming:
+                own |= rows.model_dump(exclude={"optimizer"}) | rows.optimizer.model_dump()
+            fixed |= {f"{key} of {name}": value for key, value in own.items()}
         if resuming:
             return fixed | {"step counting": self.counts_steps}
         keys = {"counts_steps", "epochs", "max_steps", "microbatches", "early_stopping"}

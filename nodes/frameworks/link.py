@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import socket
+import tempfile
+from pathlib import Path
 from typing import TypeVar
 
 from nodes.frameworks.output import Output
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import MAX_RETRY_DELAY, MIN_RETRY_DELAY, POLL_INTERVAL
+from paramserver.checkpoint.rows import MappedRows
 from paramserver.errors import NotReady, RequestFailed, TryAgain, Unsupported
 from paramserver.peer.peer import Peer
 from paramserver.transport.requests import byte_view
 from paramserver.wire.messages.scripts import (
+    MAX_BYTES_PER_FETCH,
     MAX_WEIGHTS_PER_FETCH,
     CopyDirective,
     FetchFinalWeights,
+    FetchModelFile,
+    ModelFilePart,
     ReportCopy,
     ScriptEnd,
 )
@@ -102,6 +110,30 @@ class DriverLink:
             await self._request(FetchFinalWeights(start, part.size), into=byte_view(part.data))
         return weights
 
+    async def fetch_rows(self) -> dict[str, MappedRows]:
+        """Map the final rows: in the driver's model file, or else in a temporary copy of it.
+
+        Raises:
+            NotReady: The copy cannot be written; see `report` for the other errors.
+        """
+        model = await self._request(FetchModelFile(0, 0))
+        if await asyncio.to_thread(_is_visible, model):
+            return await asyncio.to_thread(MappedRows.open, Path(model.path), writable=True)
+        buffer = memoryview(bytearray(MAX_BYTES_PER_FETCH))
+        try:
+            with tempfile.TemporaryFile() as file:  # nameless, so it never outlives the process
+                for start in range(0, model.size, len(buffer)):
+                    part = buffer[: model.size - start]
+                    await self._request(FetchModelFile(start, len(part)), into=part)
+                    await asyncio.to_thread(file.write, part)
+                file.flush()
+                return MappedRows.open(Path(f"/dev/fd/{file.fileno()}"), writable=True)
+        except OSError as error:
+            raise NotReady(
+                f"cannot keep the final rows ({model.size:,} bytes) in a temporary file: "
+                f"{error.strerror}; set TMPDIR to a directory with more space"
+            ) from None
+
     async def _request(
         self, message: RequestMessage[A], body: bytes = b"", into: memoryview | None = None
     ) -> A:
@@ -128,3 +160,15 @@ class DriverLink:
                     ) from None
             await asyncio.sleep(delay)
             delay = min(2 * delay, MAX_RETRY_DELAY)
+
+
+def _is_visible(model: ModelFilePart) -> bool:
+    """Return True if this machine has the driver's very file, as on a shared file system."""
+    with contextlib.suppress(OSError, ValueError), open(model.path, "rb") as file:
+        own = os.fstat(file.fileno())
+        return (own.st_size, own.st_ino, own.st_mtime_ns) == (
+            model.size,
+            model.inode,
+            model.modified,
+        )
+    return False

@@ -20,7 +20,9 @@ from nodes.frameworks.sampling import Batch, Sampler
 from nodes.frameworks.step_counts import set_skipped_steps
 from nodes.frameworks.worker import exit_if_spare, join_run
 from paramserver.base.arrays import Floats, aligned
+from paramserver.checkpoint.rows import MappedRows
 from paramserver.errors import NotReady, UserError
+from paramserver.spec.rows import Ids
 from paramserver.spec.run import MAX_EPOCHS, MAX_METRICS, Sums
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver_kernels.engine.magnitude import is_finite
@@ -47,6 +49,7 @@ class ScriptRun(ABC, Generic[T]):
         self._weight: float | None = None
         self._means: dict[str, float] = {}
         self._names: dict[str, frozenset[str]] = {}
+        self._backend: ScriptBackend
 
     def batches(self, epochs: int | None = None, *, max_steps: int | None = None) -> Iterator[T]:
         """Join the run, and iterate over the microbatches that it assigns to this copy.
@@ -113,6 +116,15 @@ class ScriptRun(ABC, Generic[T]):
         self._means["loss"] = _scalar("the loss", loss)
         return self._weight
 
+    def _pull_rows(self, table: str, ids: Ids) -> Floats:
+        """Return the rows of distinct ids, while a microbatch is trained or evaluated."""
+        assert self._backend.rows is not None
+        return self._backend.rows.read(table, ids)
+
+    def _final_rows(self) -> Mapping[str, MappedRows]:
+        """Return the row tables that belong to the final weights."""
+        return self._backend.final_rows
+
     @abstractmethod
     def _describe(self, epochs: int, max_steps: int | None) -> Description:
         """Inspect the script's objects, and start its data loaders."""
@@ -153,7 +165,7 @@ class ScriptRun(ABC, Generic[T]):
     # The loop
 
     def _loop(self, description: Description) -> Iterator[T]:
-        backend = ScriptBackend(description, *self._device())
+        backend = self._backend = ScriptBackend(description, *self._device())
 
         @cache
         def sampler(training: bool, seed: int) -> Sampler:
@@ -206,6 +218,7 @@ class ScriptRun(ABC, Generic[T]):
         self._examples, weight = 0, self._weight or 0.0
         sums = self._sums("run.log()", self._means, weight) if span else {"loss": 0.0}
         finite = math.isfinite(sums["loss"]) and is_finite(out)
+        finite = finite and all(np.isfinite(one.values).all() for one in result.rows.values())
         return replace(result, examples=len(span), sums=sums, finite=finite, weight=weight)
 
     def _evaluate(self, sampler: Sampler, request: Request) -> StepResult:

@@ -20,6 +20,7 @@ from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import ClusterConfig
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, UserError
+from paramserver.spec.rows import DEFAULT_ROW_SLICES
 from paramserver.spec.run import SCRIPT_TASK, RunSpec
 from paramserver.spec.table import TableSpec
 
@@ -44,7 +45,7 @@ class ScriptTask:
     """Trains what a script has described; implements `paramserver.training.task.Task`.
 
     The model file is a plain safetensors file with the model's own names: float32 master weights,
-    buffers, and int64 counters. It lacks the frozen tensors.
+    buffers, and int64 counters. It lacks the frozen tensors. The driver adds the row tables.
 
     Args:
         description: From the first copy of the script.
@@ -84,6 +85,8 @@ class ScriptTask:
                 microbatches=microbatches or script.microbatches or min(workers, data.batch_size),
                 state=script.size - script.trainable_size,
                 min_slice_bytes=cluster.min_slice_bytes,
+                rows=script.row_tables(),
+                row_slices=script.row_slices if script.rows else DEFAULT_ROW_SLICES,
             ),
             batch_size=data.batch_size,
             elastic_microbatches=not fixed,

@@ -46,6 +46,19 @@ def row_tensors(table: str, rows: int, dim: int) -> dict[str, TensorInfo]:
     }
 
 
+def lookup_rows(keys: Keys, weights: Floats, ids: Ids) -> Floats:
+    """Return the rows of ``ids`` among the ``weights`` of ascending ``keys``; zeros for the others."""
+    rows = np.zeros((len(ids), weights.shape[1]), np.float32)
+    if len(keys):
+        wanted = keys_of(ids.astype(np.int64, casting="same_kind", copy=False))
+        order = np.argsort(wanted)  # searches in ascending order share most of their pages
+        wanted = wanted[order]
+        positions = np.minimum(np.searchsorted(keys, wanted), len(keys) - 1)
+        found = keys[positions] == wanted
+        rows[order[found]] = weights[positions[found]]
+    return rows
+
+
 class MappedRows:
     """A row table in a model file. It is memory-mapped, so only the rows that are used are read.
 
@@ -69,11 +82,12 @@ class MappedRows:
         self._check_order(self._keys[:: 1 if rows <= SMALL_TABLE else rows // CHECKED_KEYS])
 
     @classmethod
-    def open(cls, path: Path) -> dict[str, MappedRows]:
+    def open(cls, path: Path, *, writable: bool = False) -> dict[str, MappedRows]:
         """Map the row tables of a model file.
 
         Args:
             path: A safetensors file.
+            writable: Makes `arrays` copy-on-write instead of read-only.
 
         Returns:
             The row tables by name; empty if the model is dense.
@@ -81,7 +95,7 @@ class MappedRows:
         Raises:
             BadCheckpoint: The file cannot be read, or its row tensors are malformed.
         """
-        file = MappedTensors(path)
+        file = MappedTensors(path, writable=writable)
         names = {
             tensor.removeprefix(ROWS_PREFIX).rpartition(".")[0]
             for tensor in file.tensors
@@ -99,15 +113,12 @@ class MappedRows:
         Raises:
             BadCheckpoint: One of these rows contains NaN or infinity.
         """
-        rows = np.zeros((len(ids), self.dim), np.float32)
-        if len(self):
-            keys = keys_of(ids.astype(np.int64, casting="same_kind", copy=False))
-            order = np.argsort(keys)  # searches in ascending order share most of their pages
-            keys = keys[order]
-            positions = np.minimum(np.searchsorted(self._keys, keys), len(self) - 1)
-            found = self._keys[positions] == keys
-            rows[order[found]] = self._weights[positions[found]]
-        return self._check_finite(rows)
+        return self._check_finite(lookup_rows(self._keys, self._weights, ids))
+
+    @property
+    def arrays(self) -> tuple[Keys, Floats]:
+        """The mapped keys, uint64 [rows], and weights, float32 [rows, dim]."""
+        return self._keys, self._weights
 
     def offsets(self, slices: int) -> list[int]:
         """Return the positions at which the rows divide among the slices of a table."""

@@ -10,6 +10,7 @@ import contextlib
 import json
 import math
 import mmap
+import sys
 from collections.abc import Iterator, Mapping
 from io import BufferedWriter
 from pathlib import Path
@@ -26,6 +27,8 @@ from paramserver.errors import BadCheckpoint
 COPY_BYTES = 4 << 20
 _DTYPES: dict[str, np.dtype[Any]] = {"F32": np.dtype("<f4"), "U64": np.dtype("<u8")}
 _METADATA = "__metadata__"
+_MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
+"""Without it, Linux refuses a copy-on-write mapping that exceeds its memory. Python 3.13 names it."""
 
 
 def write_safetensors(
@@ -57,7 +60,12 @@ class TensorInfo(NamedTuple):
 
 
 class MappedTensors:
-    """A safetensors file, mapped read-only. It stays readable if the file is replaced or deleted.
+    """A memory-mapped safetensors file. It stays readable if the file is replaced or deleted.
+
+    Args:
+        path: The file.
+        writable: Lets `view` return copy-on-write arrays, for libraries without read-only ones.
+            Changes never reach the file, and `read` may discard them.
 
     Attributes:
         path: The file.
@@ -68,12 +76,15 @@ class MappedTensors:
         BadCheckpoint: The file cannot be read, or is not a valid safetensors file.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, writable: bool = False) -> None:
         self.path = path
         try:
             regular_file_size(path)
             with path.open("rb") as file:
-                self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+                if writable:
+                    self._map = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE | _MAP_NORESERVE)
+                else:
+                    self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
                 # The library checks all sizes and offsets, of this very file even if it is replaced.
                 with safe_open(f"/dev/fd/{file.fileno()}", "numpy"):
                     pass

@@ -270,6 +270,7 @@ class SyncSparseTable:
     Attributes:
         name: The table's name.
         dim: The number of weights in a row.
+        spec: The rows' width, optimizer, admission and expiry.
 
     Example:
         ```python
@@ -281,7 +282,7 @@ class SyncSparseTable:
     def __init__(self, client: SyncClient, table: SparseTableClient) -> None:
         self._client = client
         self._table = table
-        self.name, self.dim = table.name, table.dim
+        self.name, self.dim, self.spec = table.name, table.dim, table.spec
 
     def __repr__(self) -> str:
         return f"<SyncSparseTable {self.name!r}, dim={self.dim}>"

@@ -20,6 +20,7 @@ from nodes.frameworks.compute import ScriptBackend
 from nodes.frameworks.description import Description
 from nodes.frameworks.task import ScriptTask
 from paramserver.base.identity import new_identity
+from paramserver.checkpoint.rows import MappedRows
 from paramserver.config.sections import PeerConfig
 from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver
@@ -129,7 +130,8 @@ def in_process(output: Path) -> Iterator[LocalRun]:
                     return
                 result = await driving
         assert result.model_file is not None, result.error
-        backend.finish(plan.task.load(Path(result.model_file)))
+        path = Path(result.model_file)
+        backend.finish(plan.task.load(path), MappedRows.open(path, writable=True))
 
     def join_run(description: Description, backend: ScriptBackend) -> None:
         def target() -> None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 from nodes.driver.scripts.roster import Roster
 from nodes.frameworks.description import Description
@@ -16,15 +18,17 @@ from paramserver.base.waiting import Notifier
 from paramserver.base.wording import echo
 from paramserver.cluster.failure_detector import has_exited
 from paramserver.config.untrusted import parse_strict
-from paramserver.errors import BadMessage, InvalidDocument, TryAgain, Unsupported
+from paramserver.errors import BadMessage, InvalidDocument, NotReady, TryAgain, Unsupported
 from paramserver.launch.supervisor import Supervisor
 from paramserver.peer.peer import Peer
 from paramserver.transport.requests import Request, Response, byte_view, collect_handlers, handles
 from paramserver.wire.messages.scripts import (
     MAX_DESCRIPTION_BYTES,
     FetchFinalWeights,
+    FetchModelFile,
     FinalWeights,
     Line,
+    ModelFilePart,
     ReportCopy,
     ScriptEnd,
 )
@@ -64,6 +68,7 @@ class CopyService:
         self._roster, self._run, self._peer = roster, run, peer
         self._supervisor, self._launched, self._show = supervisor, launched, show
         self._weights: Floats | None = None
+        self._model_file: Path | None = None
         self._showing = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._clock = PauseAwareClock(self._loop.time(), peer.config.cluster.timeout)
@@ -89,9 +94,20 @@ class CopyService:
         start, count = request.message.start, request.message.count
         if self._weights is None or start + count > self._weights.size:
             raise Unsupported(f"run {self._run} has no such final weights")
+        self._record_fetch()
+        return Response(FinalWeights(), [byte_view(self._weights[start : start + count].data)])
+
+    @handles(FetchModelFile)
+    async def _fetch_file(self, request: Request[FetchModelFile]) -> Response:
+        if self._model_file is None:
+            raise Unsupported(f"run {self._run} has no final model")
+        self._record_fetch()
+        return await asyncio.to_thread(_read_part, self._model_file, request.message)
+
+    def _record_fetch(self) -> None:
+        """Count a download as a sign of life: the copy does not report meanwhile."""
         if (finisher := self._roster.finisher) is not None:
             finisher.seen_at = self._now()
-        return Response(FinalWeights(), [byte_view(self._weights[start : start + count].data)])
 
     async def _flush(self) -> None:
         async with self._showing:
@@ -144,17 +160,20 @@ class CopyService:
                 )
             await self._pause()
 
-    async def finish(self, weights: Floats, on_chosen: Callable[[str], None]) -> None:
+    async def finish(
+        self, weights: Floats, model_file: Path, on_chosen: Callable[[str], None]
+    ) -> None:
         """Let one copy run the code after the loop, and wait for as long as it lives.
 
         Args:
             weights: The final weights, float32 [table size].
+            model_file: The final model, which has the rows.
             on_chosen: Called with the name of that copy, and of each one that takes over.
 
         Raises:
             ParamserverError: That code failed, or no copy is left to run it.
         """
-        roster, self._weights = self._roster, weights
+        roster, self._weights, self._model_file = self._roster, weights, model_file
         limit, alive_at = self._peer.config.cluster.recovery_timeout, self._now()
         while not roster.completed:
             self.check()
@@ -187,6 +206,19 @@ class CopyService:
         roster.dismiss(end)
         await self.changes.until(lambda: not roster.live(self._now()), LEAVE_TIMEOUT)
         await self._flush()
+
+
+def _read_part(path: Path, request: FetchModelFile) -> Response:
+    try:
+        with path.open("rb") as file:
+            own = os.fstat(file.fileno())
+            if request.start + request.count > own.st_size:
+                raise BadMessage(f"{path} has only {own.st_size:,} bytes")
+            content = os.pread(file.fileno(), request.count, request.start)
+    except OSError as error:
+        raise NotReady(f"cannot read {path}: {error.strerror}") from None
+    part = ModelFilePart(str(path.absolute()), own.st_size, own.st_ino, own.st_mtime_ns)
+    return Response(part, [memoryview(content)] if content else ())
 
 
 def _parse(body: memoryview) -> Description:

@@ -193,8 +193,9 @@ class ScriptSession(Session[ScriptTask]):
         plan = self._commit(plan, config.checkpoint)
         steps = description.epochs * description.data.steps
         parameters = sum(slot.tensor.size for slot in description.parameters)
+        rows = f" and {pluralize(len(description.rows), 'row table')}" if description.rows else ""
         echo(
-            f"run {run}: {pluralize(parameters, 'trainable parameter')}, "
+            f"run {run}: {pluralize(parameters, 'trainable parameter')}{rows}, "
             f"{pluralize(description.data.examples, 'example')}, "
             f"{pluralize(min(steps, description.max_steps or steps), 'step')}"
         )
@@ -267,8 +268,9 @@ class ScriptSession(Session[ScriptTask]):
         try:
             if not self._stop_requested:
                 assert result.model_file is not None
-                weights = await asyncio.to_thread(task.load, Path(result.model_file))
-                await copies.finish(weights, on_chosen)
+                model_file = Path(result.model_file)
+                weights = await asyncio.to_thread(task.load, model_file)
+                await copies.finish(weights, model_file, on_chosen)
                 return
         except asyncio.CancelledError:
             if not self._stop_requested or self._task is None:

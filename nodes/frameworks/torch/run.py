@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import torch
 
-from nodes.frameworks.description import Description
+from nodes.frameworks.description import ROW_SLICES, Description
 from nodes.frameworks.loop import ScriptRun
 from nodes.frameworks.repetition import check_same_loss, duplicate
 from nodes.frameworks.sampling import Batch, Sampler
@@ -19,6 +19,7 @@ from nodes.frameworks.torch.loading import BatchLoader, seed_globally
 from nodes.frameworks.torch.model import ModelTensors
 from nodes.frameworks.torch.optimizer import Schedule, parameter_groups
 from nodes.frameworks.torch.parameters import Parameters
+from nodes.frameworks.torch.row_tables import RowTables
 from nodes.frameworks.torch.surroundings import Surroundings
 from nodes.frameworks.torch.switches import Positions, Switches
 from paramserver.base.arrays import Floats
@@ -46,6 +47,7 @@ def prepare(
     validation_loader: torch.utils.data.DataLoader[Any] | None = None,
     validation_step: Callable[[Any], Any] | None = None,
     early_stopping: Mapping[str, Any] | None = None,
+    row_slices: int = ROW_SLICES,
 ) -> TorchRun:
     """Turn a PyTorch training loop into a worker of an elastic run; start it with `paramserver run`.
 
@@ -65,6 +67,8 @@ def prepare(
             "loss", other means, and optionally their "weight". It runs in evaluation mode.
         early_stopping: Arguments of `paramserver.spec.run.EarlyStoppingSpec`, such as
             ``{"patience": 3}``.
+        row_slices: The number of slices of a model with `Embedding` modules, and so the largest
+            number of shards that can share its rows. Each slice adds a little time to a step.
 
     Returns:
         The run. The objects are inspected when `TorchRun.batches` is called.
@@ -94,7 +98,11 @@ def prepare(
         validation_step,
         per_epoch=scheduler_interval == "epoch",
         clipping=(clip_norm, clip_value),
-        options={"microbatches": microbatches, "early_stopping": early_stopping or {}},
+        options={
+            "microbatches": microbatches,
+            "early_stopping": early_stopping or {},
+            "row_slices": row_slices,
+        },
     )
 
 
@@ -147,7 +155,8 @@ class TorchRun(ScriptRun[Any]):
         if weight and not getattr(loss, "requires_grad", False):
             raise UserError("run.backward(): the loss does not depend on any trainable parameter")
         assert self._out is not None
-        self._parameters.backward(loss * weight if weight else None, self._out)
+        with self._rows.collecting():
+            self._parameters.backward(loss * weight if weight else None, self._out)
         self._weight, self._positions = weight, self._switches.read()
 
     # The script's own calls of step()
@@ -206,10 +215,14 @@ class TorchRun(ScriptRun[Any]):
         interval = data.steps if self._per_epoch else 1
         self._schedule = Schedule(self._optimizer, self._scheduler, max(interval, 1))
         self._tensors = tensors = ModelTensors(self._model, self._optimizer)
+        self._rows = RowTables(self._model, self._optimizer, tensors.names, self._pull_rows)
+        if self._rows.specs and not any(parameter.numel() for parameter in tensors.parameters):
+            self._check_no_dense_options()
         description = Description(
             framework="torch",
             tensors=tuple(tensors.infos),
             optimizer=self._schedule.table_optimizer(*self._clipping),
+            rows=self._rows.specs,
             counts_steps=self._schedule.name in ("adam", "adamw"),
             data=data,
             validation=self._loaders[1].info if validation is not None else None,
@@ -222,7 +235,9 @@ class TorchRun(ScriptRun[Any]):
         settings = self._schedule.settings(min(epochs * data.steps, max_steps or 1 << 62))
         sizes = [tensors.groups.count(index) for index in sorted(set(tensors.groups))]
         settings["the number of parameters per group"] = str(sizes)[:500]
-        self._description = description.model_copy(update={"settings": settings})
+        self._description = description.model_copy(
+            update={"settings": settings | self._rows.settings}
+        )
         for parameter, name in tensors.names.items():
             check_hooks(parameter, name)
         self._surroundings = Surroundings(self._model, tensors.names)
@@ -236,6 +251,13 @@ class TorchRun(ScriptRun[Any]):
         if self._scheduler is not None:
             self._replace_step(self._scheduler, self._step_scheduler)
         return self._description
+
+    def _check_no_dense_options(self) -> None:
+        if self._scheduler is not None or self._clipping != (None, None):
+            raise UserError(
+                "a scheduler and clipping do not apply to rows, and the model has nothing else to "
+                "train: remove them, and give the modules' SparseOptimizer a schedule"
+            )
 
     def _device(self) -> tuple[str, str]:
         device = self._tensors.parameters[0].device
@@ -251,6 +273,8 @@ class TorchRun(ScriptRun[Any]):
         self._buffers.read(out)
 
     def _use_weights(self, weights: Floats) -> None:
+        if self._weights is None:
+            self._rows.attach()
         self._weights = weights
         self._parameters.use(weights)
 
@@ -263,6 +287,7 @@ class TorchRun(ScriptRun[Any]):
         weights, parameters = self._weights, self._parameters
         assert weights is not None
         values, examples = self._schedule.seek(info.step), batch.stop - batch.start
+        self._rows.begin_batch()
         if examples:
             yield from self._compute(sampler, batch, info, out)
         else:
@@ -278,7 +303,8 @@ class TorchRun(ScriptRun[Any]):
             )
             steps = (info.step + 1 - skipped_steps(weights[counts])).clip(1).tolist()
         groups = tuple(parameter_groups(values, self._tensors.groups, self._stops, steps))
-        return StepResult(examples, {}, unused=parameters.unused_ranges(), groups=groups)
+        unused, rows = parameters.unused_ranges(), self._rows.gradients()
+        return StepResult(examples, {}, unused=unused, groups=groups, rows=rows)
 
     def _compute(
         self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats
@@ -315,6 +341,7 @@ class TorchRun(ScriptRun[Any]):
         self._buffers.load(self._weights)
         self._out, self._optimizer_steps, self._scheduler_steps = out, 0, 0
         self._weight, self._means = None, {}
+        self._rows.begin_iteration()
         seed_globally(batch.compute_seed, accelerator=self._accelerator)
         yield loaded
         self._out = None
@@ -330,6 +357,7 @@ class TorchRun(ScriptRun[Any]):
             for index, batch in enumerate(batches):
                 loaded = self._loaders[1].load(sampler, batch, iter(batches[index + 1 :]))
                 self._buffers.load(self._weights)
+                self._rows.begin_batch()
                 seed_globally(batch.compute_seed, accelerator=self._accelerator)
                 with torch.no_grad():
                     returned = self._validation_step(loaded)
@@ -347,6 +375,7 @@ class TorchRun(ScriptRun[Any]):
         for loader in self._loaders:
             loader.close()
         self._parameters.detach(weights)
+        self._rows.detach(self._final_rows() if weights is not None else {})
         if weights is not None:
             self._buffers.load(weights)
             seed_globally(self._description.seed, accelerator=self._accelerator)

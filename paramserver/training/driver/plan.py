@@ -207,7 +207,8 @@ def _with_optimizers(checkpoint: Checkpoint, new: TableSpec) -> TableSpec:
             f"checkpoint {checkpoint.directory}: its row tables have other names, dimensions or "
             "optimizers, or differ in admission or expiry: resume with the same, or start a new run"
         )
-    return old.model_copy(update={"optimizer": new.optimizer, "rows": new.rows})
+    rows = {n: one.model_copy(update={"seed": old.rows[n].seed}) for n, one in new.rows.items()}
+    return old.model_copy(update={"optimizer": new.optimizer, "rows": rows})
 
 
 def needs_storage(checkpoint: Checkpoint) -> BadCheckpoint:

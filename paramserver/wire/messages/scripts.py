@@ -1,4 +1,4 @@
-"""Messages from the copies of a training script to their driver. Kinds 244 to 247. None has code."""
+"""Messages from a script's copies to their driver. Kinds 244 to 247, 252 and 253. None has code."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ MAX_LINE_CHARS = 1 << 16
 MAX_TRACEBACK_CHARS = 1 << 15
 MAX_DESCRIPTION_BYTES = 4 << 20
 MAX_WEIGHTS_PER_FETCH = 1 << 20
+MAX_BYTES_PER_FETCH = 4 << 20
 
 Name = Annotated[str, Field(max_length=300)]
 Text = Annotated[str, Field(max_length=MAX_LINE_CHARS)]
@@ -95,3 +96,29 @@ class FetchFinalWeights(RequestMessage[FinalWeights]):
 
     start: Annotated[int, Field(ge=0)]
     count: Annotated[int, Field(gt=0, le=MAX_WEIGHTS_PER_FETCH)]
+
+
+@message(253)
+class ModelFilePart:
+    """Reply to `FetchModelFile`. The body is the requested bytes.
+
+    Attributes:
+        path: The file's absolute path on the driver's machine.
+        size: Its size in bytes.
+        inode: Its inode number.
+        modified: Its modification time in nanoseconds. With the other two, it tells a copy whether
+            it sees the same file at that path.
+    """
+
+    path: Text
+    size: Annotated[int, Field(gt=0)]
+    inode: int
+    modified: int
+
+
+@message(252)
+class FetchModelFile(RequestMessage[ModelFilePart]):
+    """Read ``count`` bytes of a finished run's model file, for its rows, from ``start`` on."""
+
+    start: Annotated[int, Field(ge=0)]
+    count: Annotated[int, Field(ge=0, le=MAX_BYTES_PER_FETCH)]

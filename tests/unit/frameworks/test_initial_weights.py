@@ -21,7 +21,7 @@ def test_initial_weights_outlast_training(monkeypatch: pytest.MonkeyPatch) -> No
             backend.gradient(first + 1, 0, 0, 4, np.empty_like(first))
             return [first.tolist(), backend.initial_weights(0).tolist()]
         finally:
-            backend.finish(weights)
+            backend.finish(weights, {})
 
     with ThreadPoolExecutor(1) as pool:
         calls = []

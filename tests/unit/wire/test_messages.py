@@ -89,8 +89,8 @@ def test_non_list_metadata_is_rejected(meta: bytes) -> None:
 
 
 def test_an_unknown_kind_is_rejected() -> None:
-    with pytest.raises(BadMessage, match="unknown message kind 253"):
-        decode(253, pack({}))
+    with pytest.raises(BadMessage, match="unknown message kind 243"):
+        decode(243, pack({}))
 
 
 def test_every_message_is_a_reply_or_declares_its_replies() -> None:

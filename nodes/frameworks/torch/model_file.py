@@ -1,0 +1,61 @@
+"""Loads a run's model file into a PyTorch model, with the rows of its embedding modules."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import torch
+from safetensors import SafetensorError, safe_open
+
+from nodes.frameworks.torch.embedding import row_modules
+from nodes.frameworks.torch.row_sources import StoredRows
+from paramserver.checkpoint.rows import MappedRows, keys_tensor, weights_tensor
+from paramserver.checkpoint.tensors import MappedTensors
+from paramserver.errors import BadCheckpoint
+
+
+def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str]:
+    """Load a run's ``model.safetensors`` or ``best.safetensors``. Rows are memory-mapped, not read.
+
+    Args:
+        model: A model like the one that was trained.
+        path: The file.
+
+    Returns:
+        The names in the model's state dict that the file lacks, and that keep their values: frozen
+        parameters, frozen rows and constant buffers.
+
+    Raises:
+        BadCheckpoint: The file is corrupt, holds a different model, or lacks a parameter that
+            requires a gradient.
+    """
+    path = Path(path)
+    tables, modules = MappedRows.open(path, writable=True), row_modules(model)
+    for name, module in modules.items():
+        if name not in tables and not any(map(len, module.source.tensors().values())):
+            raise BadCheckpoint(f"{path} has no rows for {name}")
+    for name, rows in tables.items():
+        if name not in modules or modules[name].embedding_dim != rows.dim:
+            raise BadCheckpoint(f"{path}: the model has no embedding {name} of width {rows.dim}")
+    row_tensors = {tensor(name) for name in tables for tensor in (keys_tensor, weights_tensor)}
+    dense = [name for name in MappedTensors(path).tensors if name not in row_tensors]
+    expected = model.state_dict()
+    if unknown := set(dense) - expected.keys():
+        raise BadCheckpoint(f"{path} has the tensor {min(unknown)}, which the model lacks")
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and parameter.numel() and name not in dense:
+            raise BadCheckpoint(
+                f"{path} lacks {name}: if it was frozen in training, freeze it first"
+            )
+    try:
+        # With "pt", the library would map the whole file, which may be larger than the memory.
+        with safe_open(path, "numpy") as file:
+            state = {name: torch.from_numpy(file.get_tensor(name)) for name in dense}
+        missing = model.load_state_dict(state, strict=False).missing_keys
+    except (OSError, RuntimeError, SafetensorError, TypeError) as error:
+        raise BadCheckpoint(f"{path}: {' '.join(str(error).split())}") from None
+    loaded = {modules[name] for name in tables}
+    for name, rows in tables.items():
+        modules[name].attach(StoredRows.of_arrays(*rows.arrays))
+    return [name for name in missing if model.get_submodule(name.rpartition(".")[0]) not in loaded]

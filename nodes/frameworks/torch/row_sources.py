@@ -1,0 +1,142 @@
+"""Where an embedding module's rows come from, and where their gradients go."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
+
+import numpy as np
+import torch
+
+from paramserver.base.arrays import Floats
+from paramserver.checkpoint.rows import lookup_rows
+from paramserver.errors import UserError
+from paramserver.spec.rows import Ids, Keys
+
+if TYPE_CHECKING:
+    from paramserver.client.sync import SyncSparseTable
+
+
+class Lookup(NamedTuple):
+    """The rows of some ids, float32 [ids, dim], and the function that takes their gradient."""
+
+    rows: Floats
+    backward: Callable[[Floats], None]
+
+
+class RowSource(Protocol):
+    """The rows of one module."""
+
+    def read(self, ids: Ids, module: torch.nn.Module) -> Lookup:
+        """Look up distinct ids for a call of the module."""
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """Return the rows' entries in the module's state dict."""
+
+
+class StoredRows:
+    """Rows that do not train: none at first, and later those of a finished run or a state dict.
+
+    Args:
+        keys: int64 [rows] on the CPU, the bits of the ascending `paramserver.spec.rows.keys_of`.
+        weights: float32 [rows, dim] on the CPU. Both may be memory-mapped, and are not copied.
+
+    Attributes:
+        in_loop: True while this process is in the loop of a run.
+    """
+
+    in_loop: ClassVar[bool] = False
+
+    def __init__(self, keys: torch.Tensor, weights: torch.Tensor) -> None:
+        self.keys, self.weights = keys, weights
+
+    @classmethod
+    def empty(cls, dim: int) -> StoredRows:
+        """Return the source of a module without rows."""
+        keys = torch.zeros(0, dtype=torch.int64, device="cpu")
+        return cls(keys, keys.float().view(0, dim))
+
+    @classmethod
+    def of_arrays(cls, keys: Keys, weights: Floats) -> StoredRows:
+        """Share the memory of uint64 keys and their rows."""
+        return cls(torch.from_numpy(keys.view(np.int64)), torch.from_numpy(weights))
+
+    @classmethod
+    def of_state(cls, keys: Any, weights: Any, dim: int) -> StoredRows:
+        """Share the memory of a state dict's entries, unless they are on another device.
+
+        Raises:
+            ValueError: They are not the keys and rows of a module of this width.
+        """
+        if not torch.is_tensor(keys) or keys.dtype != torch.int64 or keys.dim() != 1:
+            raise ValueError("keys must be an int64 vector")
+        if not torch.is_tensor(weights) or weights.shape != (len(keys), dim):
+            raise ValueError(f"weights must have shape {[len(keys), dim]}")
+        stored = cls(keys.cpu().contiguous(), weights.detach().to("cpu", torch.float32))
+        if not (stored.unsigned_keys[1:] > stored.unsigned_keys[:-1]).all():
+            raise ValueError("keys must keep the order in which state_dict() returned them")
+        return stored
+
+    @property
+    def unsigned_keys(self) -> Keys:
+        """A view of the keys, in the type in which they ascend."""
+        keys: Keys = self.keys.numpy().view(np.uint64)
+        return keys
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def read(self, ids: Ids, module: torch.nn.Module) -> Lookup:
+        """Look up ids, with zeros for those without a row."""
+        if self.in_loop and not len(self):
+            raise UserError(
+                "the loop called an embedding module that is not part of the model, or is a copy of "
+                "one, so it has no rows: pass prepare() one module with all that is trained"
+            )
+        return Lookup(lookup_rows(self.unsigned_keys, self.weights.numpy(), ids), _refuse_gradient)
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """Return the keys and the weights."""
+        return {"keys": self.keys, "weights": self.weights}
+
+
+def _refuse_gradient(gradient: Floats) -> None:
+    raise UserError(
+        "an embedding module got a gradient that nothing would apply: rows train only inside "
+        "`for batch in run.batches(…)`, or with from_table(). To keep them fixed, call its "
+        "requires_grad_(False)"
+    )
+
+
+class TableRows:
+    """The rows of a library's sparse table. Each backward pass is one push."""
+
+    def __init__(self, table: SyncSparseTable) -> None:
+        self._table = table
+        self._gradients: list[tuple[Ids, Floats]] = []
+        self._pass = -1
+        self._hooked: object = None
+
+    def read(self, ids: Ids, module: torch.nn.Module) -> Lookup:
+        """Pull ids; in evaluation mode, those without a row are zeros."""
+        # Autograd reaches the anchor after all lookups. Loading a state dict may replace it.
+        if module.anchor is not self._hooked and module.anchor.requires_grad:
+            module.anchor.register_post_accumulate_grad_hook(self._push)
+            self._hooked = module.anchor
+
+        def backward(gradient: Floats) -> None:
+            # An earlier pass may have failed, or have been torch.autograd.grad().
+            if (current := torch._C._current_graph_task_id()) != self._pass:
+                self._gradients, self._pass = [], current
+            self._gradients.append((ids, gradient))
+
+        return Lookup(self._table.pull(ids, training=module.training), backward)
+
+    def _push(self, anchor: Any) -> None:
+        gradients, self._gradients, anchor.grad = self._gradients, [], None
+        if gradients and self._pass == torch._C._current_graph_task_id():
+            self._table.push(*map(np.concatenate, zip(*gradients, strict=True)))
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """Return nothing: the table outlives the module, and has its own checkpoints."""
+        return {}
