@@ -20,6 +20,7 @@ def on_page_markdown(markdown: str, **_: object) -> str:
 def _keys(directive: re.Match[str]) -> str:
     prefix, model = directive[1] or "", resolve_name(directive[2])
     introduction, _, attributes = (inspect.getdoc(model) or "").partition("\nAttributes:\n")
+    attributes = re.split(r"\n(?=\S)", attributes)[0]  # up to the next section
     described = dict(re.findall(r"^    (\w+): (.*(?:\n {8}.*)*)", attributes, re.MULTILINE))
     if missing := model.model_fields.keys() - described.keys():
         raise ValueError(f"the docstring of {directive[2]} does not describe {sorted(missing)}")
