@@ -270,6 +270,8 @@ def common_options(settings: RunSettings) -> Iterator[str]:
         yield f"--set=cluster.{key}={getattr(cluster, key)}"
     if settings.launch.on == "local":
         yield f"--set=cluster.host={loopback_host(cluster)}"
+    if cluster.shard_memory is not None:
+        yield f"--set=cluster.shard_memory={cluster.shard_memory}"
     if device.memory is not None:
         yield f"--set=device.memory={device.memory}"
     if device.target_cpu is not None:
