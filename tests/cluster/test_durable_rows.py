@@ -73,11 +73,14 @@ async def test_a_sparse_table_continues_exactly_on_another_number_of_shards(
         expected = await table.pull(IDS)
         await until(lambda: not any(s.rows and s.rows.pins for s in cluster.slices()))
     assert 50 < np.count_nonzero(saved[:, 0]) < 550
-    async with durable(tmp_path, 2) as (_, client):
+    async with durable(tmp_path, 2) as (cluster, client):
         table = await client.open_sparse_table("t")
         assert np.array_equal(await table.pull(IDS), saved)
         await push(table, 12, 16, steps=steps)
         assert np.array_equal(await table.pull(IDS), expected)
+        await asyncio.gather(*(shard.save_tables() for shard in cluster.shards))  # as in a shutdown
+    async with durable(tmp_path, 1) as (_, client):
+        assert np.array_equal(await (await client.open_sparse_table("t")).pull(IDS), expected)
 
 
 async def test_a_checkpoint_during_pushes_has_whole_pushes(tmp_path: Path) -> None:
