@@ -20,7 +20,7 @@ from paramserver.base.wording import pluralize
 from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
 from paramserver.spec.rates import CosineDecay
 from paramserver.spec.rows import Ids
-from paramserver.training.task import MAX_PROBED_PARAMETERS
+from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader
 from paramserver.wire.messages.run_document import RunDocument, epoch_ends
 
 SAMPLE_ROWS = 64
@@ -53,25 +53,31 @@ def untrained_loss(
     return found if math.isfinite(found) else None
 
 
-class _EmptyRows(NamedTuple):
-    """A row table without rows."""
+class _RowTable(NamedTuple):
+    """One row table of a reader; it is empty if there is no reader."""
 
+    reader: RowReader | None
+    name: str
     dim: int
 
     def lookup(self, ids: Ids) -> Floats:
-        return np.zeros((len(ids), self.dim), np.float32)
+        if self.reader is None:
+            return np.zeros((len(ids), self.dim), np.float32)
+        return self.reader.read(self.name, ids)
 
 
-def sample_loss(model: Model, dataset: Dataset, weights: Floats) -> float:
+def sample_loss(
+    model: Model, dataset: Dataset, weights: Floats, reader: RowReader | None = None
+) -> float:
     """Return the mean loss of ``weights`` on `SAMPLE_ROWS` rows of the first training block.
 
-    Row tables count as empty.
+    Without a `reader`, row tables count as empty.
     """
     available = dataset.train.blocks[0].rows
     rows = np.linspace(0, available - 1, min(SAMPLE_ROWS, available))
     x, y = dataset.buffers(len(rows))
     ids = dataset.batch(rows.astype(np.int64), x, y)
-    tables = {name: _EmptyRows(spec.dim) for name, spec in model.row_tables.items()}
+    tables = {name: _RowTable(reader, name, spec.dim) for name, spec in model.row_tables.items()}
     with np.errstate(all="ignore"):
         outputs = HostForward(model, weights, tables)(x, ids)
         if dataset.task == "classification":

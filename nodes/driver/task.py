@@ -30,7 +30,7 @@ from paramserver.spec.run import EarlyStoppingSpec, RunSpec
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Combine, Optimizer, TableSpec
 from paramserver.training.driver.plan import Plan
-from paramserver.training.task import MAX_PROBED_PARAMETERS, RunSolver
+from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader, RunSolver
 
 if TYPE_CHECKING:
     from paramserver.peer.peer import Peer
@@ -216,11 +216,13 @@ class RecipeTask:
 
     def has_diverged(self, weights: Floats) -> bool:
         """Return True if the loss on a sample of the training data has exploded."""
-        if self.model.row_tables:  # the loss depends on rows, which only the shards have
-            return False
+        return self.has_diverged_with_rows(weights, None)
+
+    def has_diverged_with_rows(self, weights: Floats, rows: RowReader | None) -> bool:
+        """Like `has_diverged`; see `paramserver.training.task.SparseTask`."""
         if self.untrained_loss is None or self.model.size > MAX_PROBED_PARAMETERS:
             return False
-        return exploded(sample_loss(self.model, self.dataset, weights), self.untrained_loss)
+        return exploded(sample_loss(self.model, self.dataset, weights, rows), self.untrained_loss)
 
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
         """Return the metrics of `nodes.inference.metrics` on the test set; see `Task.test_report`."""

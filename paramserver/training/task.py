@@ -3,7 +3,8 @@
 The driver and the worker loop see a model as one flat float32 vector, and a dataset as a number of
 examples. A kind of model plugs in by implementing three protocols:
 
-- `Task`, on the driver: describes the run, and saves and loads model files.
+- `Task`, on the driver: describes the run, and saves and loads model files. If the run has row tables,
+  it may also be a `SparseTask`.
 - `Backend`, on each worker: owns the device, and builds a `Compute` for each run.
 - `Compute`, on each worker: computes gradients and evaluates. If the run has row tables, it is also a
   `SparseCompute`.
@@ -20,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
@@ -375,8 +376,8 @@ class Task(Protocol):
     def has_diverged(self, weights: Floats) -> bool:
         """Return True if ``weights`` have diverged and must not replace a good checkpoint.
 
-        If the shards write the checkpoint, this is called only for a table without rows, and with at
-        most `MAX_PROBED_PARAMETERS` weights.
+        If the shards write the checkpoint, this is called only for a table with at most
+        `MAX_PROBED_PARAMETERS` weights.
         """
 
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
@@ -391,3 +392,14 @@ class Task(Protocol):
 
     def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> RunSolver | None:
         """Return the run's batch optimizer, restored from ``checkpoint``; None if it has none."""
+
+
+@runtime_checkable
+class SparseTask(Protocol):
+    """What a `Task` with row tables adds if its divergence depends on them."""
+
+    def has_diverged_with_rows(self, weights: Floats, rows: RowReader) -> bool:
+        """Like `Task.has_diverged`, which it replaces.
+
+        ``rows`` reads as in an evaluation, but the newest rows, which may be newer than ``weights``.
+        """

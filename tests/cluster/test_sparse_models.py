@@ -12,6 +12,7 @@ from nodes.driver.best_weights import restore_best_weights
 from nodes.driver.task import RecipeTask
 from nodes.models.file import MODEL_FILE
 from paramserver.training.driver.plan import new_run_name
+from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
 from tests.harness.cluster import cluster, recipe_of
 from tests.harness.sparse_models import NOISE, deepfm, planted_dataset
@@ -93,3 +94,27 @@ async def test_best_rows_are_restored_with_the_best_weights(
     assert result.restored_epoch == 1
     assert rmse(result) == pytest.approx(saved_rmse(tmp_path, dataset), 1e-4)
     assert rmse(result) < 1.03 * dataset.test_y.std()
+
+
+@pytest.mark.parametrize(("rate", "diverges"), [(0.1, False), (40.0, True)])
+async def test_rows_that_have_diverged_are_not_checkpointed(
+    dataset: Dataset, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rate: float, diverges: bool
+) -> None:
+    """The only dense weight is a bias, which Adam keeps small."""
+    outcomes = []
+
+    async def checkpoint(saver: RunSaver, *_: object) -> None:
+        outcomes.append(await saver.checkpoint())
+
+    monkeypatch.setattr(RunSaver, "save_final", checkpoint)
+    monkeypatch.setattr(RunSaver, "save_fallback", checkpoint)
+    monkeypatch.setattr("tests.harness.cluster.final_weights", lambda _: None)
+    layers = [{"type": "sparse_linear", "optimizer": {"name": "sgd", "learning_rate": rate}}]
+    settings = {"epochs": 1, "batch_size": 512, "optimizer": "adam", "learning_rate": 0.001}
+    recipe = recipe_of(model={"layers": layers}, train=settings, cluster__timeout=30.0)
+    plan = RecipeTask(recipe, dataset).plan(new_run_name("test"))
+    async with cluster(both=1, timeout=30.0) as running:
+        spec = plan.spec(workers=1, min_workers=1, min_shards=1)
+        await running.train(plan, spec, tmp_path, lambda _: None)
+    ((directory, error),) = outcomes
+    assert (directory is None, "exploded" in (error or "")) == (diverges, diverges)

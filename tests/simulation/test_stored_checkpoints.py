@@ -179,6 +179,22 @@ def test_a_failing_checkpoint_leaves_nothing_and_spares_the_last_good_one(
     play(script, tmp_path)
 
 
+def test_a_run_that_ends_with_an_exploded_loss_keeps_its_stored_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def script(world: World) -> None:
+        training = await world.start(2)
+        await world.wait_for_checkpoints(1)
+        good = load(world.checkpoints[0])
+        monkeypatch.setattr(ArithmeticTask, "has_diverged", lambda *_: True)
+        await training
+        assert good.directory in world.checkpoints
+        assert good.stored is not None
+        assert world.folders == {good.stored.checkpoint}
+
+    play(script, tmp_path)
+
+
 def test_the_fallback_model_has_the_weights_that_were_checked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -55,7 +55,8 @@ from paramserver.training.driver.directory import run_directory
 from paramserver.training.driver.plan import Plan, needs_storage
 from paramserver.training.driver.stored_checkpoints import StoredCheckpoints
 from paramserver.training.result import RESULT_FILE, Result
-from paramserver.training.task import MAX_PROBED_PARAMETERS, RunSolver, Task
+from paramserver.training.task import MAX_PROBED_PARAMETERS, RunSolver, SparseTask, Task
+from paramserver.training.worker.rows import RowCall, RowFetcher
 from paramserver.wire.messages.scheduler import BestModelSaved, BestWeights, CheckpointDone
 
 log = logging.getLogger(__name__)
@@ -193,8 +194,15 @@ class RunSaver:
             return None, str(error)
 
     async def _check_divergence(self, weights: Floats) -> None:
-        if await self._loop.run_in_executor(None, self._plan.task.has_diverged, weights):
+        if await self._has_diverged(weights):
             raise TryAgain("the loss has exploded; keeping the earlier checkpoints")
+
+    async def _has_diverged(self, weights: Floats) -> bool:
+        task, table = self._plan.task, self._spec.table
+        if not table.rows or not isinstance(task, SparseTask):
+            return await self._loop.run_in_executor(None, task.has_diverged, weights)
+        rows, call = RowFetcher(table, self._client), RowCall(None, training=False)
+        return await rows.serve(call, partial(task.has_diverged_with_rows, weights, rows), None)
 
     async def _store_and_collect(self) -> Path:
         """Checkpoint to the storage, and delete what that makes obsolete, or what a failure left."""
@@ -227,7 +235,7 @@ class RunSaver:
                     (self._output / best_model.PINNED_FILE).unlink(missing_ok=True)
                     return parent / name
             slices = await self._storage.write(pinned, step_of(run))
-        if spec.table.size <= MAX_PROBED_PARAMETERS and not spec.table.rows:
+        if spec.table.size <= MAX_PROBED_PARAMETERS:
             await self._check_divergence(await self._storage.read_weights(slices))
 
         def write_files(path: Path) -> None:
@@ -255,11 +263,20 @@ class RunSaver:
             await self._storage.collect(step, [*keep, *self._plan.inheritable()])
 
     async def release_storage(self, checkpoint: Path) -> None:
-        """Delete the checkpoints in the storage, once the run has ended with a portable one."""
+        """Delete the checkpoints in the storage, once the run has ended with a good portable one."""
         if self._plan.term or not self._storage.available:
             return  # the shard that hosts a detached run does it, when the checkpoint is stored
         try:
-            await self._remove_stored(list_checkpoints(checkpoint.parent))
+            saved = list_checkpoints(checkpoint.parent)
+            stored = [one for one in saved if one.suffix == STORED_SUFFIX]
+            if stored and self._spec.table.size <= MAX_PROBED_PARAMETERS:
+                # A run that is stopped gets its checkpoint, even if it is stopped for diverging.
+                model = checkpoint / MODEL_FILE
+                weights = await self._loop.run_in_executor(None, self._plan.task.load, model)
+                if await self._has_diverged(weights):
+                    log.warning("the loss has exploded: keeping the checkpoint %s", stored[0])
+                    return
+            await self._remove_stored(stored)
             await self._storage.collect(attempt_and_step(checkpoint)[1] + 1, ())
         except (OSError, ParamserverError) as error:
             advice = f"`paramserver delete {self._spec.name}` does"

@@ -98,16 +98,7 @@ class ComputeThread:
     async def _run_with_rows(self, call: RowCall, function: Callable[[], T]) -> T:
         """Like `run`, but let the work read rows, and raise the error of a read that failed."""
         assert self._rows is not None
-        try:
-            result: T = await self.run(self._rows.run, call, function)
-        except Exception:
-            if call.error is None:  # else it may have choked on the zeros that it got instead
-                raise
-        finally:
-            call.abandoned = True
-        if call.error is not None:
-            raise call.error
-        return result
+        return await self._rows.serve(call, function, self._executor)
 
     async def evaluate(
         self, weights: Floats | None, span: Span, split: Split, call: RowCall | None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
+from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -85,8 +86,20 @@ class RowFetcher:
             raise StepPassed
         return dict(zip(self._dims, pulled.weights, strict=True))
 
-    def run(self, call: RowCall, compute: Callable[[], T]) -> T:
-        """Serve the reads of ``compute`` from ``call``; for the compute thread."""
+    async def serve(self, call: RowCall, compute: Callable[[], T], executor: Executor | None) -> T:
+        """Run ``compute`` on an executor and serve its reads; raise the error of one that failed."""
+        try:
+            result = await self._loop.run_in_executor(executor, self._run, call, compute)
+        except Exception:
+            if call.error is None:  # else it may have choked on the zeros that it got instead
+                raise
+        finally:
+            call.abandoned = True
+        if call.error is not None:
+            raise call.error
+        return result
+
+    def _run(self, call: RowCall, compute: Callable[[], T]) -> T:
         self._current = call
         try:
             return compute()
