@@ -420,7 +420,7 @@ class TableClient:
         ):
             raise UserError(f"learning_rate must be 0 to {MAX_RATE:g}, not {learning_rate}")
         payload = RowPayload(self.name, rows, table.slices) if rows else None
-        refusals: list[ShardFull] = []
+        refusals: dict[int, str] = {}  # by slice
         sequence = self._sequence
         self._sequence += 1
         self._in_flight.add(sequence)
@@ -438,6 +438,8 @@ class TableClient:
                 )
             is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices
             sent.update(group.indices)
+            for index in group.indices if is_retry else ():
+                refusals.pop(index, None)  # there may be room by now
             first, chains = False, entry.chain_versions
             refs = [PushedSlice(at, chains[at], versions[at]) for at in group.indices]
             counts, buffers = payload.of(group) if payload is not None else ((), [])
@@ -466,7 +468,8 @@ class TableClient:
                     )
                     break
                 except ShardFull as error:  # the other shards' outcome must not be left open
-                    refusals.append(error.copy())
+                    mask = int(error.detail["refused"], 16)
+                    refusals.update({at: error.text for at in group.indices if mask >> at & 1})
                     return PushReply(True, 0, 0, 0)
                 except StaleSequence as error:
                     if first or is_retry or not error.detail.get("forgotten"):
@@ -499,9 +502,7 @@ class TableClient:
         finally:
             self._in_flight.discard(sequence)  # acknowledged or abandoned: never sent again
         if refusals:
-            masks = [int(error.detail["refused"], 16) for error in refusals]
-            refused = [i for i in range(table.slices) if any(mask >> i & 1 for mask in masks)]
-            raise ShardFull(refusals[0].text, slices=refused)
+            raise ShardFull(refusals[min(refusals)], slices=sorted(refusals))
         return result
 
     async def push_microbatch(

@@ -14,10 +14,11 @@ import pytest
 from paramserver import Optimizer, SparseOptimizer
 from paramserver.client import rows as client_rows
 from paramserver.client.connect import Client, open_client
-from paramserver.errors import NonFinite, OutOfMemory, ShardFull, TableExists, UserError
+from paramserver.errors import NonFinite, NotReady, OutOfMemory, ShardFull, TableExists, UserError
 from paramserver.replication import rows as replication_rows
 from paramserver.replication.replicated_table import ReplicatedTable
 from paramserver.shard.rows import scan
+from paramserver.shard.rows.partition import RowMemory
 from tests.cluster.test_replication import is_fully_replicated, start_shard
 from tests.harness.cluster import SECRET, Cluster, cluster, until
 
@@ -129,6 +130,25 @@ async def test_full_shard_refuses_new_rows_and_serves_the_rest() -> None:
         assert (await table.pull(ids)).T.tolist() == [[3] * 100 + [1] * 100]
         await steps.push_microbatch(ids, ones, step=0, microbatch=0)
         assert (await steps.pull(ids, step=1) == 1).all()
+
+
+async def test_rows_that_a_retry_has_applied_are_not_reported_as_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The push is split in two. The second part fails for a moment, so both are sent again."""
+    monkeypatch.setattr(client_rows, "MAX_REQUEST_BYTES", 100)
+    errors = [NotReady("retry"), ShardFull("no room")]
+
+    def require_room(*_: object) -> None:
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr(RowMemory, "require_room", require_room)
+    async with connected(shards=1) as (_, client):
+        table = await client.create_sparse_table("t", dim=1, slices=2, **SUMS)
+        await table.push(np.arange(100), -np.ones((100, 1)))
+        assert not errors
+        assert (await table.pull(np.arange(100)) == 1).all()
 
 
 @pytest.mark.parametrize("microbatches", [None, 1])
