@@ -68,7 +68,7 @@ def export_rows(partition: RowPartition, updates: int | None, *, has_steps: bool
         for piece in _pieces(update, store, block)
     ]
     size = sum([block.nbytes for _, block in pieces]) + (partition.nbytes if snapshot else 0)
-    pin = partition.pin() if snapshot else None
+    pin = partition.pin(len(logs)) if snapshot else None
     if size > MAX_INLINE_BYTES or len(pieces) > MAX_INLINE_PIECES:
         return OutgoingRows(snapshot, len(logs), (), pieces, pin, max(size, MAX_INLINE_BYTES))
     if pin is not None:

@@ -47,13 +47,15 @@ def ages(records: Floats, n: int) -> Slots:
     return (n - records.view(np.uint32)[:, -1].astype(np.intp)) & STAMP_MASK
 
 
-def lacks_row(spec: RowsSpec, records: Floats, n: int) -> Mask:
-    """Mark the records of a row table that are absent, or have expired at update count ``n``.
+def lacks_row(spec: RowsSpec, records: Floats, n: int, grace: int = 0) -> Mask:
+    """Mark the records at update count ``n`` that are absent, or had expired ``grace`` updates before.
 
     Expiry is decided here, so it does not matter when each replica frees an expired row.
     """
     absent = is_absent(records)
-    return absent if spec.expire_after is None else absent | (ages(records, n) >= spec.expire_after)
+    if spec.expire_after is None:
+        return absent
+    return absent | (ages(records, n) >= spec.expire_after + grace)
 
 
 class RowMemory:
@@ -206,7 +208,7 @@ class RowPartition:
 
     def _sweep(self, index: int, expire_after: int, slots: int) -> None:
         """Free some rows that have expired in every version that can still be read."""
-        oldest = min([self.n - len(self.log), *(pin.n for pin in self.pins)])
+        oldest = min([self.n - len(self.log), *(pin.expired_at for pin in self.pins)])
         age = expire_after + self.n - oldest
         self.stores[index].sweep(slots, lambda records: ages(records, self.n) >= age)
 
@@ -222,9 +224,14 @@ class RowPartition:
         ):
             self._log_bytes -= self.log.popleft().nbytes
 
-    def pin(self) -> RowPin:
-        """Keep the current version readable, without copying it, until the pin is released."""
-        self.pins.append(RowPin(self))
+    def pin(self, undone: int = 0) -> RowPin:
+        """Keep the current version readable, without copying it, until the pin is released.
+
+        Args:
+            undone: The number of latest updates in `log` that the pin's reader may undo. Rows that
+                have expired in those are part of the pin.
+        """
+        self.pins.append(RowPin(self, undone))
         return self.pins[-1]
 
 
@@ -236,11 +243,13 @@ class RowPin:
 
     Attributes:
         sizes: The number of records in each store, including expired ones that were not freed yet.
+        expired_at: The update count at which the rows that it leaves out had expired.
     """
 
-    def __init__(self, partition: RowPartition) -> None:
+    def __init__(self, partition: RowPartition, undone: int) -> None:
         self.partition = partition
         self.n = partition.n
+        self.expired_at = self.n - undone
         self.sizes = [*map(len, partition.stores)]
         self._undo: list[list[RowBlock]] = [[] for _ in partition.stores]  # oldest first
 
@@ -272,7 +281,8 @@ class RowPin:
         for block in reversed(self._changes(store)):
             _undo(keys, records, block)
         if store < len(partition.tables):
-            present = ~lacks_row(partition.tables[store], records, self.n)
+            grace = self.n - self.expired_at
+            present = ~lacks_row(partition.tables[store], records, self.n, grace)
         else:
             present = ~is_absent(records)
         return (

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from paramserver import SparseOptimizer
+from paramserver.replication.rows import IncomingRows, export_rows
 from paramserver.shard.rows import index, scan, store
 from paramserver.shard.rows.partition import RowMemory, RowPartition, RowPin
 from paramserver.shard.rows.store import RowStore
@@ -122,6 +123,21 @@ async def test_versions_pins_and_backups_match_a_dict(
             pins.pop().release()
     assert await pinned(backup.pin()) == values
     assert len(values) <= primary.counts[0] <= len(values) + (60 if expire_after else 0)
+
+
+def test_a_snapshot_has_the_rows_that_expired_in_the_retained_steps() -> None:
+    primary = partition_of(expire_after=3)
+    for id_ in range(6):
+        update(primary, [id_])
+    sent = export_rows(primary, None, has_steps=True)
+    spec = TableSpec(size=0, rows={"a": primary.tables[0]}, row_slices=1)
+    incoming, backup = IncomingRows(spec, RowMemory(), None), partition_of(expire_after=3)
+    for piece in sent.inline:
+        incoming.add(*piece)
+    incoming.prepare(sent.describe(), 6, backup)
+    backup = incoming.install(sent.describe(), 6, backup)
+    for n in 4, 5, 6:
+        assert sorted(read(backup, range(6), n)) == [n - 3, n - 2, n - 1]
 
 
 def test_candidates_are_bounded_and_frequent_ids_still_get_in() -> None:
