@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from paramserver.base.arrays import Floats
@@ -27,6 +28,10 @@ MAX_BODY_BYTES = 8 * 1024 * 1024
 """Payload size in bytes after which no further slice is added to a message."""
 MAX_ENTRIES = 2048
 """Number of deduplication entries after which no further slice is added to a message."""
+MAX_CHANGES_BYTES = 768 << 10
+"""The estimated size of a batch's changes beyond which they may not fit in a message."""
+CHANGE_BYTES = 16
+"""The estimate for a change; a push takes twice as much, and the name of its worker."""
 
 
 class OutgoingBatch(NamedTuple):
@@ -120,10 +125,10 @@ class BuildBatchesWork(Work):
             if not budget.has_room:
                 break
             slice_ = local.primary
-            batch = local.replica.next_batch(self._clock()) if slice_ is not None else None
-            if slice_ is None or batch is None:
+            issued = local.replica.next_batch(self._clock()) if slice_ is not None else None
+            if slice_ is None or issued is None:
                 continue
-            pinned: list[Weights] = []
+            batch, pinned = _sendable(issued), list[Weights]()
             state: tuple[Floats, ...] | None = None
             if slice_.current is not None and _needs_weights(batch):
                 pinned = slice_.pin_newest(previous=_previous_needed(batch))
@@ -136,7 +141,7 @@ class BuildBatchesWork(Work):
             message = _to_message(local, batch, dedup, len(body), slice_, vectors, rows)
             body += ranges
             self.batches.append(
-                OutgoingBatch(local, batch, message, body, slice_, pinned, state, rows)
+                OutgoingBatch(local, issued, message, body, slice_, pinned, state, rows)
             )
             budget.consume(self.batches[-1])
         return Job(())
@@ -159,9 +164,10 @@ def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[Out
     for local in slices:
         if not budget.has_room:
             break
-        backup, batch = local.backup, local.replica.next_batch(now)
-        if batch is None:
+        backup, issued = local.backup, local.replica.next_batch(now)
+        if issued is None:
             continue
+        batch = _sendable(issued)
         body = [*backup.arrays] if _needs_weights(batch) else []
         backup.shared |= bool(body)
         if body:
@@ -171,7 +177,7 @@ def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[Out
         rows = _row_delta(backup, batch) if body else None
         message = _to_message(local, batch, dedup, len(body), backup, vectors, rows)
         body += ranges
-        batches.append(OutgoingBatch(local, batch, message, body, rows=rows))
+        batches.append(OutgoingBatch(local, issued, message, body, rows=rows))
         budget.consume(batches[-1])
     return batches
 
@@ -187,6 +193,12 @@ def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[Outgoin
         for local in slices
         if (batch := local.replica.next_heartbeat(now)) is not None
     ]
+
+
+def _sendable(batch: Batch[Change]) -> Batch[Change]:
+    """Return a batch, or a snapshot if it has too many changes, as after a slow first snapshot."""
+    size = sum([2 * CHANGE_BYTES + len(c.worker) if c else CHANGE_BYTES for c in batch.changes])
+    return batch if size <= MAX_CHANGES_BYTES else replace(batch, prev_index=None, changes=())
 
 
 def _needs_weights(batch: Batch[Change]) -> bool:

@@ -30,6 +30,7 @@ from paramserver.shard.sums import StepSums
 from paramserver.shard.table import ShardTable
 from paramserver.shard.vector_ops import ComputeWork
 from paramserver.spec.table import Optimizer
+from paramserver.wire.codec import MAX_MESSAGE_SIZE, pack
 from paramserver.wire.messages.replication import EVICTED, DedupEntry, SliceBatch
 from paramserver.wire.messages.shard import SliceRef
 from paramserver.wire.messages.vectors import Compute, LinearCombination, Term
@@ -140,6 +141,28 @@ def test_pending_pushes_share_a_batch_and_evictions_carry_no_weights() -> None:
     second.reconfigure(both.with_chains(lambda chain: chain._replace(members=(SECOND,))))
     with pytest.raises(Evicted):
         second.shard.push(A, 5, 1.0)
+
+
+def test_changes_that_fit_in_no_message_are_replaced_by_a_snapshot() -> None:
+    """The snapshot of a slice with many rows can take long enough for that many pushes."""
+    first, second, worker = Peer(FIRST), Peer(SECOND), PeerId("w" * 60, 1 << 60)
+    joining = chains(FIRST).with_chains(lambda chain: chain._replace(joining=SECOND))
+    first.reconfigure(joining)
+    second.reconfigure(joining)
+    snapshots, slices = first.pack(), first.shard.slices
+    assert first.replicas is not None
+    first.shard.finish(first.shard.push(A, 0, 1.0))
+    for sequence in range(15_000):
+        first.replicas.record(slices[:1], DedupEntry(*worker, sequence, sequence))
+    second.receive(snapshots)
+    for outgoing in snapshots:
+        outgoing.complete(acked=True)
+    is_committed = first.replicas.confirm_condition(slices)
+    while not is_committed():
+        assert len(pack([one.message for one in send(first, second)])) < MAX_MESSAGE_SIZE
+    second.reconfigure(joining.with_chains(lambda c: c._replace(members=(SECOND,), joining=None)))
+    assert (committed(second.shard.slices) == -1).all()
+    assert second.shard.push(A, 0, 1.0).duplicates == 3
 
 
 def test_snapshot_includes_the_two_previous_steps() -> None:
