@@ -26,14 +26,12 @@ from paramserver.shard.images import SliceImage, load_image
 from paramserver.shard.rows.partition import RowPartition, RowPin
 from paramserver.shard.rows.scan import chunk_rows, read_pinned
 from paramserver.shard.slice import Slice
-from paramserver.shard.snapshots import load_rows
+from paramserver.shard.snapshots import load_rows, require_room
 from paramserver.shard.table import ShardTable
 from paramserver.spec.rows import RowBlock
 from paramserver.wire.messages.durability import SliceFile
 
 PART_BYTES = 16 << 20
-RESTORE_MARGIN = 0.1
-"""The fraction by which a restore may exceed ``cluster.shard_memory``, as a full shard does."""
 _PARTS, _HASHES, _HASH_BYTES = "parts", "hashes", 32
 
 
@@ -111,7 +109,7 @@ async def restore_slice(
         for number, (store, count, part_file) in enumerate(parts):
             if not is_wanted():
                 return False
-            table.memory.require_room(table.name, left, margin=RESTORE_MARGIN)
+            require_room(table, rows, left)
             part = await calls.run(files.read_slice, checkpoint, slice_.index, part_file, number)
             await _load_part(table, slice_, rows, store, count, part)
             left -= count * rows.stores[store].row_bytes

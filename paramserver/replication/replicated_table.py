@@ -21,7 +21,7 @@ from paramserver.shard.rows.partition import RowMemory, RowPartition, store_widt
 from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, Slice
 from paramserver.shard.table import ShardTable
 from paramserver.spec.rows import RowBlock, read_blocks
-from paramserver.wire.messages.replication import RowPiece, SliceBatch, StageRows
+from paramserver.wire.messages.replication import SNAPSHOT_ROWS, RowPiece, SliceBatch, StageRows
 from paramserver_kernels.optimizer import state_count
 
 
@@ -86,6 +86,7 @@ class ReplicatedTable:
                 local.staged = None
                 if position.role is ReplicaRole.JOINING:
                     local.reset()
+                local.count_rows()
             if position.role is ReplicaRole.PRIMARY and local.primary is None:
                 assert table is not None
                 local.promote(
@@ -214,16 +215,20 @@ class ReplicatedTable:
             )
         (block,) = self._read_pieces([message.piece], body)
         rows, local.staged = self._staged(local, transfer, message.position), None
-        joining = local.replica.position.role is ReplicaRole.JOINING
-        if joining and not self._memory.has_room(
-            block.nbytes
-        ):  # a repair must not kill the survivors
-            raise OutOfMemory(
-                f"{self._memory.shard} has no room for a replica of slice {self.name}/{message.slice}: "
+        self._add(local, rows, message.piece, block)
+        local.staged = rows
+
+    def _add(
+        self, local: SliceReplica, rows: IncomingRows, piece: RowPiece, block: RowBlock
+    ) -> None:
+        """Keep a piece, unless this replica is joining and its snapshot would overfill the shard."""
+        memory, joining = self._memory, local.replica.position.role is ReplicaRole.JOINING
+        if joining and piece.update == SNAPSHOT_ROWS and memory.used + block.nbytes > memory.limit:
+            raise OutOfMemory(  # a repair must not kill the survivors
+                f"{memory.shard} has no room for a replica of slice {self.name}/{local.index}: "
                 "add a shard, or raise its cluster.shard_memory"
             )
-        rows.add(message.piece, block)
-        local.staged = rows
+        rows.add(piece, block)
 
     def _staged(self, local: SliceReplica, transfer: tuple[int, int], pieces: int) -> IncomingRows:
         """Return the first ``pieces`` of a transfer; raise `Rejected` unless exactly those are here."""
@@ -252,7 +257,7 @@ class ReplicatedTable:
         if batch.prev_index is None and not rows.snapshot:
             raise BadMessage(f"a snapshot of slice {self.name}/{batch.slice} lacks its rows")
         for piece, block in zip(rows.pieces, blocks, strict=True):
-            incoming.add(piece, block)
+            self._add(local, incoming, piece, block)
         own = local.backup.rows or RowPartition(self._spec, self._memory)
         incoming.prepare(rows, batch.n, own)
         return partial(incoming.install, rows, batch.n, own)
@@ -299,6 +304,7 @@ class ReplicatedTable:
             local.backup.apply(batch, new, owned, self._states, shared=shared)
             if apply_rows is not None:
                 local.backup.rows = apply_rows()
+                local.count_rows()
                 local.trim_rows()
         batch_seq = replica.request_ack()
         self._notify(local)

@@ -111,6 +111,7 @@ class IncomingRows:
         """Keep a piece; raises `OutOfMemory`."""
         if piece.update == SNAPSHOT_ROWS:
             self._snapshot = self._snapshot or RowPartition(self._spec, self._memory)
+            self._snapshot.tentative = True
             self._snapshot.load(piece.store, block)
         else:
             self._blocks.setdefault((piece.update, piece.store), []).append(block)

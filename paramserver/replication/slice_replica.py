@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import Position, Replica
+from paramserver.cluster.chain import Position, Replica, ReplicaRole
 from paramserver.replication.rows import IncomingRows
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.rows.partition import RowPartition
@@ -118,6 +118,11 @@ class SliceReplica:
     def reset(self) -> None:
         """Discard all data, which a snapshot replaces."""
         self.primary, self.backup = None, BackupState()
+
+    def count_rows(self) -> None:
+        """Let a backup's rows take room from new rows, unless this replica is still joining."""
+        if self.backup.rows is not None:
+            self.backup.rows.tentative = self.replica.position.role is ReplicaRole.JOINING
 
     def commit(self) -> None:
         """Make the newest weights visible to readers if all replicas have them."""

@@ -135,6 +135,7 @@ class Shard:
             if refs:
                 table = self._store.assign(name, entry.spec, entry.attempt, refs)
                 table.in_transition = any(c.in_transition for c in cluster_map.chains_of(name))
+                table.replicas_here = len(positions_of(cluster_map, name, self._me))
                 table.restoring = entry.storage is not None and entry.storage.restoring is not None
             else:
                 self._store.drop(name)
@@ -622,7 +623,7 @@ class Shard:
         store = slice_.rows.stores[message.store]
         if message.offset == len(store):
             (block,) = read_blocks(request.body, [(message.rows, store.width)])
-            table.memory.require_room(table.name, message.rows * store.row_bytes)
+            snapshots.require_room(table, slice_.rows, message.rows * store.row_bytes)
             snapshots.load_rows(table, slice_.index, slice_.rows, message.store, block)
         return Response(LoadRowsReply(len(store)))
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected
+from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected, ShardFull
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import allocate
 from paramserver.shard.rows.partition import RowPartition
@@ -16,6 +16,9 @@ from paramserver.shard.table import ShardTable, Work
 from paramserver.spec.rows import RowBlock, slice_offsets
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.optimizer import state_count
+
+RESTORE_MARGIN = 0.1
+"""The fraction by which a restore may exceed ``cluster.shard_memory``, as a full shard does."""
 
 
 class SnapshotWork(Work):
@@ -75,6 +78,23 @@ class SnapshotWork(Work):
         """Mark the copied snapshots as done."""
         for slice_, snapshot in self._immediate:
             slice_.complete_snapshot(snapshot)
+
+
+def require_room(table: ShardTable, partition: RowPartition, size: int) -> None:
+    """Raise `ShardFull` unless ``size`` more bytes can be restored to the rows of a slice.
+
+    Backups take whatever their primary has. So the shard also needs room for its other replicas of
+    the table, which have about as many rows as this slice, and may arrive later.
+    """
+    memory = table.memory
+    memory.require_room(table.name, size, margin=RESTORE_MARGIN)
+    needed = memory.dense + (partition.nbytes + size) * table.replicas_here
+    if needed > memory.limit * (1 + RESTORE_MARGIN):
+        raise ShardFull(
+            f"{memory.shard} has no room to restore table {table.name!r}: its primaries and backups "
+            f"need more than {memory.limit / 2**20:,.1f} MiB; add a shard, raise its "
+            "cluster.shard_memory, or lower cluster.replicas"
+        )
 
 
 def load_rows(

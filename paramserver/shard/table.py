@@ -90,6 +90,8 @@ class ShardTable:
         """Replicates the slices to backups and joining replicas; None without a replicator."""
         self.in_transition = False
         """True while a replica of any slice of the table catches up, so a handoff may follow."""
+        self.replicas_here = 1
+        """The number of its slices of which this shard is the primary or a backup."""
         self.staleness = Histogram()
         self.applied = 0
         self.duplicates = 0

@@ -118,3 +118,14 @@ async def test_rows_that_are_damaged_or_do_not_fit_are_not_restored(tmp_path: Pa
     async with durable(tmp_path, 1) as (_, client):
         with pytest.raises(BadCheckpoint, match=r"0002-000001\.safetensors is damaged"):
             await client.open_sparse_table("t")
+
+
+async def test_a_restore_is_refused_if_the_backups_would_not_fit(tmp_path: Path) -> None:
+    async with durable(tmp_path, 1) as (cluster, client):
+        table = await client.create_sparse_table("t", dim=1, slices=2)
+        await table.push(IDS, np.ones((len(IDS), 1)))
+        await table.checkpoint()
+        limit = int(0.7 * cluster.shards[0].store.memory.used)
+    async with durable(tmp_path, 2, shard_memory=limit) as (_, client):
+        with pytest.raises(ShardFull, match="its primaries and backups"):
+            await client.open_sparse_table("t")

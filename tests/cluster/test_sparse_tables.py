@@ -191,20 +191,25 @@ async def test_sums_are_exact_while_all_shards_are_replaced(
             await shards.pop().aclose()
 
 
+@pytest.mark.parametrize("in_pieces", [True, False])
 async def test_a_replica_is_not_placed_on_a_shard_without_room(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, in_pieces: bool
 ) -> None:
-    monkeypatch.setattr(replication_rows, "MAX_INLINE_BYTES", 2000)
-    refusals, stage = [], ReplicatedTable.stage
+    """Until it is refused, it takes no room from the shard's own new rows."""
+    if in_pieces:
+        monkeypatch.setattr(replication_rows, "MAX_INLINE_BYTES", 2000)
+        monkeypatch.setattr(scan, "CHUNK_BYTES", 1000)
+    refusals, room, add = [], [], ReplicatedTable._add
 
     def observed(table: ReplicatedTable, *arguments: Any) -> None:
         try:
-            stage(table, *arguments)
+            add(table, *arguments)
+            room.append(table._memory.used > 1000 and table._memory.has_room(10_000))
         except OutOfMemory as error:
             refusals.append(str(error))
             raise
 
-    monkeypatch.setattr(ReplicatedTable, "stage", observed)
+    monkeypatch.setattr(ReplicatedTable, "_add", observed)
     async with connected(replicas=2) as (running, client), await start_shard(running, "large"):
         table = await client.create_sparse_table("t", dim=1, slices=1, **SUMS)
         await table.push(np.arange(5000), -np.ones((5000, 1)))
@@ -212,6 +217,8 @@ async def test_a_replica_is_not_placed_on_a_shard_without_room(
         async with await start_shard(running, "small"):
             await until(lambda: bool(refusals))
             assert "small has no room for a replica of slice t/0" in refusals[0]
+            assert all(room)
+            assert bool(room) == in_pieces
             await table.push(np.arange(5000), -np.ones((5000, 1)))
             assert (await table.pull(np.arange(5000)) == 2).all()
             assert not is_fully_replicated(running)

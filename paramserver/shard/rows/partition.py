@@ -81,8 +81,14 @@ class RowMemory:
         return self.dense + sum([partition.nbytes for partition in self.partitions])
 
     def has_room(self, size: int, *, margin: float = 0.0) -> bool:
-        """Return True if new rows of ``size`` bytes fit in the limit and this fraction more."""
-        return not size or self.used + size <= self.limit * (1 + margin)
+        """Return True if new rows of ``size`` bytes fit in the limit and this fraction more.
+
+        Tentative replicas do not count: they are refused instead, once `used` reaches the limit.
+        """
+        if not size:
+            return True
+        held = sum([partition.nbytes for partition in self.partitions if not partition.tentative])
+        return self.dense + held + size <= self.limit * (1 + margin)
 
     def require_room(self, table: str, size: int, *, margin: float = 0.0) -> None:
         """Raise `ShardFull` unless the shard `has_room`."""
@@ -120,6 +126,7 @@ class RowPartition:
         stores: The records, in the order of `store_widths`.
         n: The number of updates applied.
         log: The latest updates, oldest first; the last one brought the count to ``n``.
+        tentative: True while it is a snapshot that is arriving, or belongs to a joining replica.
     """
 
     def __init__(self, spec: TableSpec, memory: RowMemory) -> None:
@@ -128,6 +135,7 @@ class RowPartition:
         self.n = 0
         self.log: deque[LoggedUpdate] = deque()
         self.pins: list[RowPin] = []
+        self.tentative = False
         self._log_bytes = 0
         memory.partitions.add(self)
 
