@@ -159,7 +159,7 @@ class Leader:
                 return  # the member list is not loaded yet
             view, version = await self._read_view()
             self.last_view = view
-            if await self._step_down_if_partitioned(view):
+            if await self._step_down_if_partitioned(view) or await self._yield_to_shards(view):
                 return
             await self._withdraw_orphaned_runs(view)
             decision = decide(view)
@@ -184,6 +184,21 @@ class Leader:
         self._stepped_down_for |= lost
         names = ", ".join(sorted(peer.name for peer in lost))
         log.warning("stepping down as leader: cannot reach %s", names)
+        return True
+
+    async def _yield_to_shards(self, view: LeaderView) -> bool:
+        """Step down if this peer has no shard role and a shard cannot connect to it, as behind NAT."""
+        own = self._coordinator.members.own_info
+        if own is None or "shard" in own.roles:
+            return False
+        shards = {one.member.id for one in view.present.values() if "shard" in one.roles}
+        replies = self._detector.replies.items()
+        names = sorted(
+            p.name for p, r in replies if p in shards and own.address in r.health.unreachable
+        )
+        if not names or not await self._coordinator.election.step_down():
+            return False
+        log.info("stepping down as leader: %s cannot reach this peer", ", ".join(names))
         return True
 
     async def _write_decision(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shlex
+import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -11,6 +13,12 @@ from pathlib import Path
 import pytest
 
 NEAR_ADDRESS, FAR_ADDRESS = "10.77.0.1", "10.77.0.2"
+NAT = """
+table ip router {
+    chain out { type nat hook postrouting priority 100; oifname "far" masquerade; }
+    chain in { type filter hook forward priority 0; iifname "far" ct state new drop; }
+}
+"""
 
 
 @contextlib.contextmanager
@@ -32,6 +40,27 @@ def two_machines(hidden: Path) -> Iterator[tuple[list[str], list[str]]]:
                 if subprocess.run([*prefix, "sh", "-c", script], check=False).returncode:
                     pytest.skip("NO NETWORK OF ONE'S OWN: cannot create a veth pair")
             yield near, far
+
+
+@contextlib.contextmanager
+def behind_nat(near: Sequence[str], router: Sequence[str]) -> Iterator[list[str]]:
+    """Yield the prefix of a third machine, which ``near`` cannot connect to; see `two_machines`."""
+    nft = shutil.which("nft", path=f"{os.environ['PATH']}:/usr/sbin")
+    if nft is None:
+        pytest.skip("NO NFTABLES: `nft` is not installed")
+    with _hold([*router, "unshare", "--net"], "true") as pid:
+        inside = [router[0], f"--target={pid}", *router[2:]]
+        for prefix, script in (
+            (router, f"ip link add lan type veth peer name home netns {pid}"),
+            (router, "ip addr add 10.78.0.1/24 dev lan && ip link set lan up"),
+            (router, f"echo 1 > /proc/sys/net/ipv4/ip_forward && {nft} {shlex.quote(NAT)}"),
+            (inside, "ip addr add 10.78.0.2/24 dev home && ip link set home up"),
+            (inside, "ip route add default via 10.78.0.1"),
+            (near, f"ip route add default via {FAR_ADDRESS}"),
+        ):
+            if subprocess.run([*prefix, "sh", "-c", script], check=False).returncode:
+                pytest.skip("NO NETWORK OF ONE'S OWN: cannot set up a router with NAT")
+        yield inside
 
 
 @contextlib.contextmanager

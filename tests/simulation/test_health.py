@@ -164,6 +164,19 @@ def test_firewalled_leader_is_named_although_it_reaches_everybody() -> None:
     simulate([SHARD, SHARD], scenario)
 
 
+def test_worker_behind_nat_leaves_the_leadership_to_a_shard() -> None:
+    async def scenario(lab: Lab) -> None:
+        for name in ("peer-0", "peer-1"):
+            await lab.firewall(name)
+        await asyncio.sleep(2 * REPORTED_WITHIN)
+        leader = (await lab.cluster.host.running()).coordinator.leader()
+        assert leader is not None
+        assert leader.name == "peer-2"
+        await lab.all_report()
+
+    simulate([WORKER, WORKER, SHARD], scenario)
+
+
 def test_link_that_only_two_shards_use_is_named(tmp_path: Path) -> None:
     async def scenario(lab: Lab) -> None:
         lab.fabric.silent |= {("peer-1", "peer-2"), ("peer-2", "peer-1")}
