@@ -14,12 +14,14 @@ from tests.harness.simulation.runner import simulate
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS_PER_TEST = 10
 DEFAULT_SEEDS = 40
+SLOW_NETWORK_SEEDS = range(10)
 
 
-def failures_of(seeds: range, *, rows: bool = False) -> str:
-    results = (simulate(seed, rows=rows) for seed in seeds)
+def failures_of(seeds: range, *, rows: bool = False, slow_network: bool = False) -> str:
+    results = (simulate(seed, rows=rows, slow_network=slow_network) for seed in seeds)
+    options = "--rows " * rows + "--slow-network " * slow_network
     return "\n".join(
-        f"scripts/simulate {'--rows ' * rows}--seed {result.seed}: {result.failure}"
+        f"scripts/simulate {options}--seed {result.seed}: {result.failure}"
         for result in results
         if result.failure is not None
     )
@@ -44,6 +46,19 @@ def test_invariants_hold_with_row_tables() -> None:
 @pytest.mark.parametrize("first", range(2000, 2500, 50))
 def test_invariants_hold_for_many_more_seeds_with_row_tables(first: int) -> None:
     assert failures_of(range(first, first + 50), rows=True) == ""
+
+
+def test_invariants_hold_with_compression_and_diloco() -> None:
+    results = [simulate(seed, slow_network=True) for seed in SLOW_NETWORK_SEEDS]
+    assert {result.seed: result.failure for result in results if result.failure} == {}
+    events = {name for result in results for name, count in result.events.items() if count}
+    assert events >= {"lost views", "rounds closed by quorum", "rounds closed by timeout"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(0, 200, 50))
+def test_invariants_hold_for_many_more_seeds_with_compression_and_diloco(first: int) -> None:
+    assert failures_of(range(first, first + 50), slow_network=True) == ""
 
 
 def test_seed_replays_exactly_under_hash_randomization() -> None:

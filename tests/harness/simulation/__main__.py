@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections import Counter
 from dataclasses import asdict
 from statistics import mean
 from typing import Annotated
@@ -49,6 +50,9 @@ def simulate(
     storage: Annotated[
         bool, typer.Option("--storage", help="Let the shards write the runs' checkpoints.")
     ] = False,
+    slow_network: Annotated[
+        bool, typer.Option("--slow-network", help="Give every run compression or DiLoCo.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -61,12 +65,19 @@ def simulate(
         _report_mutations(seed or 0, seeds or SEEDS_PER_MUTATION, jobs, as_json)
         return
     count = seeds or (1 if seed is not None else DEFAULT_SEEDS)
-    completed, failed = 0, 0
+    completed, failed, events = 0, 0, Counter[str]()
     selected, jobs = range(seed or 0, (seed or 0) + count), min(jobs, count)
     for result in run_seeds(
-        selected, jobs, durable=durable, detached=detached, rows=rows, storage=storage
+        selected,
+        jobs,
+        durable=durable,
+        detached=detached,
+        rows=rows,
+        storage=storage,
+        slow_network=slow_network,
     ):
         completed += 1
+        events.update(result.events)
         failed += result.failure is not None
         _print(result, as_json, verbose=count == 1)
         if result.failure is not None and fail_fast:
@@ -74,7 +85,8 @@ def simulate(
     if as_json:
         print(json.dumps({"seeds": completed, "failed": failed}))
     elif count > 1:
-        print(f"{completed} seeds, {failed} failed")
+        counts = "".join(f", {number} {name}" for name, number in sorted(events.items()))
+        print(f"{completed} seeds, {failed} failed{counts}")
     sys.exit(1 if failed else 0)
 
 

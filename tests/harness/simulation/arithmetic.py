@@ -90,7 +90,7 @@ class Arithmetic:
             self._cache.require(start)
         if weights is not None:
             self._weights = weights.copy()
-        if spec.table.consistency == "bsp" and not info.discarded:
+        if spec.table.consistency == "bsp" and not (info.discarded or spec.table.compression):
             steps = spec.examples // spec.batch_size
             self._check(epoch, (info.step % steps) * spec.batch_size)
         marked = out.reshape(-1, spec.examples)
@@ -128,8 +128,14 @@ class Arithmetic:
         out: Floats,
         momentum: float | None = None,
     ) -> StepResult:
-        """Raise `NotImplementedError`: no simulated run uses a local optimizer."""
-        raise NotImplementedError
+        """Write the weights after a step of SGD on each piece, as DiLoCo expects."""
+        assert weights is not None
+        self._cache.require(pieces[0].start)
+        out[:] = weights
+        for piece in pieces:
+            marked = out.reshape(-1, self._spec.examples)[:, piece.start : piece.stop]
+            marked -= rate / self._spec.batch_size
+        return _result(sum(map(len, pieces)))
 
     def accumulate(
         self,
@@ -236,6 +242,7 @@ class RowArithmetic(Arithmetic):
         found = self._reader.read(name, self._ids[name])
         if self._counters:
             applied = np.floor(counts(self._spec, self._weights))
+            applied *= not (training and self._spec.table.compression)  # a view may overshoot
             self._counters[name].check_read(numbers, found, applied)
         elif step is not None:
             wanted = row_history(self._spec, name)[step].read(numbers, training=training)

@@ -60,6 +60,8 @@ class Member:
         self.name = name
         self.shard = shard
         self.worker = worker
+        self.speed = 1
+        """How many times faster than `Cluster.work` it computes."""
         self.process = Process(name)
         self.peer: Peer | None = None
         self.document: StatusStub | None = None
@@ -76,7 +78,7 @@ class Member:
     def start(self) -> None:
         """Start the peer, and restart it whenever it exits with an error."""
         self.process = Process(self.name)
-        self.process.work = self._cluster.work
+        self.process.work = self._cluster.work / self.speed
         self._ended = asyncio.Event()
         self.down = False
         loop = self._cluster.fabric.loop

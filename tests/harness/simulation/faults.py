@@ -116,6 +116,22 @@ async def _crash(cluster: Cluster, fault: Fault) -> None:
         member.start()
 
 
+async def _terminate(cluster: Cluster, fault: Fault) -> None:
+    """Drain and restart a peer, as after SIGTERM. If it has a last replica, that stops the run."""
+    member = cluster.member(fault.target)
+    process, peer = member.process, member.peer
+    if member.down or peer is None or peer._drain is None:
+        return
+    member.down = True
+    try:
+        await cluster.fabric.loop.create_task(peer.drain(), context=process.context.copy())
+        await member.leave()
+        await asyncio.sleep(fault.seconds)
+    finally:
+        member.crash(silently=False)
+        member.start()
+
+
 def _link_to_a_backup(member: Member) -> tuple[str, str] | None:
     """Return the names of a member and its successor in a slice's chain that it heads, if any."""
     if member.peer is not None:
@@ -139,12 +155,13 @@ async def _slow_disk(cluster: Cluster, fault: Fault) -> None:
 
 async def _slow_device(cluster: Cluster, fault: Fault) -> None:
     """Slow down one peer's computations; the peer stays responsive."""
-    process = cluster.member(fault.target).process
+    member = cluster.member(fault.target)
+    process = member.process
     process.work = SLOW_DEVICE * cluster.config.cluster.timeout
     try:
         await asyncio.sleep(fault.seconds)
     finally:
-        process.work = cluster.work
+        process.work = cluster.work / member.speed
 
 
 async def _depose(cluster: Cluster, fault: Fault) -> None:
@@ -223,3 +240,6 @@ _FAULTS: dict[str, Callable[[Cluster, Fault], Awaitable[None]]] = {
     "invalid nodes": _invalid_nodes,
 }
 KINDS = tuple(_FAULTS)
+TERMINATE = "terminate"
+"""A further kind, for scenarios in which a stopped run is resumed."""
+_FAULTS[TERMINATE] = _terminate

@@ -3,7 +3,7 @@
 A mutation is a TOML file in ``tests/mutations``. Its ``bug`` describes the defect, and each of its
 ``edits`` replaces the text ``old``, which must occur exactly once in ``file``, with ``new``. With
 ``durable = true``, the seeds simulate a durable table instead of a run; with ``rows = true``, every
-run has row tables.
+run has row tables; with ``slow-network = true``, compression or DiLoCo.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def _detect(first_seed: int, seeds: int, mutation: Path) -> MutationResult:
     """Run seeds against one mutation until a seed fails."""
     options = f"--seed {first_seed} --seeds {seeds} --jobs 1 --fail-fast --json".split()
     document = tomllib.loads(mutation.read_text("utf-8"))
-    options += [f"--{kind}" for kind in ("durable", "rows") if document.get(kind)]
+    options += [f"--{kind}" for kind in ("durable", "rows", "slow-network") if document.get(kind)]
     with TemporaryDirectory(prefix="mutation-") as directory:
         output = run_mutated(mutation, Path(directory), "-m", "tests.harness.simulation", *options)
     results: list[dict[str, Any]] = [*map(json.loads, output.splitlines())]

@@ -9,9 +9,9 @@ import random
 import tempfile
 import time
 import traceback
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,7 @@ from tests.harness.simulation.durability import (
     run_durable_scenario,
     virtual_wall_clock,
 )
-from tests.harness.simulation.faults import inject
+from tests.harness.simulation.faults import TERMINATE, inject
 from tests.harness.simulation.invariants import InvariantChecker, check_final_state
 from tests.harness.simulation.loop import START_TIME, InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.moves import Library
@@ -36,6 +36,7 @@ from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.rows import small_limits
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
+from tests.harness.simulation.slow_network import Ledger, ViewChecker, generate_slow_network
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 
@@ -63,6 +64,7 @@ class SeedResult:
         cpu: Real CPU time in seconds.
         failure: The end of the traceback, or None if the seed passed.
         trace: The last traced events.
+        events: With ``slow_network``, how often each way to close a round or lose a view occurred.
     """
 
     seed: int
@@ -73,6 +75,7 @@ class SeedResult:
     cpu: float
     failure: str | None
     trace: tuple[str, ...]
+    events: dict[str, int]
 
 
 def simulate(
@@ -82,34 +85,48 @@ def simulate(
     detached: bool = False,
     rows: bool = False,
     storage: bool = False,
+    slow_network: bool = False,
 ) -> SeedResult:
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
     With ``rows``, the run always has row tables. With ``storage``, the shards have one.
+    With ``slow_network``, the run has compression or DiLoCo.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
     started = time.process_time()
     generate = DetachedScenario.generate if detached else generate_scenario
-    scenario = DurableScenario.generate(seed) if durable else generate(seed, rows=rows)
+    scenario = (
+        DurableScenario.generate(seed)
+        if durable
+        else generate_slow_network(seed)
+        if slow_network
+        else generate(seed, rows=rows)
+    )
     loop, trace = SimulatedLoop(seed), Trace()
     loop.set_exception_handler(lambda _, context: loop.violations.append(_describe_error(context)))
     random.seed(seed)  # for the backoff jitter
-    failure = None
+    failure, ledger, events = None, None, Counter[str]()
     with (
         tempfile.TemporaryDirectory(dir=TMPFS if TMPFS.is_dir() else None) as directory,
         suppress_echo(),
         _capture_logs(loop, trace),
         small_limits(scenario.limits if isinstance(scenario, Scenario) else ()),
         virtual_wall_clock(loop) if storage else nullcontext(),
+        ExitStack() as observers,
     ):
+        if slow_network and isinstance(scenario, Scenario):
+            observers.enter_context(ViewChecker(loop.violations.append, events).installed())
+            if scenario.spec.diloco is not None:
+                ledger = Ledger(scenario.spec, loop.violations.append, events)
+                observers.enter_context(ledger.installed())
         try:
             loop.run_until_complete(
                 run_durable_scenario(scenario, loop, trace)
                 if isinstance(scenario, DurableScenario)
                 else run_detached_scenario(scenario, loop, trace, Path(directory))
                 if isinstance(scenario, DetachedScenario)
-                else _run_scenario(scenario, loop, trace, Path(directory), storage=storage)
+                else _run_scenario(scenario, loop, trace, Path(directory), ledger, storage=storage)
             )
             pending = [task for task in asyncio.all_tasks(loop) if not task.done()]
             gc.collect(0)  # reports task exceptions that were never retrieved
@@ -130,6 +147,7 @@ def simulate(
         time.process_time() - started,
         failure,
         tuple(trace.last),
+        dict(events),
     )
 
 
@@ -153,12 +171,18 @@ def unwind(loop: SimulatedLoop) -> None:
 
 
 async def _run_scenario(
-    scenario: Scenario, loop: SimulatedLoop, trace: Trace, directory: Path, *, storage: bool
+    scenario: Scenario,
+    loop: SimulatedLoop,
+    trace: Trace,
+    directory: Path,
+    ledger: Ledger | None,
+    *,
+    storage: bool,
 ) -> None:
     """Start the cluster, train while injecting faults, and shut down."""
     spec = scenario.spec
     fabric = Fabric(loop, trace)
-    fabric.slow = scenario.slow
+    fabric.slow, fabric.bandwidth = scenario.slow, scenario.bandwidth
     cluster = Cluster(
         fabric,
         scenario.members,
@@ -171,6 +195,8 @@ async def _run_scenario(
     # The library's table must not be restored where its checks expect it to be lost.
     if storage and (scenario.keeps_a_replica or not scenario.resizes):
         cluster.storage = MemoryDirectory()
+    for member, speed in zip(cluster.members, scenario.speeds, strict=False):
+        member.speed = speed
     checkers: list[InvariantChecker | ReplicaChecker] = [
         InvariantChecker(cluster, one, expects_repair=scenario.keeps_a_replica)
         for one in (spec, *(neighbor.spec for neighbor in scenario.neighbors))
@@ -193,7 +219,11 @@ async def _run_scenario(
             member.start()
     fabric.lossy = scenario.lossy
     driver = SimulatedRun(peer, spec, directory, scenario.checkpoint_interval)
-    training = loop.create_task(driver.run(), context=cluster.host.process.context.copy())
+    terminates = any(fault.kind == TERMINATE for fault in scenario.faults)
+    training = loop.create_task(
+        driver.run_to_the_end() if terminates else driver.run(),
+        context=cluster.host.process.context.copy(),
+    )
     peer.view.changes.subscribe(
         lambda: loop.violations.extend(allotment_errors(peer.view.map, scenario.neighbors))
     )
@@ -225,7 +255,7 @@ async def _run_scenario(
         )
     for other in others:
         other.result()
-    outcome = training.result()
+    outcome = training.result() if ledger is None else ledger.summed(training.result())
     applied = controls.check(outcome) if controls is not None else None
     check_final_state(outcome, fault_free=scenario.is_fault_free, applied=applied)
     if scenario.keeps_a_replica and outcome.spec.attempt > 1:

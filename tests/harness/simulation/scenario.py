@@ -78,6 +78,8 @@ class Scenario:
         neighbors: Other runs that share the cluster with ``spec``.
         shard_memory: Each shard's memory for slices, in bytes; None for plenty.
         limits: Smaller values for some of the product's constants, by name.
+        speeds: For each member, how many times faster than ``work`` it is; by default 1.
+        bandwidth: Bytes per second that a peer can send; None for no limit.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -94,6 +96,8 @@ class Scenario:
     neighbors: tuple[Neighbor, ...] = ()
     shard_memory: int | None = None
     limits: tuple[tuple[str, int], ...] = ()
+    speeds: tuple[int, ...] = ()
+    bandwidth: float | None = None
 
     @property
     def is_fault_free(self) -> bool:
@@ -154,6 +158,9 @@ class Scenario:
             + "".join(f"; {name} joins at {at:.2f}" for at, name in self.joins)
             + "".join(f"; {name} drains at {at:.2f}" for at, name in self.drains)
             + "; controlled" * self.controlled
+            + f"; diloco {spec.diloco}" * (spec.diloco is not None)
+            + (f"; {spec.table.compression.codec}" if spec.table.compression else "")
+            + f"; speeds {self.speeds}, bandwidth {self.bandwidth}" * bool(self.speeds)
             + "; groups" * (spec.table.optimizer.learning_rate == OVERRIDDEN_RATE)
             + "".join(f"; {neighbor}" for neighbor in self.neighbors)
             + f"; {self.shard_memory} bytes per shard" * bool(self.shard_memory)
@@ -167,13 +174,13 @@ class Scenario:
 def generate_scenario(seed: int, *, rows: bool = False) -> Scenario:
     """Generate the scenario of a seed; with ``rows``, its run always has row tables."""
     rng = Random(seed)
-    scenario = _generate_dense(rng, seed, plain=rows)
+    scenario = generate_dense(rng, seed, plain=rows)
     if scenario.spec.uses_solver or scenario.spec.mode != "gradient":
         return scenario
-    return _with_rows(rng, scenario) if rng.random() < ROWS_RATE or rows else scenario
+    return with_rows(rng, scenario) if rng.random() < ROWS_RATE or rows else scenario
 
 
-def _generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
+def generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
     """Generate a scenario without row tables; if ``plain``, also without a solver or local steps."""
     scenario = _draw_scenario(rng)
     if rng.random() < SERIAL_CRASH_RATE:
@@ -206,16 +213,16 @@ def _generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
     return scenario
 
 
-def _with_rows(rng: Random, scenario: Scenario) -> Scenario:
+def with_rows(rng: Random, scenario: Scenario) -> Scenario:
     """Give every run row tables."""
 
-    def with_rows(spec: RunSpec) -> RunSpec:
+    def add_rows(spec: RunSpec) -> RunSpec:
         return spec.model_copy(update={"table": draw_rows(rng, spec.table)})
 
     return replace(
         scenario,
-        spec=with_rows(scenario.spec),
-        neighbors=tuple(one._replace(spec=with_rows(one.spec)) for one in scenario.neighbors),
+        spec=add_rows(scenario.spec),
+        neighbors=tuple(one._replace(spec=add_rows(one.spec)) for one in scenario.neighbors),
         work=scenario.work / 2,  # a minibatch takes two calls, and the faults should hit the run
         shard_memory=None,  # it was only enough for the dense elements
         limits=draw_limits(rng) if rng.random() < SMALL_LIMITS_RATE else (),

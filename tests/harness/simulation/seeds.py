@@ -20,9 +20,17 @@ def run_seeds(
     detached: bool = False,
     rows: bool = False,
     storage: bool = False,
+    slow_network: bool = False,
 ) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
-    run = partial(simulate, durable=durable, detached=detached, rows=rows, storage=storage)
+    run = partial(
+        simulate,
+        durable=durable,
+        detached=detached,
+        rows=rows,
+        storage=storage,
+        slow_network=slow_network,
+    )
     if jobs == 1:
         yield from map(run, seeds)
         return

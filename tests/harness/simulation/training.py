@@ -153,6 +153,11 @@ class SimulatedRun:
         """The number of the current attempt."""
         return self._driver._spec.attempt if self._driver is not None else 1
 
+    async def run_to_the_end(self) -> RunOutcome:
+        """Like `run`, but resume the run if it is stopped."""
+        outcome = await self.run()
+        return await self.run() if outcome.state["status"] == "stopped" else outcome
+
     async def run(self) -> RunOutcome:
         """Drive the run to its end, resuming from a checkpoint if ``output`` already has one."""
         plan, given = (

@@ -1,0 +1,296 @@
+"""Runs with compression or DiLoCo, and the checks that stand in for their exact sums.
+
+Every codec represents the gradients of `tests.harness.simulation.arithmetic` exactly, so a compressed
+run must still end with exact weights. Its views are not exact, and `ViewChecker` checks them.
+
+A DiLoCo round applies a mean, from which the examples cannot be counted. So `Ledger` follows every
+version of each slice through the rounds, and adds up the pushes that the final weights descend from.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from random import Random
+from typing import Any, NamedTuple
+from unittest import mock
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.client.compressed import ViewClient
+from paramserver.client.push_result import PushResult
+from paramserver.client.table import TableClient
+from paramserver.compression.slices import Encoded, SliceCodec
+from paramserver.compression.views import NO_VIEW, SliceViews
+from paramserver.shard import rounds
+from paramserver.shard.jobs import Job
+from paramserver.shard.slice import Round
+from paramserver.spec.run import DilocoSpec, RunSpec
+from paramserver.spec.table import CodecName, Compression, Optimizer
+from paramserver.wire.messages.shard import RoundTerms
+from tests.harness.simulation.arithmetic import INITIAL_WEIGHT
+from tests.harness.simulation.controls import RATE_UNIT
+from tests.harness.simulation.faults import TERMINATE, Fault
+from tests.harness.simulation.loop import InvariantViolation
+from tests.harness.simulation.scenario import Scenario, generate_dense, with_rows
+from tests.harness.simulation.training import RunOutcome
+
+CODECS: tuple[CodecName, ...] = ("bf16", "int8", "int4", "top_k")
+DILOCO_RATE = 0.6
+"""Fraction of the runs that use DiLoCo, half of them with a codec. The others all have a codec."""
+DILOCO_SIZE = 4096
+"""Elements for four slices."""
+SGD = Optimizer(name="sgd", learning_rate=1.0)
+ROUNDING = 1e-4
+"""The most by which float32 arithmetic near `INITIAL_WEIGHT` may miss an exact result."""
+CONTRACTION = 0.75
+"""A pull leaves at most this much of a view's distance to the weights; top-k may leave √½."""
+
+
+def generate_slow_network(seed: int) -> Scenario:
+    """Generate a scenario with compression, DiLoCo or both, and with unequal workers."""
+    rng = Random(f"slow network {seed}")
+    scenario = generate_dense(rng, seed, plain=True)
+    compression = Compression(codec=rng.choice(CODECS), density=0.5)
+    if rng.random() < DILOCO_RATE:
+        scenario = _with_diloco(rng, scenario, rng.choice((None, compression)))
+    else:
+        # Parameter groups make the gradient depend on the weights, which are not exact.
+        optimizer = scenario.spec.table.optimizer.model_copy(update={"learning_rate": 1.0})
+        changes = {"compression": compression, "optimizer": optimizer}
+        spec = scenario.spec.model_copy(
+            update={"table": scenario.spec.table.model_copy(update=changes)}
+        )
+        scenario = replace(scenario, spec=spec)
+        scenario = with_rows(rng, scenario) if rng.random() < 0.2 else scenario
+    spec, faults, names = scenario.spec, scenario.faults, range(len(scenario.members))
+    if rng.random() < 0.3:
+        spec = spec.model_copy(update={"validation_examples": 16})
+    if rng.random() < 0.25 and not scenario.resizes and not scenario.neighbors:
+        at, target = rng.uniform(1.0, 2.0 + 10 * scenario.work), f"peer-{rng.choice(names)}"
+        faults = (*faults, Fault(TERMINATE, at, rng.uniform(0.1, 3.0), target, "host"))
+    views = ("paramserver.compression.views.MAX_VIEWS", rng.choice((1, 32, 32)))
+    return replace(
+        scenario,
+        spec=spec,
+        faults=tuple(sorted(faults, key=lambda fault: fault.at)),
+        limits=(*scenario.limits, views),
+        speeds=tuple(rng.choice((1, 1, 3, 10)) for _ in names),
+        bandwidth=rng.choice((None, None, None, 4 * spec.table.size / 0.1)),
+    )
+
+
+def _with_diloco(rng: Random, scenario: Scenario, compression: Compression | None) -> Scenario:
+    spec = scenario.spec
+    table = {
+        "size": max(spec.table.size, DILOCO_SIZE),
+        "consistency": "asp",
+        "microbatches": 1,
+        "optimizer": SGD,
+        "compression": compression,
+    }
+    diloco = DilocoSpec(
+        fragments=rng.randint(1, 4),
+        overlap=rng.random() < 0.7,
+        quorum=rng.choice((0.3, 0.5, 0.5, 1.0)),
+        grace=rng.choice((0.0, 0.05, 0.5)),
+    )
+    changes = {
+        "table": spec.table.model_copy(update=table),
+        "diloco": diloco,
+        "local_optimizer": SGD,
+        "local_steps": rng.choice((1, 4, 4, 8)),
+        "batch_size": spec.batch_size // 2,
+        "elastic_microbatches": False,
+    }
+    faults = tuple(fault._replace(stalls=True) for fault in scenario.faults)
+    return replace(
+        scenario,
+        spec=spec.model_copy(update=changes),
+        work=scenario.work / 2,
+        faults=faults if rng.random() < 0.5 else scenario.faults,
+        shard_memory=None,
+    )
+
+
+class ViewChecker:
+    """Checks that each pull brings a view closer to the weights, and that both sides agree on it.
+
+    Args:
+        fail: Aborts the simulation with a message.
+        events: Counts the lost views.
+    """
+
+    def __init__(self, fail: Callable[[str], None], events: Counter[str]) -> None:
+        self._fail, self._events = fail, events
+        self._recorded: dict[tuple[int, int], Floats] = {}
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        """Observe all compressed pulls, also those from a worker's own peer."""
+        knows, pull, advance = SliceViews.knows, SliceViews.pull, ViewClient._advance
+
+        def on_knows(views: SliceViews, name: int) -> bool:
+            self._events["lost views"] += not (known := knows(views, name))
+            return known
+
+        def on_pull(views: SliceViews, worker: str, old: int, weights: Floats, n: int) -> Any:
+            new, payload = pull(views, worker, old, weights, n)
+            self._record(views, old, new, weights)
+            return new, payload
+
+        async def on_advance(client: ViewClient, indices: Sequence[int], *rest: Any) -> None:
+            await advance(client, indices, *rest)
+            (_, names, _, out), bounds = rest, client._codec.bounds
+            for index, name in zip(indices, names, strict=True):
+                if (out[bounds[index] : bounds[index + 1]] != self._recorded[index, name]).any():
+                    self._fail(f"{client._worker} and its shard differ on its view of {index}")
+
+        with (
+            mock.patch.multiple(SliceViews, knows=on_knows, pull=on_pull),
+            mock.patch.object(ViewClient, "_advance", on_advance),
+        ):
+            yield
+
+    def _record(self, views: SliceViews, old: int, new: int, weights: Floats) -> None:
+        view, index = views._views[new], views._index
+        change = 0 if view.payload is None else views._codec.decode([index], view.payload)
+        self._recorded[index, new] = held = view.base + change
+        if old != NO_VIEW:
+            before, after = (
+                np.linalg.norm(v - weights) for v in (self._recorded[index, old], held)
+            )
+            if after > CONTRACTION * before + ROUNDING:
+                self._fail(f"a view of slice {index} went from {before:g} to {after:g} off")
+
+
+class PushId(NamedTuple):
+    """Identifies a push among all attempts of a run."""
+
+    attempt: int
+    worker: str
+    incarnation: int
+    sequence: int
+
+
+class Pushed(NamedTuple):
+    """A push to one slice: its ``examples``, their exact ``change``, and the values ``sent``."""
+
+    examples: int
+    change: Floats
+    sent: Floats
+
+
+class Ledger:
+    """Records the pushes of a DiLoCo run, and which of them each version of a slice contains.
+
+    Versions are known by their weights, so the record also holds across failovers and checkpoints.
+
+    Args:
+        spec: The run.
+        fail: Aborts the simulation with a message.
+        events: Counts the rounds by why they closed.
+    """
+
+    def __init__(self, spec: RunSpec, fail: Callable[[str], None], events: Counter[str]) -> None:
+        self._spec, self._fail, self._events = spec, fail, events
+        self._spans = [*map(slice, spec.table.bounds, spec.table.bounds[1:])]
+        self._pushes: dict[tuple[PushId, int], Pushed] = {}
+        self._acknowledged: list[tuple[PushId, int]] = []
+        self._versions: dict[tuple[int, bytes], tuple[PushId, ...]] = {}
+        self._changes: dict[tuple[TableClient, int], Floats] = {}
+        for index, span in enumerate(self._spans):
+            initial = np.full(span.stop - span.start, INITIAL_WEIGHT, np.float32)
+            self._versions[index, initial.tobytes()] = ()
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        """Observe all pushes and rounds."""
+        encode, push, finish = TableClient.encode, TableClient.push, rounds.RoundWork.finish
+
+        def on_encode(client: TableClient, change: Floats, slices: Any = None) -> Any:
+            for index in slices or ():
+                self._changes[client, index] = change[self._spans[index]].copy()
+            return encode(client, change, slices)
+
+        async def on_push(client: TableClient, values: Any, **options: Any) -> PushResult:
+            if options.get("terms") is None:
+                return await push(client, values, **options)
+            push_id = PushId(client._router.attempt, *client._me, client._sequence)
+            for index in options["slices"]:
+                self._record_push(client, push_id, index, values, options["terms"]().examples)
+            result = await push(client, values, **options)
+            self._acknowledged += [(push_id, index) for index in options["slices"]]
+            return result
+
+        def on_closes_at(round_: Round, terms: RoundTerms, now: float) -> float:
+            if (time := rounds.closes_at(round_, terms, now)) <= now:
+                why = "quorum" if round_.quorum_at + terms.grace <= now else "timeout"
+                why = "all workers" if len(round_.pushes) >= terms.workers else why
+                self._events[f"rounds closed by {why}"] += 1
+            return time
+
+        def on_finish(work: rounds.RoundWork, job: Job) -> None:
+            for change in work._changes:
+                entries = work._rounds[change.slice].pushes
+                pushes = [PushId(work.table.attempt, *entry[:3]) for entry in entries]
+                old = change.slice.weights.array
+                self._record_round(change.slice.index, old, change.out, pushes)
+            finish(work, job)
+
+        with (
+            mock.patch.multiple(TableClient, encode=on_encode, push=on_push),
+            mock.patch("paramserver.shard.service.closes_at", on_closes_at),
+            mock.patch.object(rounds.RoundWork, "finish", on_finish),
+        ):
+            yield
+
+    def _record_push(
+        self, client: TableClient, push: PushId, index: int, values: Floats | Encoded, examples: int
+    ) -> None:
+        """Check that a push holds the steps on its examples and nothing else, such as a rebase."""
+        spec, unit = self._spec, RATE_UNIT / self._spec.batch_size
+        sent = change = self._changes.pop((client, index))
+        if isinstance(values, Encoded):
+            sent = SliceCodec(spec.table).decode([index], values.payloads[index])
+        exact = (change / unit).round() * unit
+        trained = np.floor(exact * spec.batch_size).sum() * spec.examples / len(exact)
+        if abs(exact - change).max() > ROUNDING or exact.min() < 0 or trained != examples:
+            self._fail(f"{push} for {examples} examples has steps on {trained:g} in slice {index}")
+        self._pushes[push, index] = Pushed(examples, exact, sent)
+
+    def _record_round(self, index: int, old: Floats, new: Floats, pushes: list[PushId]) -> None:
+        """Check that a round applies the weighted mean of pushes that the slice did not have."""
+        merged = (*self._contents(index, old), *pushes)
+        if len(set(merged)) < len(merged):
+            self._fail(f"slice {index} applied one of {pushes} twice")
+        own = [self._pushes[push, index] for push in pushes]
+        mean = np.average([one.sent for one in own], axis=0, weights=[one.examples for one in own])
+        if abs(old - mean - new).max() > ROUNDING:
+            self._fail(f"slice {index} did not apply the mean of {pushes}")
+        self._versions[index, new.tobytes()] = merged
+
+    def _contents(self, index: int, weights: Floats) -> tuple[PushId, ...]:
+        pushes = self._versions.get((index, weights.tobytes()))
+        if pushes is None:
+            self._fail(f"slice {index} has weights that no round produced")
+        return pushes or ()
+
+    def summed(self, outcome: RunOutcome) -> RunOutcome:
+        """Return the outcome with the weights that adding its pushes, not averaging them, would give.
+
+        Raises:
+            InvariantViolation: The weights lack a push that the last attempt acknowledged.
+        """
+        weights, applied = np.full_like(outcome.weights, INITIAL_WEIGHT), set()
+        for index, span in enumerate(self._spans):
+            for push in self._contents(index, outcome.weights[span]):
+                weights[span] -= self._pushes[push, index].change
+                applied.add((push, index))
+        for push, index in self._acknowledged:
+            if push.attempt == outcome.spec.attempt and (push, index) not in applied:
+                raise InvariantViolation(f"slice {index} lost {push}, which was acknowledged")
+        return replace(outcome, weights=weights)
