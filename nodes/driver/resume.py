@@ -45,14 +45,14 @@ from paramserver.training.driver.plan import Plan, Resume
 TOPOLOGY = ("peers", "shards", "workers")
 DERIVED_FIELDS = (
     *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),
-    *("examples", "test_examples", "validation_examples"),
+    *("diloco", "examples", "test_examples", "validation_examples"),
 )
 """Fields of `RunSpec` that follow from the recipe and the data, and are checked against them."""
 LOCATION_KEYS = re.compile(
     rf"(cluster|launch|device|status|tracking)\.|data\.({'|'.join(PATH_KEYS)})$"
 )
 MUTABLE_KEYS = re.compile(
-    r"(checkpoint|early_stopping)\.|staleness$"
+    r"(checkpoint|diloco|early_stopping)\.|staleness$"
     r"|pretrain\.(learning_rate|momentum)$"
     r"|train\.(epochs|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon|weight_decay"
     r"|l1|reset_every|pull_every|clip_value|clip_norm|max_restarts)(\.|$)"

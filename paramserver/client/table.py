@@ -476,7 +476,6 @@ class TableClient:
                         raise
                     first = True
             while terms is not None and not reply.committed:
-                retry.restart()
                 polled = await self._pool.request(
                     group.member.address,
                     replace(message, terms=terms(), poll=True),
@@ -485,6 +484,9 @@ class TableClient:
                     attempt=entry.attempt,
                 )
                 reply = replace(reply, committed=polled.committed)
+                # The shard is responsive, so neither this push nor its worker is stuck.
+                retry.restart()
+                self._router.record_progress(1)
                 if slice_refs(self._router.route()[0], group) != slice_refs(entry, group):
                     raise Moved(f"the chains of table {self.name!r} have changed")
             if not reply.committed:

@@ -222,11 +222,9 @@ def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | SyncState 
 def _sync_state(run: Run, worker: Worker, progress: SyncProgress, now: float) -> SyncState:
     """Record a DiLoCo worker's position, and give it the leases that it asks for."""
     run.workers.raise_if_evicted(worker.id)
-    if worker.assigned_at is not None and (
-        progress.trained != worker.trained or not progress.computing
-    ):
-        worker.assigned_at = now
-    worker.trained, worker.unsynced = progress.trained, progress.unsynced
+    if progress.trained not in (0, worker.trained):  # heartbeats tell if it waits for a round
+        assignment.record_completion(run, worker, 0, now)
+    worker.trained = progress.trained
     leases = run.leases
     leases.due = max(leases.due, progress.sync)
     stopping = run.stopped_because is not None or run.workers.is_disabled(worker)
@@ -265,12 +263,13 @@ def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
 def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     """Apply the results and errors in a report that is not a duplicate."""
     calibrated = report.speed is not None and report.progress is None
-    if report.initialized or calibrated or report.ranges or report.evaluated:
+    pushed = report.ranges and run.spec.diloco is None  # else they were trained long ago
+    if report.initialized or calibrated or pushed or report.evaluated:
         range_pushes = sum(-(-examples // run.stride) for _, _, examples, _ in report.ranges)
         assignment.record_completion(run, worker, range_pushes, now)
     if calibrated:
         assignment.postpone_calibration(worker, now)
-    worker.transient_error, worker.unsynced = report.transient_error, 0
+    worker.transient_error = report.transient_error
     run.statistics.count_report(report.pushes, report.versions, report.repeated)
     run.statistics.time_usage.add(worker.id.name, report.seconds, run.workers.by_name)
     worker.pushes += report.repeated > 0  # an abandoned push also used a sequence number

@@ -199,8 +199,9 @@ class Leases:
         Returns:
             The leases that the worker does not know, and True if there is none to give it now.
         """
-        new = [lease for lease in worker.reserved if lease.number > progress.known]
-        drained = stopping or worker.lease is None or len(worker.reserved) >= MAX_RESERVED
+        held = worker.training  # even the first is new if the worker has reported all that it knows
+        new = [lease for lease in held if lease.number > progress.known]
+        drained = stopping or not held or len(held) > MAX_RESERVED
         if progress.wanted and not new and not drained:
             wanted, queue = progress.wanted, self.queue
             if self.spec.validation_examples or queue.next_epoch + 1 >= self.spec.epochs:
@@ -266,9 +267,7 @@ class Leases:
         worker.step += 1
         worker.examples += sums.examples
         statistics.count_step(sums, sums.examples, now)
-        if self.spec.diloco is not None:  # a result may cover several local steps
-            statistics.steps += math.ceil(sums.examples / self.spec.batch_size) - 1
-        elif self.spec.table.consistency == "asp":
+        if self.spec.table.consistency == "asp" and self.spec.diloco is None:
             statistics.staleness.add(worker.step - (self.bound.min_step or 0))
         self.queue.epochs[lease.epoch].sums.add(sums)
         return lease

@@ -30,7 +30,7 @@ from paramserver.scheduler.staleness import StalenessBound
 from paramserver.scheduler.state import Checkpoints, MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics, Totals
 from paramserver.scheduler.step import BspSteps
-from paramserver.scheduler.workers import Workers
+from paramserver.scheduler.workers import GRACEFUL_EXIT, Workers
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.spec.table import MAX_TABLE_MICROBATCHES
 from paramserver.wire.messages.scheduler import SnapshotAt
@@ -255,6 +255,8 @@ class Run:
         lease = self.leases.record(worker, number, position, sums, self.statistics, now)
         if lease is None:
             return
+        if self.spec.diloco is not None:  # a result may cover several local steps
+            self.statistics.steps += math.ceil(sums.examples / self.batch_size) - 1
         epochs = self.leases.pop_finished_epochs()
         for epoch_sums in epochs:
             self.statistics.count_epoch(epoch_sums, self.journal, now)
@@ -528,8 +530,10 @@ class Run:
         self.instructions.append(EvictWorker(peer, self.workers.eviction_error(peer)))
         self.idle.pop(peer, None)
         self.leases.bound.waiting.pop(peer, None)
+        if self.spec.diloco is not None and reason != GRACEFUL_EXIT:
+            # Some fragments may have carried any of these examples, even since its last report.
+            self.statistics.repeated_examples += sum(len(x.remaining) for x in worker.training)
         self.leases.withhold(worker)
-        self.statistics.repeated_examples += worker.unsynced
         self.step.reclaim(worker, self.workers)
         if self.initializer == peer:
             self.initializer = None

@@ -179,7 +179,6 @@ class Worker:
         lease: Its current lease.
         reserved: The training leases that follow `lease`: at most one, except in DiLoCo.
         trained: In DiLoCo, see `SyncProgress`.
-        unsynced: In DiLoCo, see `SyncProgress`.
         assigned_at: Time at which it last got a task or reported progress; None while it waits for
             a task or for other workers.
         transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
@@ -210,7 +209,6 @@ class Worker:
     lease: Lease | None = None
     reserved: list[Lease] = field(default_factory=list)
     trained: int = 0
-    unsynced: int = 0
     assigned_at: float | None = None
     transferred_at: float | None = None
     push_seconds: float | None = None
@@ -228,6 +226,11 @@ class Worker:
     def is_doubtful(self) -> bool:
         """True if the worker has probably died but is not evicted yet."""
         return self.suspected or self.disconnected_at is not None
+
+    @property
+    def training(self) -> list[Lease]:
+        """Its training leases, in order."""
+        return [] if self.lease is None or self.lease.evaluate else [self.lease, *self.reserved]
 
     def mark_alive(self, now: float) -> None:
         """Record a message from the worker, which clears any suspicion."""

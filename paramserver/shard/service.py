@@ -79,6 +79,9 @@ from paramserver_kernels.optimizer import state_count
 MAX_INLINE_NORM_SIZE = 1 << 20
 """Largest array, in elements, whose norm is computed on the event loop (about 0.2 ms)."""
 
+MAX_DECODED_BYTES = 256 << 20
+"""The most to which a request's sums after the first may expand; top-k expands a thousandfold."""
+
 MAX_ROUND_POLL = 0.5
 """Seconds after which a worker polls its round again, with the current number of workers."""
 
@@ -334,6 +337,8 @@ class Shard:
         rows = row_requests.parse_push(table, slices, counts, body[size:]) if has_rows else []
         if codec is None:
             return np.frombuffer(body[:size], np.float32), rows
+        if 4 * (len(counts) - 1) * sum([slice_.size for slice_ in slices]) > MAX_DECODED_BYTES:
+            raise BadMessage(f"{len(counts)} compressed sums are too many for one request")
         indices = [slice_.index for slice_ in slices] * len(counts)
         return codec.decode(indices, np.frombuffer(body[:size], np.uint8)), rows
 
@@ -384,6 +389,7 @@ class Shard:
                 f"table {table.name!r} has no rounds: they require ASP, without row tables"
             )
         require_writable(table, slices)
+        table.raise_if_paused(min(slice_.n for slice_ in slices))
         worker, sequence = PeerId(message.worker, message.incarnation), message.sequence
         below = message.acknowledged_below
         seen = table.dedup.check(worker, sequence, below, first=message.first)

@@ -15,16 +15,18 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 import numpy as np
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.spans import Span
-from paramserver.base.timing import MIN_RETRY_DELAY, report_interval
+from paramserver.base.timing import MIN_REPORT_INTERVAL, report_interval
 from paramserver.base.waiting import Notifier, root_cause
 from paramserver.client.pulled_table import PulledTable
 from paramserver.client.table import TableClient
 from paramserver.compression.slices import Encoded
+from paramserver.scheduler.leases import MAX_RESERVED
 from paramserver.spec.run import MAX_STEPS_PER_CALL, RunSpec
 from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import ComputeThread
@@ -62,32 +64,42 @@ class Fragment:
     arrived: bool = False
 
 
+class _Trained(NamedTuple):
+    """Steps up to ``position`` of a lease, and the worker's count of examples ``after`` them."""
+
+    after: int
+    lease: int
+    position: int
+    result: StepResult
+
+
 @dataclass(slots=True)
 class _Session:
     """The state of one call of `DilocoTrainer.train`.
 
     Attributes:
+        shared: The weights as of each fragment's last pull. A later session cannot reuse them,
+            because a cancelled push or call of the thread may still be using the buffer.
         fragments: The model's fragments.
         leases: The ranges to train, the first from its ``start`` on.
         known: The number of the newest lease.
         state: The scheduler's last reply; None until the first.
         trained: The examples trained so far.
-        unsynced: Their results that are not reported yet, each with ``trained`` after it.
+        unsynced: Their results that are not reported yet.
         sync: The number of the last synchronization that this worker began.
         steps: Its local steps since then.
-        computing: True while the device works.
         flushing: True once it takes no more steps.
     """
 
+    shared: PulledTable
     fragments: list[Fragment]
     leases: deque[TrainRange]
     known: int
     state: SyncState | None = None
     trained: int = 0
-    unsynced: deque[tuple[int, RangeDone]] = field(default_factory=deque)
+    unsynced: deque[_Trained] = field(default_factory=deque)
     sync: int = 0
     steps: int = 0
-    computing: bool = False
     flushing: bool = False
 
     @property
@@ -119,7 +131,6 @@ class DilocoTrainer:
         self._reporter, self._table = reporter, table
         self._thread, self._stopwatch = thread, stopwatch
         self._now = asyncio.get_running_loop().time
-        self._shared = PulledTable(spec.table)  # as of each fragment's last pull
         self._local, self._result = aligned(spec.table.size), aligned(spec.table.size)
         self._pushed = aligned(spec.table.size)  # the local weights at each fragment's last push
         self._step_seconds = CALL_SECONDS
@@ -146,12 +157,12 @@ class DilocoTrainer:
         fragments = [
             Fragment(range(s.start, s.stop), slice(bounds[s.start], bounds[s.stop])) for s in spans
         ]
-        session = _Session(fragments, deque([work]), work.lease)
+        session = _Session(PulledTable(self._spec.table), fragments, deque([work]), work.lease)
         try:
             async with asyncio.TaskGroup() as group:
                 reporting = group.create_task(self._report(session))
-                await self._pull(range(count))
-                await self._thread.run(np.copyto, self._local, self._shared.weights)
+                await self._pull(session, range(count))
+                await self._thread.run(np.copyto, self._local, session.shared.weights)
                 if await self._train(session, group):
                     await self._flush(session, group)
                 reporting.cancel()
@@ -198,22 +209,22 @@ class DilocoTrainer:
         span, started = Span(work.start, stop), self._now()
         # Schedules count the minibatches of all workers, so a recipe means the same on any cluster.
         update = work.epoch * -(-self._spec.examples // size) + work.start // size
-        session.computing = True
         with self._stopwatch.measure("compute"):
             result, _ = await self._thread.train(
                 self._local, work.epoch, span, batches, update, self._result, work.learning_rate
             )
             await self._thread.run(np.copyto, self._local, self._result)
-        session.computing = False
         if not self._thread.check_finite(
             result, f"positions {span.start} to {stop} of epoch {work.epoch}"
         ):
             return False
         seconds = max((self._now() - started) / len(batches), 1e-5)
         self._step_seconds = (self._step_seconds + seconds) / 2
+        if session.steps and session.unsynced[-1].lease == work.lease:  # keeps a report small
+            result = session.unsynced.pop().result + result
         session.steps += len(batches)
         session.trained += len(span)
-        session.unsynced.append((session.trained, _done(work, span, result)))
+        session.unsynced.append(_Trained(session.trained, work.lease, stop, result))
         session.leases[0] = replace(work, start=stop)
         if stop == work.stop:
             session.leases.popleft()
@@ -232,12 +243,12 @@ class DilocoTrainer:
         if examples:
             fragment.in_flight = True
             with self._stopwatch.measure("network"):
-                change = await self._thread.run(self._change_of, fragment)
+                change = await self._thread.run(self._change_of, fragment, session.shared.weights)
             group.create_task(self._exchange(session, fragment, change, examples, last=last))
 
-    def _change_of(self, fragment: Fragment) -> Floats | Encoded:
+    def _change_of(self, fragment: Fragment, shared: Floats) -> Floats | Encoded:
         """Return the fragment's outer gradient. Its buffer is free until the pull that follows."""
-        span, shared = fragment.span, self._shared.weights
+        span = fragment.span
         self._pushed[span] = self._local[span]
         with np.errstate(all="ignore"):  # the shard or the encoder checks it
             shared[span] -= self._local[span]
@@ -255,17 +266,18 @@ class DilocoTrainer:
         def terms() -> RoundTerms:
             assert session.state is not None
             workers = max(session.state.workers, 1)
-            grace = self._settings.grace
-            # The others need up to two leases to get to their last push.
-            grace += 4 * LEASE_SECONDS if last and not self._leaving else 0
-            quorum = math.ceil(self._settings.quorum * workers)
+            quorum, grace = math.ceil(self._settings.quorum * workers), self._settings.grace
+            if self._leaving:  # the others may not push this fragment before it has to be gone
+                quorum, grace = 1, min(grace, LEASE_SECONDS)
+            elif last:  # the others need up to two leases to get to their last push
+                grace += 4 * LEASE_SECONDS
             return RoundTerms(examples, workers, quorum, grace, grace + self._spec.timeout)
 
         with self._stopwatch.measure("network"):
             outcome = await self._table.push(
                 change,
                 finite=True,
-                computed_from=self._shared.versions.tolist(),
+                computed_from=session.shared.versions.tolist(),
                 timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
                 slices=fragment.slices,
                 terms=terms,
@@ -273,20 +285,20 @@ class DilocoTrainer:
         self._reporter.pending.pushed(outcome)
         fragment.synced = fragment.sent
         synced = min(other.synced for other in session.fragments)
-        while session.unsynced and session.unsynced[0][0] <= synced:
-            self._reporter.pending.range_done(
-                session.unsynced.popleft()[1], self._table.chain_version
-            )
+        while session.unsynced and session.unsynced[0].after <= synced:
+            _, lease, position, result = session.unsynced.popleft()
+            done = RangeDone(lease, position, result.examples, dict(result.sums))
+            self._reporter.pending.range_done(done, self._table.chain_version)
         if not last:
-            await self._pull(fragment.slices)
+            await self._pull(session, fragment.slices)
         fragment.arrived, fragment.in_flight = not last, not last
         self._changes.notify()
 
-    async def _pull(self, slices: range) -> None:
+    async def _pull(self, session: _Session, slices: range) -> None:
         timeout = self._spec.recovery_timeout
         with self._stopwatch.measure("network"):
             while not await self._table.pull_into(
-                self._shared, step=None, timeout=timeout, slices=slices, approximate=True
+                session.shared, step=None, timeout=timeout, slices=slices, approximate=True
             ):
                 pass
 
@@ -295,7 +307,7 @@ class DilocoTrainer:
 
         def rebase(span: slice) -> None:
             self._local[span] -= self._pushed[span]
-            self._local[span] += self._shared.weights[span]
+            self._local[span] += session.shared.weights[span]
 
         for fragment in session.fragments:
             if fragment.arrived:
@@ -323,7 +335,9 @@ class DilocoTrainer:
     def _wanted(self, session: _Session) -> int:
         """Return the number of minibatches to ask for."""
         left = sum((work.stop - work.start) / work.batch_size for work in session.leases)
-        steps = math.ceil(LEASE_SECONDS / self._step_seconds)
+        # It may hold the leases of two rounds, and is stopped at `MAX_RESERVED`.
+        least = 4 * self._spec.local_steps / MAX_RESERVED
+        steps = math.ceil(max(LEASE_SECONDS / self._step_seconds, least))
         return steps if left < steps and not self._leaving and not session.flushing else 0
 
     async def _report(self, session: _Session) -> None:
@@ -336,8 +350,6 @@ class DilocoTrainer:
                 session.known,
                 self._wanted(session),
                 session.trained,
-                session.unsynced_examples,
-                session.computing,
             )
             try:
                 reply = await self._reporter.report(wants_work=False)
@@ -345,7 +357,7 @@ class DilocoTrainer:
                 if self._reporter.seconds_since_reply > self._spec.recovery_timeout:
                     raise
                 log.debug("a report failed and will be sent again: %s", error)
-                await asyncio.sleep(MIN_RETRY_DELAY)
+                await asyncio.sleep(MIN_REPORT_INTERVAL)  # each failed report is sent again later
                 continue
             assert isinstance(reply, SyncState)
             for lease, epoch, start, stop in reply.leases:
@@ -361,7 +373,3 @@ class DilocoTrainer:
 
 def _is_drained(session: _Session) -> bool:
     return session.state is not None and session.state.drained
-
-
-def _done(work: TrainRange, span: Span, result: StepResult) -> RangeDone:
-    return RangeDone(work.lease, span.stop, result.examples, dict(result.sums))

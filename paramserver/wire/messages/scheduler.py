@@ -191,17 +191,13 @@ class SyncProgress(NamedTuple):
         sync: The number of the last synchronization that it began.
         known: The number of the newest lease that it knows.
         wanted: The minibatches for which it would like another lease.
-        trained: A count of its examples, which grows while it makes progress.
-        unsynced: The examples that it has trained but not reported; they are lost if it dies.
-        computing: True if its device is at work, rather than waiting for a round.
+        trained: The examples that it has trained since it last asked for work.
     """
 
     sync: Increment
     known: Increment
     wanted: Increment
     trained: Increment
-    unsynced: Increment
-    computing: bool
 
 
 class Speed(NamedTuple):

@@ -1,0 +1,80 @@
+"""DiLoCo tells slow links from stuck workers, and lets a worker leave without a loss."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.spec.run import DilocoSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
+from paramserver.spec.table import Compression, TableSpec
+from paramserver.wire.messages.run_document import RunDocument
+from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.slow_network import SGD
+from tests.harness.simulation.training import RunOutcome, SimulatedRun
+from tests.simulation.test_slow_runs import SHARD, SIZE, SLOW, TIMEOUT, WORKER, simulate_run
+
+TABLE = TableSpec(size=SIZE, optimizer=SGD, min_slice_bytes=MIN_SLICE_BYTES)
+SETTINGS: dict[str, Any] = {"diloco": DilocoSpec(), "local_optimizer": SGD, "local_steps": 4}
+Training = asyncio.Task[RunOutcome]
+
+
+async def finish(_: Cluster, __: SimulatedRun, training: Training) -> RunDocument:
+    async with asyncio.timeout(60 * TIMEOUT):
+        return (await training).state
+
+
+async def after_a_round(driver: SimulatedRun) -> None:
+    while driver.state is None or not driver.state["steps"]:
+        await asyncio.sleep(0.1)
+
+
+def test_worker_that_cannot_reach_a_shard_loses_its_leases(tmp_path: Path) -> None:
+    async def partition(cluster: Cluster, driver: SimulatedRun, training: Training) -> RunDocument:
+        await after_a_round(driver)
+        assert cluster.host.peer is not None
+        scheduler = cluster.host.peer.view.map.chains_of_run("r")[0].members[0].name
+        shard = next(member.name for member in cluster.members if member.name != scheduler)
+        cluster.fabric.silent |= {(shard, "peer-3"), ("peer-3", shard)}
+        return await finish(cluster, driver, training)
+
+    machines = [SHARD, SHARD, WORKER, WORKER]
+    state = simulate_run(
+        tmp_path, partition, TABLE, work=0.1, epochs=4, machines=machines, **SETTINGS
+    )
+    assert (state["status"], state["examples"]) == ("done", 4 * 64)
+    assert "no progress" in str(state["evicted"])
+
+
+@pytest.mark.parametrize("codec", [None, pytest.param("bf16", marks=pytest.mark.long)])
+def test_transfers_longer_than_the_timeout_evict_no_worker(tmp_path: Path, codec: Any) -> None:
+    table = TABLE.model_copy(update={"compression": codec and Compression(codec=codec)})
+    settings = {**SETTINGS, "diloco": DilocoSpec(fragments=1), "local_steps": 8}
+    machines = [SHARD, WORKER, WORKER]
+    state = simulate_run(
+        tmp_path, finish, table, epochs=1, bandwidth=SLOW, machines=machines, **settings
+    )
+    assert (state["status"], state["repeated_examples"], state["evicted"]) == ("done", 0, {})
+
+
+def test_leaving_worker_synchronizes_without_waiting_for_a_round(tmp_path: Path) -> None:
+    async def leave(cluster: Cluster, driver: SimulatedRun, _: Training) -> RunDocument:
+        while driver.state is None or len(driver.state["workers"]) < 2:
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(0.5 * TIMEOUT)
+        worker = cluster.members[-1]
+        assert worker.peer is not None
+        async with asyncio.timeout(TIMEOUT):
+            await asyncio.create_task(worker.peer.drain(), context=worker.process.context.copy())
+        await after_a_round(driver)
+        return driver.state
+
+    settings = {**SETTINGS, "diloco": DilocoSpec(quorum=1.0, grace=600.0), "local_steps": 1000}
+    state = simulate_run(
+        tmp_path, leave, TABLE, work=0.2, machines=[SHARD, WORKER, WORKER], **settings
+    )
+    assert state["examples"] > 0
+    assert state["repeated_examples"] == 0
