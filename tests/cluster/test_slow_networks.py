@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,10 @@ from nodes.worker.compute import ModelCompute
 from paramserver import Optimizer
 from paramserver.base.spans import Span
 from paramserver.client.connect import Client, open_client
-from paramserver.errors import NonFinite
-from paramserver.wire.messages.shard import RoundTerms
+from paramserver.errors import BadMessage, NonFinite
+from paramserver.spec.table import Compression, TableSpec
+from paramserver.wire.messages.cluster import CreateTable
+from paramserver.wire.messages.shard import PushSums, RoundTerms, SliceRef, Subtree
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, train, until
 from tests.harness.computes import Poisoned, StartTogether, Wrapped
@@ -74,6 +77,23 @@ async def test_round_at_rate_one_averages_by_examples_and_closes_at_its_quorum()
         await push(first, 7, 5, 2, 1, 0.05, 600.0, slices=range(1, 3))  # the quorum, then the grace
         await push(second, 6, 5, 9, 9, 0.0, 0.05, slices=range(2, 3))  # the timeout
         assert (await first.pull())[::1024].tolist() == [3, 2, 0, 3]
+
+
+async def test_compressed_sums_may_not_expand_without_a_bound() -> None:
+    codec = Compression(codec="top_k", density=1e-4)
+    spec = TableSpec(size=4096, consistency="bsp", microbatches=1, compression=codec)
+    async with cluster(shards=1) as running:
+        (shard,) = running.peers
+        await until(lambda: shard.coordinator.election.leads and bool(shard.view.map.revision))
+        ask = partial(running.host.pool.request, shard.address, timeout=30.0)
+        await ask(CreateTable("t", spec.model_dump(mode="json")))
+        await until(lambda: "t" in shard.store.tables)
+        entry, count = shard.view.map.tables["t"], 20_000
+        subtrees = [Subtree(at, at + 1, 1) for at in range(count)]
+        slices = [SliceRef(0, entry.chain_versions[0])]
+        push = PushSums("t", "w", 1, 0, count, subtrees, slices, 0.0, encoded=True)
+        with pytest.raises(BadMessage, match="too many for one request"):
+            await ask(push, [bytes(4 * count)], attempt=entry.attempt)
 
 
 async def test_diloco_matches_a_numpy_reference(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from typing import Any
 
 from paramserver.base.wording import suppress_echo
 from paramserver.wire.messages.run_document import RunDocument
+from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
 from tests.harness.simulation.detached import DetachedScenario, run_detached_scenario
@@ -219,9 +220,9 @@ async def _run_scenario(
             member.start()
     fabric.lossy = scenario.lossy
     driver = SimulatedRun(peer, spec, directory, scenario.checkpoint_interval)
-    terminates = any(fault.kind == TERMINATE for fault in scenario.faults)
+    stops = scenario.stops_after or any(fault.kind == TERMINATE for fault in scenario.faults)
     training = loop.create_task(
-        driver.run_to_the_end() if terminates else driver.run(),
+        driver.run_to_the_end(scenario.stops_after) if stops else driver.run(),
         context=cluster.host.process.context.copy(),
     )
     peer.view.changes.subscribe(
@@ -258,7 +259,9 @@ async def _run_scenario(
     outcome = training.result() if ledger is None else ledger.summed(training.result())
     applied = controls.check(outcome) if controls is not None else None
     check_final_state(outcome, fault_free=scenario.is_fault_free, applied=applied)
-    if scenario.keeps_a_replica and outcome.spec.attempt > 1:
+    if scenario.stops_after and (counts(spec, outcome.weights) != spec.epochs).any():
+        raise InvariantViolation("examples were trained again after a graceful stop")
+    if scenario.keeps_a_replica and outcome.spec.attempt > 1 + bool(scenario.stops_after):
         raise InvariantViolation(
             f"attempt {outcome.spec.attempt - 1} was lost, although a replica survived"
         )

@@ -80,6 +80,7 @@ class Scenario:
         limits: Smaller values for some of the product's constants, by name.
         speeds: For each member, how many times faster than ``work`` it is; by default 1.
         bandwidth: Bytes per second that a peer can send; None for no limit.
+        stops_after: The step after which the user stops the run, and then resumes it.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -98,6 +99,7 @@ class Scenario:
     limits: tuple[tuple[str, int], ...] = ()
     speeds: tuple[int, ...] = ()
     bandwidth: float | None = None
+    stops_after: int | None = None
 
     @property
     def is_fault_free(self) -> bool:
@@ -158,6 +160,7 @@ class Scenario:
             + "".join(f"; {name} joins at {at:.2f}" for at, name in self.joins)
             + "".join(f"; {name} drains at {at:.2f}" for at, name in self.drains)
             + "; controlled" * self.controlled
+            + f"; stops after step {self.stops_after}" * (self.stops_after is not None)
             + f"; diloco {spec.diloco}" * (spec.diloco is not None)
             + (f"; {spec.table.compression.codec}" if spec.table.compression else "")
             + f"; speeds {self.speeds}, bandwidth {self.bandwidth}" * bool(self.speeds)

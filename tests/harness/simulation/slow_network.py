@@ -73,7 +73,7 @@ def generate_slow_network(seed: int) -> Scenario:
         at, target = rng.uniform(1.0, 2.0 + 10 * scenario.work), f"peer-{rng.choice(names)}"
         faults = (*faults, Fault(TERMINATE, at, rng.uniform(0.1, 3.0), target, "host"))
     views = ("paramserver.compression.views.MAX_VIEWS", rng.choice((1, 32, 32)))
-    return replace(
+    scenario = replace(
         scenario,
         spec=spec,
         faults=tuple(sorted(faults, key=lambda fault: fault.at)),
@@ -81,6 +81,12 @@ def generate_slow_network(seed: int) -> Scenario:
         speeds=tuple(rng.choice((1, 1, 3, 10)) for _ in names),
         bandwidth=rng.choice((None, None, None, 4 * spec.table.size / 0.1)),
     )
+    if rng.random() < 0.15 and not scenario.resizes and not scenario.neighbors:
+        # Without faults, a stop must be graceful, and must lose and repeat nothing.
+        return replace(
+            scenario, faults=(), lossy=0.0, controlled=False, stops_after=rng.randint(1, 4)
+        )
+    return scenario
 
 
 def _with_diloco(rng: Random, scenario: Scenario, compression: Compression | None) -> Scenario:

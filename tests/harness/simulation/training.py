@@ -136,11 +136,14 @@ class SimulatedRun:
         self._peer, self._spec, self._output = peer, spec, output
         self._plan = Plan(ArithmeticTask(spec, output), spec.name, interval, keep_checkpoints=2)
         self._driver: Driver | None = None
+        self._stop_after: int | None = None
         self.state: RunDocument | None = None
         self.events: dict[tuple[int, int], JournalEvent] = {}
 
     def _receive(self, state: RunDocument) -> None:
         self.state = state
+        if self._driver and self._stop_after is not None and state["steps"] >= self._stop_after:
+            self._driver.stop("simulation")
         self.events.update({(state["attempt"], event["seq"]): event for event in state["events"]})
 
     @property
@@ -153,9 +156,11 @@ class SimulatedRun:
         """The number of the current attempt."""
         return self._driver._spec.attempt if self._driver is not None else 1
 
-    async def run_to_the_end(self) -> RunOutcome:
-        """Like `run`, but resume the run if it is stopped."""
+    async def run_to_the_end(self, stop_after: int | None) -> RunOutcome:
+        """Like `run`, but resume the run if a peer stops it, or the user after ``stop_after`` steps."""
+        self._stop_after = stop_after
         outcome = await self.run()
+        self._stop_after = None
         return await self.run() if outcome.state["status"] == "stopped" else outcome
 
     async def run(self) -> RunOutcome:

@@ -90,6 +90,14 @@ def test_immutable_keys_are_rejected_on_resume() -> None:
         recipe_of(stored(), ["model.layers.0.units=3"], {})
 
 
+def test_rounds_of_diloco_may_change_on_resume_but_not_the_compression() -> None:
+    checkpoint = stored()
+    checkpoint.spec.recipe.update(mode="diloco", consistency="asp")
+    assert recipe_of(checkpoint, ["diloco.grace=5"], {}).diloco.grace == 5
+    with pytest.raises(ConfigurationError, match=r"train\.compression: cannot change"):
+        recipe_of(checkpoint, ["train.compression=int8"], {})
+
+
 def test_cluster_defaults_follow_new_overrides() -> None:
     assert recipe_of(stored(), ["cluster.timeout=2.5"], {}).cluster.session_timeout == 1.0
     assert recipe_of(stored(), ["cluster.session_timeout=20"], {}).cluster.timeout == 20
