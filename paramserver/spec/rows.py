@@ -259,6 +259,12 @@ def read_blocks(body: memoryview, shapes: Iterable[tuple[int, int]]) -> list[Row
     return blocks
 
 
+def put_rows(array: Floats, positions: npt.NDArray[np.intp], rows: Floats) -> None:
+    """Do ``array[positions] = rows`` on a C-contiguous matrix, several times faster than indexing."""
+    item = np.dtype((np.void, array.itemsize * array.shape[1]))
+    array.view(item).put(positions, np.ascontiguousarray(rows, array.dtype).view(item))
+
+
 def _starts(ascending: Keys) -> npt.NDArray[np.bool_]:
     """Mark the first of each run of equal keys."""
     starts = np.ones(len(ascending), np.bool_)
@@ -322,10 +328,11 @@ def add_blocks(left: RowBlock, right: RowBlock) -> RowBlock:
     order = keys.argsort(kind="stable")  # merges the two runs in linear time
     keys = keys.take(order)
     starts = _starts(keys)
-    sums, repeats = values.take(order[starts], axis=0), np.flatnonzero(~starts)
+    firsts, repeats = np.flatnonzero(starts), np.flatnonzero(~starts)
+    sums, both = values.take(order.take(firsts), axis=0), repeats - np.arange(1, len(repeats) + 1)
     with np.errstate(all="ignore"):  # callers check the result
-        sums[repeats - np.arange(1, len(repeats) + 1)] += values.take(order[repeats], axis=0)
-    return RowBlock(keys[starts], sums)
+        put_rows(sums, both, sums.take(both, axis=0) + values.take(order.take(repeats), axis=0))
+    return RowBlock(keys.take(firsts), sums)
 
 
 def merge_blocks(blocks: Sequence[RowBlock]) -> RowBlock:

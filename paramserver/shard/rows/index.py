@@ -24,7 +24,9 @@ REHASH_LOAD, MAX_LOAD = 0.4, 0.6
 REHASH_RATE = 8
 """The slots that are moved to the larger table for each key that is added."""
 _WINDOW = np.arange(1, 9)
-"""The positions after a collision that one pass probes; a pass costs more than the extra probes."""
+"""The positions after a collision that one pass probes, once it has few keys left."""
+FEW_KEYS = 200
+"""Up to this many keys, a pass costs more than the extra probes of `_WINDOW`."""
 
 
 class _Table:
@@ -45,7 +47,13 @@ class _Table:
         positions = self._positions(keys)
         slots = self.cells.take(positions).astype(np.intp)
         (pending,) = np.logical_and(slots, stored.take(slots) != keys).nonzero()
-        positions = positions.take(pending)[:, np.newaxis]
+        positions = positions.take(pending)
+        while len(pending) > FEW_KEYS:
+            positions += 1
+            slots[pending] = probed = self.cells.take(positions, mode="wrap").astype(np.intp)
+            (left,) = np.logical_and(probed, stored.take(probed) != keys.take(pending)).nonzero()
+            pending, positions = pending.take(left), positions.take(left)
+        positions = positions[:, np.newaxis]
         while len(pending):
             window = self.cells.take(positions + _WINDOW, mode="wrap")
             ends = stored.take(window) == keys.take(pending)[:, np.newaxis]
@@ -59,11 +67,13 @@ class _Table:
     def insert(self, keys: Keys, slots: Slots) -> None:
         cells, positions = self.cells, self._positions(keys)
         self.used += len(slots)
-        while len(slots):
-            free = cells.take(positions) == MISSING
-            cells[positions[free]] = slots[free]  # of several keys for one cell, one wins
-            lost = cells.take(positions) != slots
-            positions, slots = positions[lost] + 1 & len(cells) - 1, slots[lost]
+        left = slots.astype(np.uint32)
+        while len(left):
+            held = cells.take(positions, mode="wrap")
+            held += left * (held == MISSING)
+            cells.put(positions, held, mode="wrap")  # of several keys for a free cell, one wins
+            (lost,) = (cells.take(positions, mode="wrap") != left).nonzero()
+            positions, left = positions.take(lost) + 1, left.take(lost)
 
 
 class KeyIndex:

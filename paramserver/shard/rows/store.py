@@ -18,7 +18,7 @@ import numpy.typing as npt
 from paramserver.base.arrays import Floats
 from paramserver.errors import OutOfMemory
 from paramserver.shard.rows.index import MISSING, KeyIndex, Slots
-from paramserver.spec.rows import KEY_BYTES, Keys, RowBlock
+from paramserver.spec.rows import KEY_BYTES, Keys, RowBlock, put_rows
 
 Mask = npt.NDArray[np.bool_]
 
@@ -30,6 +30,8 @@ MIN_HUGE_PAGES_BYTES = 4 << 20
 """From this size, an array asks for huge pages: random access is then limited by TLB misses."""
 MAX_UNUSED = 1 / 8
 """The fraction of slots that may be unused before new rows search for them."""
+MAX_REMEMBERED_KEYS = 1 << 16
+"""The largest lookup that a store remembers, because a push often has the keys of the last pull."""
 
 
 def is_absent(records: Floats) -> Mask:
@@ -91,8 +93,8 @@ class RowStore:
         self._keys = _GrowingArray(np.uint64)
         self._records = _GrowingArray(np.float32, width)
         self._records.array[MISSING] = np.nan
-        self._item = np.dtype((np.void, 4 * width))
         self._index = KeyIndex()
+        self._found: tuple[Keys, Slots] | None = None
         self._end = 1  # the slots from here on have never been used
         self._rows = self._reserved = 0
         self._reuse_at = self._sweep_at = 1
@@ -104,8 +106,13 @@ class RowStore:
         return f"<RowStore of {self._rows} x {self.width} in {self._end} slots>"
 
     def find(self, keys: Keys) -> Slots:
-        """Return the slots of keys. They stay valid until the next `write`."""
-        return self._index.find(keys, self._keys.array)
+        """Return the slots of keys, read-only. They stay valid until the next `write`."""
+        if self._found is not None and np.array_equal(keys, self._found[0]):
+            return self._found[1]
+        slots = self._index.find(keys, self._keys.array)
+        if len(keys) <= MAX_REMEMBERED_KEYS:
+            self._found = keys.copy(), slots  # a view would keep a whole request alive
+        return slots
 
     def take(self, slots: Slots) -> Floats:
         """Return a copy of the records in slots, float32 [n, width]."""
@@ -148,29 +155,23 @@ class RowStore:
         absent = is_absent(records)
         before = np.count_nonzero(is_absent(self.take(slots) if current is None else current))
         if not before:
-            self._put(slots, records)
+            put_rows(self._records.array, slots, records)
         else:
-            known = slots != MISSING
-            new = ~(known | absent)
-            self.reserve(count := int(np.count_nonzero(new)))
-            # First, so that none of them counts as unused.
-            self._put(slots[known], records[known])
-            if count:
-                self._add(keys[new], records[new])
+            new = np.flatnonzero((slots == MISSING) & ~absent)
+            self.reserve(len(new))
+            # First, so that none of them counts as unused. Those without a slot land in `MISSING`.
+            put_rows(self._records.array, slots, records)
+            self._records.array[MISSING] = np.nan
+            if len(new):
+                self._add(keys.take(new), records.take(new, axis=0))
         self._rows += int(before - np.count_nonzero(absent))
 
-    def _put(self, slots: Slots, records: Floats) -> None:
-        """Scatter whole records as opaque items, several times faster than as rows of floats."""
-        self._records.array.view(self._item).put(
-            slots, np.ascontiguousarray(records).view(self._item)
-        )
-
     def _add(self, keys: Keys, records: Floats) -> None:
-        slots = self._unused_slots(len(keys))
+        slots, self._found = self._unused_slots(len(keys)), None
         start, self._end = self._end, self._end + len(keys) - len(slots)
         slots = np.concatenate((slots, np.arange(start, self._end)))
         self._keys.array[slots] = keys
-        self._put(slots, records)
+        put_rows(self._records.array, slots, records)
         self._index.insert(keys, slots)
         self._reserved -= len(keys)
 

@@ -18,7 +18,15 @@ from paramserver.shard.rows.optimizers import new_records, optimize
 from paramserver.shard.rows.partition import RowPartition, ages, lacks_row, stamp
 from paramserver.shard.rows.store import Mask, RowStore, is_absent
 from paramserver.spec.rates import rate_at
-from paramserver.spec.rows import Keys, RowBlock, Rows, RowsSpec, initial_rows, slice_offsets
+from paramserver.spec.rows import (
+    Keys,
+    RowBlock,
+    Rows,
+    RowsSpec,
+    initial_rows,
+    put_rows,
+    slice_offsets,
+)
 from paramserver_kernels.engine.magnitude import is_finite
 from paramserver_kernels.errors import NotFinite
 
@@ -69,12 +77,13 @@ def read_rows(
     else:
         masks = [lacks_row(spec, part, n) for part, (_, _, n) in zip(records, parts, strict=True)]
         missing = np.concatenate(masks)
-    count = int(np.count_nonzero(missing))
-    if count and (zeros or spec.admit_after > 1):
-        weights[missing] = 0
-    elif count:
-        weights[missing] = initial_rows(spec, np.concatenate([k for _, k, _ in parts])[missing])
-    return weights, count * store.row_bytes
+    new = np.flatnonzero(missing)
+    if zeros or spec.admit_after > 1:
+        weights[new] = 0
+    elif len(new):
+        keys = np.concatenate([own for _, own, _ in parts]).take(new)
+        put_rows(weights, new, initial_rows(spec, keys))
+    return weights, len(new) * store.row_bytes
 
 
 def missing_bytes(partition: RowPartition, rows: Rows) -> int:
@@ -153,10 +162,12 @@ class RowUpdate:
                 write = self._admit(spec, partition, counters, write)
             found.append(write)
         records = np.concatenate([write.before for write in found])
-        new = lacks_row(spec, records, n)
-        if new.any():
-            self.new_bytes += int(is_absent(records).sum()) * blocks[0][0].stores[index].row_bytes
-            records[new] = new_records(spec, np.concatenate([w.after.keys for w in found])[new])
+        new = np.flatnonzero(lacks_row(spec, records, n))
+        if len(new):
+            absent = int(np.count_nonzero(is_absent(records)))
+            self.new_bytes += absent * blocks[0][0].stores[index].row_bytes
+            keys = np.concatenate([write.after.keys for write in found]).take(new)
+            put_rows(records, new, new_records(spec, keys))
         gradient = np.concatenate([write.after.values for write in found])
         if scale != 1:
             with np.errstate(all="ignore"):
@@ -205,7 +216,7 @@ class RowUpdate:
         """Allocate the new rows, so that `apply` cannot fail; raises like `RowStore.reserve`."""
         for partition, writes in self._writes.items():
             for index, write in writes.items():
-                partition.stores[index].reserve(int((write.slots == MISSING).sum()))
+                partition.stores[index].reserve(int(np.count_nonzero(write.slots == MISSING)))
 
     def apply(self) -> None:
         """Write the new records, and advance each partition's update count."""

@@ -15,7 +15,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.timing import POLL_INTERVAL
 from paramserver.client.table import TableClient
 from paramserver.errors import TryAgain, UserError
-from paramserver.spec.rows import Ids, Keys, RowBlock, Rows, coalesce, distinct_keys
+from paramserver.spec.rows import Ids, Keys, RowBlock, Rows, coalesce, distinct_keys, put_rows
 from paramserver.spec.table import TableSpec
 from paramserver.training.task import RowGradient
 from paramserver_kernels.engine.magnitude import is_finite
@@ -137,7 +137,7 @@ class RowFetcher:
         raise TryAgain("the worker has left the run")
 
     def gradients(self, gradients: Mapping[str, RowGradient]) -> Rows | None:
-        """Sum the gradients of repeated ids; return None if a sum is not finite.
+        """Sum the gradients of repeated ids; return None if a sum is not finite. Call it in `run`.
 
         Raises:
             UserError: The run has no such row table, or an array has the wrong type or shape.
@@ -150,7 +150,12 @@ class RowFetcher:
                     f"the gradient of {name!r} must be float32{[len(ids), self._dims[name]]}, "
                     f"not {values.dtype}{[*values.shape]}"
                 )
-            blocks[name] = coalesce(ids, values)
+            wanted = self._current and self._current.wanted.get(name)
+            if wanted and wanted[0] is ids and len(wanted[1]) == len(ids):  # `plan` has sorted them
+                blocks[name] = RowBlock(wanted[1], np.empty(values.shape, np.float32))
+                put_rows(blocks[name].values, wanted[2], values)
+            else:
+                blocks[name] = coalesce(ids, values)
         finite = all(is_finite(block.values.reshape(-1)) for block in blocks.values())
         return tuple(blocks.values()) if finite else None
 
