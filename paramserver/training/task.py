@@ -246,7 +246,8 @@ class SparseCompute(Compute, Protocol):
         """Return the ids that the following `gradient` or `evaluate` will read, by row table.
 
         The worker pulls them all in one request per shard. Tables whose ids are not known in advance
-        are left out. In evaluation, ``epoch`` is 0 and ``info`` is `FULL_BATCH`.
+        are left out. In evaluation, ``epoch`` is 0 and ``info`` is `FULL_BATCH`. In BSP it is called
+        during the previous step's push, and again for other examples if the plan then changes.
         """
 
 

@@ -27,6 +27,7 @@ from paramserver.checkpoint.rows import MappedRows, add_rows
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.client import row_transfer
 from paramserver.client.row_transfer import RowLease
+from paramserver.client.table import TableClient
 from paramserver.errors import BadCheckpoint, ShardFull
 from paramserver.shard.rows import scan
 from paramserver.spec.rows import RowBlock, RowsSpec, coalesce
@@ -34,8 +35,18 @@ from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.result import Result
 from paramserver.training.task import Task
+from tests.harness import row_runs
 from tests.harness.cluster import until
-from tests.harness.row_runs import BATCH, ROWS, RowCluster, RowTask, ids_at, row_cluster, sha256
+from tests.harness.row_runs import (
+    BATCH,
+    ROWS,
+    STEPS_PER_EPOCH,
+    RowCluster,
+    RowTask,
+    ids_at,
+    row_cluster,
+    sha256,
+)
 
 STEPS = 30
 
@@ -99,6 +110,34 @@ def test_a_model_has_the_rows_that_were_admitted_and_have_not_expired(undisturbe
     counts = {name: len(rows) for name, rows in tables.items()}
     assert counts == {"users": len(users), "items.id": len(items), "wide": 50}
     assert tables["items.id"].lookup(np.array(items)).all()
+
+
+async def test_ids_are_read_once_and_during_the_previous_push(
+    undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[tuple[int, int]] = []
+    row_ids, push_sums = row_runs._Compute.row_ids, TableClient.push_sums
+
+    def recording(compute: Any, split: str, epoch: int, start: int, *others: Any) -> Any:
+        if split == "train" and not others[-1].discarded:
+            asked.append((epoch, start))
+        return row_ids(compute, split, epoch, start, *others)
+
+    async def push_late(table: TableClient, *sums: Any, step: int, **options: Any) -> Any:
+        if options["early"]:  # the worker knows its next step
+            epoch, position = divmod(step + 1, STEPS_PER_EPOCH)
+            await until(lambda: (epoch, position * BATCH) in asked)
+            waited.append(step)
+        return await push_sums(table, *sums, step=step, **options)
+
+    waited: list[int] = []
+    monkeypatch.setattr(row_runs._Compute, "row_ids", recording)
+    monkeypatch.setattr(TableClient, "push_sums", push_late)
+    async with row_cluster(1, 1) as cluster:
+        result = await cluster.train(RowTask().plan(), tmp_path)
+    assert waited
+    assert len(asked) < 2 * STEPS + len(waited)
+    assert hashes(result) == hashes(undisturbed)
 
 
 class Periodic:

@@ -137,6 +137,7 @@ class BspTrainer:
             pass
         finally:
             reporting.cancel()
+            self._thread.drop_ahead()
             # Without a revision, the scheduler sends the plan again.
             self._record_progress(self._plan.revision if completed else None)
 
@@ -247,10 +248,20 @@ class BspTrainer:
             self._sums[subtree] = await self._encoded(await self._sum(window, step, subtree))
         if self._ranges(step) != ranges:
             return
+        if self._spec.table.rows and not self._leaving:
+            self._plan_ahead(step + 1)
         await self._push(window, step, [self._sums[subtree] for subtree in needed])
         self._meter.record_step(self._now() - started, self._now())
         if self._ranges(step) in (ranges, ()):
             self._step = step + 1
+
+    def _plan_ahead(self, step: int) -> None:
+        """Read the ids of this worker's first microbatch of ``step`` while the push is under way."""
+        for window, ranges in self._plan.windows:
+            if ranges and window.step <= step < window.end:
+                index, examples = ranges[0][0], len(window.minibatch(step))
+                info = MicrobatchInfo(step, index, window.microbatches, examples, False, (*ranges,))
+                self._thread.plan_ahead(window.epoch, window.microbatch(step, index), step, info)
 
     async def _encoded(self, total: PartialSum) -> PartialSum:
         """Compress a sum once, so that every retry sends the same bytes."""
@@ -413,6 +424,7 @@ class BspTrainer:
         self._sums.clear()
         self._buffers_in_flight = False
         self._prefetcher.upload_again()
+        self._thread.drop_ahead()
         # Reported like an empty microbatch, or a device that hangs here would seem to be waiting.
         self._meter.start_microbatch(0, 0, self._now())
         await self._thread.run(self._thread.compute.release_buffers)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
 from functools import partial
-from typing import Literal, TypeVar, cast
+from typing import Literal, NamedTuple, TypeVar, cast
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
@@ -25,6 +25,16 @@ from paramserver.training.worker.rows import RowCall, RowFetcher
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+
+class _Examples(NamedTuple):
+    """The arguments of `ComputeThread.pull_rows`."""
+
+    split: Split | Literal["train"]
+    epoch: int
+    span: Span
+    step: int | None
+    info: MicrobatchInfo
 
 
 class ComputeThread:
@@ -52,6 +62,7 @@ class ComputeThread:
         self._reporter = reporter
         self._rows = RowFetcher(spec.table, table) if spec.table.rows else None
         self._has_reader = False
+        self._ahead: tuple[_Examples, asyncio.Future[RowCall]] | None = None
 
     async def run(self, function: Callable[..., T], *arguments: object) -> T:
         """Run blocking numerical work on the compute thread."""
@@ -81,18 +92,44 @@ class ComputeThread:
         Raises:
             StepPassed, ParamserverError: See `RowFetcher.prefetch`.
         """
-        if (rows := self._rows) is None:
+        if self._rows is None:
             return None
+        examples = _Examples(split, epoch, span, step, info)
+        if self._ahead is not None and self._ahead[0] == examples:
+            (_, planning), self._ahead = self._ahead, None
+            call = await planning
+        else:
+            self.drop_ahead()
+            call = await self.run(self._plan, examples)
+        await self._rows.prefetch(call)
+        return call
+
+    def plan_ahead(self, epoch: int, span: Span, step: int, info: MicrobatchInfo) -> None:
+        """Begin to read the ids of the training examples that `pull_rows` is likely to get next.
+
+        The rows are pulled only then, so this changes no result.
+        """
+        self.drop_ahead()
+        examples = _Examples("train", epoch, span, step, info)
+        loop = asyncio.get_running_loop()
+        self._ahead = examples, loop.run_in_executor(self._executor, self._plan, examples)
+
+    def drop_ahead(self) -> None:
+        """Discard what `plan_ahead` has begun, including its error."""
+        if self._ahead is not None:
+            (_, planning), self._ahead = self._ahead, None
+            if not planning.cancel() and not planning.cancelled():
+                planning.exception()
+
+    def _plan(self, examples: _Examples) -> RowCall:
+        """Ask for the ids of some examples, and sort them; for the compute thread."""
+        assert self._rows is not None
+        split, epoch, span, step, info = examples
         call, compute = RowCall(step, training=split == "train"), cast(SparseCompute, self.compute)
-
-        def plan() -> None:
-            if not self._has_reader:
-                compute.use_rows(rows)
-                self._has_reader = True
-            rows.plan(call, compute.row_ids(split, epoch, span.start, span.stop, info))
-
-        await self.run(plan)
-        await rows.prefetch(call)
+        if not self._has_reader:
+            compute.use_rows(self._rows)
+            self._has_reader = True
+        self._rows.plan(call, compute.row_ids(split, epoch, span.start, span.stop, info))
         return call
 
     async def _run_with_rows(self, call: RowCall, function: Callable[[], T]) -> T:

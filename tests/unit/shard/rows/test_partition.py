@@ -72,6 +72,19 @@ def test_store_matches_a_dict_while_it_grows_and_reuses_slots(
     assert len(rows.keys()) < 2500
 
 
+def test_a_repeated_lookup_sees_added_rows_and_reused_slots() -> None:
+    rows, ones = RowStore(1), np.ones((50, 1), np.float32)
+    first, second = np.arange(100, dtype=np.uint64).reshape(2, 50)
+    rows.write(RowBlock(first, ones), rows.find(first))
+    assert (rows.take(rows.find(first)) == 1).all()
+    slots = rows.find(second)
+    rows.write(RowBlock(first, ones * np.nan), rows.find(first))
+    rows.write(RowBlock(second, 2 * ones), slots)
+    assert np.isnan(rows.take(rows.find(first))).all()
+    first[:] = second  # the array that was just looked up
+    assert (rows.take(rows.find(first)) == 2).all()
+
+
 def test_growing_never_rehashes_the_whole_index_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     insert, sizes = index._Table.insert, []
 
