@@ -172,3 +172,12 @@ def test_large_sparse_table_is_restored_and_moves_only_touched_rows() -> None:
     assert "restored rows are bit-identical" in result.stderr
     for way in ("sent", "received"):
         assert 4096 * 64 / 1e6 < rows[f"traffic/{way}"]["ours"] < rows[f"traffic/{way}"]["other"]
+
+
+@pytest.mark.integration
+@pytest.mark.long
+def test_click_model_is_about_as_good_as_vowpal_wabbits() -> None:
+    pytest.importorskip("vowpalwabbit")
+    row, _ = parse_rows(bench("sparse", "--quick", "--json", "--case=clicks/log-loss"))
+    assert row["ours"] == pytest.approx(row["other"], abs=0.005)
+    assert row["ours"] < 0.55, "a constant prediction has 0.58"

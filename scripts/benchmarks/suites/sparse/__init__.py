@@ -6,10 +6,16 @@ from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.cluster import client_role
 from scripts.benchmarks.suites.replication import shard_role
-from scripts.benchmarks.suites.sparse import redis_baseline, throughput, torch_baseline
+from scripts.benchmarks.suites.sparse import (
+    clicks,
+    redis_baseline,
+    throughput,
+    torch_baseline,
+    vowpal_baseline,
+)
 from scripts.benchmarks.suites.sparse.workload import BATCH, DIM, EXPONENT
 
-PARTS = (throughput.run,)
+PARTS = (throughput.run, clicks.run)
 """Each part starts its processes only if `Reporter.selects` one of its cases."""
 
 
@@ -21,10 +27,11 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 
 SUITE = Suite(
     "sparse",
-    "rows pulled and pushed per second, vs. Redis and an in-process torch.nn.Embedding",
+    "rows pulled and pushed, vs. Redis and PyTorch; click prediction, vs. Vowpal Wabbit",
     (
         f"a step pulls and pushes {BATCH:,} distinct ids (Zipf, exponent {EXPONENT}) of width {DIM}",
         "ours and PyTorch apply AdaGrad; Redis only returns and stores the rows (MGET and MSET)",
+        "clicks: one pass from each side's cache; `command` adds startup, saving and testing",
     ),
     run,
 )
@@ -34,4 +41,5 @@ ROLES = {
     "ours": client_role(throughput.Ours),
     "redis": redis_baseline.role,
     "torch": torch_baseline.role,
+    "vowpal": vowpal_baseline.role,
 }
