@@ -147,6 +147,8 @@ def drop_table(view: LeaderView, name: str, attempt: int) -> ClusterMap:
 
 def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
     """Describe the first few differences between two table specs; empty if they are equal."""
+    if existing.rows.keys() != requested.rows.keys():
+        return "sparse rows" if existing.rows else "dense weights, not sparse rows"
     old, new = _flatten_spec(existing), _flatten_spec(requested)
     diffs = [
         f"{key} {old.get(key, 'none')!s:.50}, not {new.get(key, 'none')!s:.50}"
@@ -158,13 +160,17 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
 
 
 def _flatten_spec(spec: TableSpec) -> dict[str, object]:
-    """Flatten a table spec, its optimizer settings and its array shapes into one dict."""
+    """Flatten a table spec, its optimizer settings, array shapes and row tables into one dict."""
     values = spec.model_dump(mode="json", exclude={"size", "shapes"})
     optimizer = {f"optimizer.{key}": value for key, value in values.pop("optimizer").items()}
+    rows: dict[str, object] = {}
+    for name, table in values.pop("rows").items():
+        table |= {f"optimizer.{key}": value for key, value in table.pop("optimizer").items()}
+        rows |= {f"{key} of {name}": value for key, value in table.items()}
     arrays = {
         f"shape of {path}" if path else "shape": [*shape] for path, shape in spec.arrays.items()
     }
-    return {**arrays, **values, **optimizer}
+    return {**arrays, **rows, **values, **optimizer}
 
 
 def _end_run(view: LeaderView) -> Decision:

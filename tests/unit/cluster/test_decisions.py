@@ -11,6 +11,7 @@ from paramserver.cluster.decisions import add_table, decide, drop_table
 from paramserver.cluster.map import ClusterMap, Member, QueuedRun
 from paramserver.cluster.view import LeaderView, Registration
 from paramserver.errors import NotReady, Rejected, TableExists
+from paramserver.spec.rows import RowsSpec, SparseOptimizer
 from paramserver.spec.run import RunSpec, WorkerScope
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
@@ -245,6 +246,22 @@ def test_outcome_of_an_earlier_attempt_is_deleted_and_ignored() -> None:
 
 
 MAX_BYTES = 100_000
+
+
+def test_add_table_names_the_settings_of_rows_that_differ() -> None:
+    def sparse(dim: int, **keys: Any) -> TableSpec:
+        return TableSpec(size=0, rows={"rows": RowsSpec(dim=dim, **keys)})
+
+    here, sgd = present(a="shard"), SparseOptimizer(name="sgd")
+    for existing, requested, difference in (
+        (sparse(3), sparse(4), "dim of rows 3, not 4"),
+        (sparse(3), sparse(3, optimizer=sgd), "optimizer.name of rows adagrad, not sgd"),
+        (sparse(3), TableSpec(size=3), "sparse rows"),
+        (TableSpec(size=3), sparse(3), "dense weights, not sparse rows"),
+    ):
+        cluster_map = add_table(LeaderView(here, ClusterMap(), {}), "t", existing, MAX_BYTES)
+        with pytest.raises(TableExists, match=f"exists with {difference}: choose"):
+            add_table(LeaderView(here, cluster_map, {}), "t", requested, MAX_BYTES)
 
 
 def test_add_table_is_idempotent_and_rejects_conflicts() -> None:
