@@ -26,6 +26,7 @@ from paramserver.wire.messages.run_document import RunDocument, epoch_ends
 SAMPLE_ROWS = 64
 """Number of training rows on which `sample_loss` is measured."""
 MAX_LISTED_NAMES = 5
+MIN_ROUNDS = 12
 
 
 def untrained_loss(
@@ -165,6 +166,18 @@ def check_schedule(train: TrainConfig, examples: int) -> list[str]:
     return [
         f"the learning rate stays at {rate.end:g} after {rate.steps:,} of {steps:,} steps: "
         f"--set train.learning_rate.steps={steps} stretches its schedule"
+    ]
+
+
+def check_rounds(train: TrainConfig, examples: int) -> list[str]:
+    """Return a warning if a DiLoCo run is too short for its outer optimizer, even on one worker."""
+    steps = train.epochs * -(-examples // train.batch_size)
+    if steps >= MIN_ROUNDS * train.local_steps or train.local_steps == 1:
+        return []
+    return [
+        f"{pluralize(steps, 'step')} make at most "
+        f"{pluralize(-(-steps // train.local_steps), 'round')} of {train.local_steps:,}, but DiLoCo "
+        "needs dozens: lower train.local_steps, or train for more epochs"
     ]
 
 

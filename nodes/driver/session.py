@@ -25,7 +25,12 @@ from nodes.driver.peers import (
 )
 from nodes.driver.remote_run import RemoteOutput
 from nodes.driver.resume import changes, engine_note, resume_plan, table_schema
-from nodes.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
+from nodes.driver.sanity_checks import (
+    check_data,
+    check_rounds,
+    check_schedule,
+    suggest_learning_rate,
+)
 from nodes.driver.solving.checks import check_solver
 from nodes.driver.task import RecipeTask
 from nodes.driver.tracking import create_trackers
@@ -397,6 +402,7 @@ class TrainingSession(Session[RecipeTask]):
         notes += check_schedule(recipe.scheduled_train, dataset.examples) + check_reserved_gpus(
             recipe
         )
+        notes += check_rounds(recipe.train, dataset.examples) if recipe.mode == "diloco" else []
         solver_notes = check_solver(recipe, model, dataset) if solves else []
         notes += solver_notes if checkpoint is None else []  # the stored recipe has every key
         plan = task.plan(result.run, self._join)

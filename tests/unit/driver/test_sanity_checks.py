@@ -9,6 +9,7 @@ import pytest
 from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.driver.sanity_checks import (
     check_data,
+    check_rounds,
     rate_after_divergence,
     suggest_learning_rate,
     untrained_loss,
@@ -17,6 +18,7 @@ from nodes.errors import DataError
 from nodes.models import Model
 from nodes.models.config import ModelConfig
 from nodes.pretraining.config import PretrainConfig
+from nodes.recipe.config import TrainConfig
 from tests.harness.run_states import epoch_end
 
 
@@ -118,3 +120,9 @@ def test_pretraining_divergence_suggests_a_lower_pretraining_rate() -> None:
     assert remedy("layer 2 of 2") == "pretrain.learning_rate=0.3"
     assert remedy(None, 1e9, 1e9) == "pretrain.learning_rate=0.3", "it began with exploded weights"
     assert remedy(None, 0.3, 1e9, 1e9) == "train.learning_rate=0.05"
+
+
+def test_a_diloco_run_with_few_rounds_warns() -> None:
+    train = TrainConfig(epochs=2, batch_size=10, local_steps=100)
+    assert check_rounds(train, 1001)[0].startswith("202 steps make at most 3 rounds of 100, but")
+    assert not check_rounds(train, 10_000)
