@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from nodes.cli import options
 from nodes.data import Schema, load_dataset
 from nodes.inference.trained import load
 from nodes.models import Model
@@ -26,11 +27,13 @@ def summary(
     model: Annotated[
         str, typer.Argument(metavar="RECIPE|FILE|RUN", help="Recipe, data file or trained model.")
     ],
+    data: options.Data = None,
+    label: options.Label = None,
     set_: Sets = None,
     json_: Annotated[bool, typer.Option("--json", help="Print the layers as JSON.")] = False,
 ) -> None:
     """Show a model's layers with their shapes and parameter counts, after a table's pipeline."""
-    network, schema, tables = _load_model(model, set_)
+    network, schema, tables = _load_model(model, set_, options.data_flags(data, label))
     rows = summarize(network, tables)
     if json_:
         print(json.dumps(rows), flush=True)
@@ -63,13 +66,15 @@ def summary(
     print(total, flush=True)
 
 
-def _load_model(model: str, sets: list[str] | None) -> tuple[Model, Schema, dict[str, MappedRows]]:
+def _load_model(
+    model: str, sets: list[str] | None, flags: dict[str, object]
+) -> tuple[Model, Schema, dict[str, MappedRows]]:
     path = Path(model)
     if path.suffix == Path(MODEL_FILE).suffix or (path / MODEL_FILE).is_file():
         trained = load(path)
         return trained.model, trained.schema, trained.rows
     with suppress_echo():
-        recipe = load_recipe(model, sets=sets or ()).config
+        recipe = load_recipe(model, sets=sets or (), flags=flags).config
         weights = recipe.model.weights
         dataset = load_dataset(recipe.data, read_table_schema(weights) if weights else None)
         return Pretraining(recipe.model, recipe.pretrain, dataset).model, dataset.schema, {}

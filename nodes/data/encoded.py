@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +13,8 @@ from paramserver.base.arrays import Floats
 
 Rows = slice | npt.NDArray[np.integer]
 """A selection of rows: a slice, or non-negative row indices."""
+KnownIds = Callable[[npt.NDArray[np.int64]], npt.NDArray[np.bool_]]
+"""Returns a mask of the ids for which a model has weights."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from nodes.data.config import DataConfig
-from nodes.data.encoded import Encoded, IdBatch
+from nodes.data.encoded import Encoded, IdBatch, KnownIds
 from nodes.data.images.load import list_inputs, list_labeled, read_for_model
 from nodes.data.readers.arrays import ARRAYS_FILE, infer_objects, is_frame, write_arrays
 from nodes.data.readers.npz import match_channel_order
@@ -38,11 +38,13 @@ class InputOptions:
         config: The format keys, `missing` and `on_error`. Its `sql` is never used.
         label: The label column, if it is not where it was in training.
         sql: A query that the user gave explicitly.
+        known_ids: The ids of a sparse model, to count the others.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
     label: str | int | None = None
     sql: str | None = None
+    known_ids: KnownIds | None = None
 
 
 class InputBatch(NamedTuple):
@@ -152,6 +154,7 @@ def _open_table(
                     labeled=labeled,
                     label=options.label,
                     sql=options.sql,
+                    known_ids=options.known_ids,
                 )
             )
         yield InputBatches(inputs.rows, (part for x, y in inputs for part in _split(x, y)))

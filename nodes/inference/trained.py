@@ -312,7 +312,14 @@ class TrainedModel:
         config = self._reading_config
         if header is not None:
             config = config.model_copy(update={"header": header})
-        return InputOptions(config, parse_column(label) if label is not None else None, sql)
+        column = parse_column(label) if label is not None else None
+        return InputOptions(config, column, sql, self._known_ids if self.rows else None)
+
+    def _known_ids(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+        known = np.zeros(len(ids), np.bool_)
+        for table in self.rows.values():  # each has its own admission and expiry
+            known[~known] = table.contains(ids[~known])
+        return known
 
     @cached_property
     def _reading_config(self) -> DataConfig:

@@ -13,11 +13,12 @@ from safetensors import SafetensorError, safe_open
 from nodes.data import Schema, Transform
 from nodes.data.error_messages import join_first
 from nodes.errors import ModelError
-from nodes.models.file import FACTOR, MEAN, read_table_schema
+from nodes.models.file import FACTOR, MEAN, MODEL_FILE, read_table_schema
 from nodes.models.graph import INPUT_VERTEX, feature_indices
 from nodes.models.layers.dense import Dense
 from nodes.models.layers.merging import Slice
 from nodes.models.layers.sequences import Embedding
+from nodes.models.layers.sparse import SparseEmbedding
 from nodes.models.layers.wrappers import unwrap
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
@@ -90,6 +91,10 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
                 old = Transform(mean=file.get_tensor(MEAN), factor=file.get_tensor(FACTOR))
     except FileNotFoundError:
         raise ModelError(f"model.weights: {path}: no such file") from None
+    except IsADirectoryError:
+        raise ModelError(
+            f"model.weights: {path}: is a directory: pass a file, such as {path / MODEL_FILE}"
+        ) from None
     except OSError as error:
         text = error.strerror or error
         raise ModelError(f"model.weights: {path}: cannot be read: {text}") from None
@@ -119,6 +124,11 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
     if model.row_tables:
         counts = [f"{len(rows.get(name, ())):,} in layer {name}" for name in model.row_tables]
         text += f"; rows: {join_first(counts, MAX_LISTED_NAMES)}"
+    if moved := _moved_fields(model, path, schema):
+        text += (
+            f"; the columns {join_first(moved, MAX_LISTED_NAMES)} take the places of others in that "
+            "file, so a layer that reads the embeddings by position must adapt"
+        )
     if axes and (new := [repr(name) for name in classes if name not in known]):
         noun = "characters" if model.positions > 1 else "classes"
         text += f"; new {noun}: {join_first(new, MAX_LISTED_NAMES)}"
@@ -184,6 +194,18 @@ def _match_features(
                 f"{vertex.name} reads them by position: use the same columns and categories"
             )
     return matches
+
+
+def _moved_fields(model: Model, path: Path, schema: Schema) -> list[str]:
+    """Return the quoted columns whose embedding stands where the file's model had another's."""
+    by_position = any(isinstance(unwrap(one.layer), SparseEmbedding) for one in model.vertices)
+    base = read_table_schema(path) if by_position and schema.table is not None else None
+    if base is None or base.table is None or schema.table is None:
+        return []
+    from nodes.data.tables.model_inputs import load_pipeline  # slow to import
+
+    old, new = (load_pipeline(table).id_columns for table in (base.table, schema.table))
+    return [repr(name) for name, before in zip(new, old, strict=False) if name != before]
 
 
 def _class_indices(metadata: Mapping[str, str]) -> dict[str, int]:

@@ -78,6 +78,8 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
     if config.kind in TABLE_SOURCES and not (base or {"data.task", "data.classes"} & set(given)):
         _check_inferred_classes(config, dataset)
     inherited = _inherited_model(recipe.model.weights)
+    if base is not None and inherited is not None and not own_model:
+        _check_inherited_classes(inherited, base, dataset.schema)
     own_model = own_model or inherited is not None
     if dataset.schema.image_spans and dataset.scale != 1 and not own_model:  # arrays of pixels
         document = image_recipe(dataset, given)
@@ -172,6 +174,19 @@ def _inherited_model(weights: Path | None) -> dict[str, Any] | None:
     model = config.model_dump(mode="json", exclude_none=True)
     model["layers"][-1].pop("units", None)  # the classes may differ
     return {key: value for key, value in model.items() if key not in ("loss", "weights")}
+
+
+def _check_inherited_classes(model: dict[str, Any], base: Schema, schema: Schema) -> None:
+    """Reject other classes for a model whose rows have a weight per class, by position."""
+    per_class = {"sparse_linear", "factorization_machine"}
+    *_, last = types = [layer.get("type", "dense") for layer in model["layers"]]
+    if last == "dense" or not per_class & set(types) or schema.outputs == base.outputs:
+        return
+    if base.labels and (new := [repr(n) for n in schema.labels if n not in base.labels]):
+        raise ModelError(
+            f"model.weights: the data has new classes ({join_first(new)}), but the rows of this "
+            "sparse model have weights only for its own: train without model.weights"
+        )
 
 
 @contextlib.contextmanager

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import numpy as np
+import numpy.typing as npt
 
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.tensors import MappedTensors, TensorInfo, extend_safetensors
@@ -49,14 +50,21 @@ def row_tensors(table: str, rows: int, dim: int) -> dict[str, TensorInfo]:
 def lookup_rows(keys: Keys, weights: Floats, ids: Ids) -> Floats:
     """Return the rows of ``ids`` among the ``weights`` of ascending ``keys``; zeros for the others."""
     rows = np.zeros((len(ids), weights.shape[1]), np.float32)
-    if len(keys):
-        wanted = keys_of(ids.astype(np.int64, casting="same_kind", copy=False))
-        order = np.argsort(wanted)  # searches in ascending order share most of their pages
-        wanted = wanted[order]
-        positions = np.minimum(np.searchsorted(keys, wanted), len(keys) - 1)
-        found = keys[positions] == wanted
-        rows[order[found]] = weights[positions[found]]
+    found, positions = _find(keys, ids)
+    rows[found] = weights[positions]
     return rows
+
+
+def _find(keys: Keys, ids: Ids) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.intp]]:
+    """Return the indices of the ``ids`` that are among ascending ``keys``, and their positions."""
+    if not len(keys):
+        return np.empty(0, np.intp), np.empty(0, np.intp)
+    wanted = keys_of(ids.astype(np.int64, casting="same_kind", copy=False))
+    order = np.argsort(wanted)  # searches in ascending order share most of their pages
+    wanted = wanted[order]
+    positions = np.minimum(np.searchsorted(keys, wanted), len(keys) - 1)
+    found = keys[positions] == wanted
+    return order[found], positions[found]
 
 
 class MappedRows:
@@ -114,6 +122,12 @@ class MappedRows:
             BadCheckpoint: One of these rows contains NaN or infinity.
         """
         return self._check_finite(lookup_rows(self._keys, self._weights, ids))
+
+    def contains(self, ids: Ids) -> npt.NDArray[np.bool_]:
+        """Return a mask [n] of the ``ids`` [n] that have a row."""
+        mask = np.zeros(len(ids), np.bool_)
+        mask[_find(self._keys, ids)[0]] = True
+        return mask
 
     @property
     def arrays(self) -> tuple[Keys, Floats]:

@@ -13,7 +13,7 @@ import pyarrow as pa
 from pydantic import Field, ValidationError, model_validator
 from typing_extensions import override
 
-from nodes.data.encoded import Encoded, Sparse
+from nodes.data.encoded import Encoded, KnownIds, Sparse
 from nodes.data.error_messages import join_first
 from nodes.data.pipeline.hashing import hash_strings
 from nodes.data.pipeline.inputs import FLOAT32_MAX, Input
@@ -303,12 +303,18 @@ class FittedPipeline(Section):
             total = f"ids from {columns}, and {pluralize(self.width, 'dense feature')}"
         return [*format_columns(rows), total]
 
-    def transform(self, batch: pa.RecordBatch | pa.Table, report: Report | None = None) -> Encoded:
+    def transform(
+        self,
+        batch: pa.RecordBatch | pa.Table,
+        report: Report | None = None,
+        known_ids: KnownIds | None = None,
+    ) -> Encoded:
         """Encode rows as features. A row's features depend on no other row.
 
         Args:
             batch: Rows with the columns `inputs`, in any order; other columns are ignored.
             report: Collects counts of imputed, unseen and clipped values.
+            known_ids: If given, ``report`` also counts the cells none of whose ids are known.
 
         Raises:
             CellError: Cells cannot be read or transformed. It has the rows' indices in ``batch``.
@@ -324,7 +330,7 @@ class FittedPipeline(Section):
                 for operation in stage.operations:
                     apply_operation(operation, values, report)
             dense = self._stack(values, len(batch))
-            return Encoded(dense, self._merge(values))
+            return Encoded(dense, self._merge(values, report, known_ids))
 
     def _stack(self, values: dict[str, Value], rows: int) -> Floats:
         by_feature = np.empty((self.dense_width, rows), np.float32)
@@ -342,7 +348,9 @@ class FittedPipeline(Section):
             dense[start : start + 1024] = by_feature[:, start : start + 1024].T
         return dense
 
-    def _merge(self, values: dict[str, Value]) -> Sparse | None:
+    def _merge(
+        self, values: dict[str, Value], report: Report, known_ids: KnownIds | None
+    ) -> Sparse | None:
         parts = []
         first = 0
         for name in self.id_columns or self._sparse:
@@ -352,6 +360,8 @@ class FittedPipeline(Section):
                 raise _not_finite(name, np.unique(part.rows[~finite]))
             if name in self._feature_ids:
                 part = _to_ids(part, self._feature_ids[name], field=name in self._fields)
+            if self.sparse and known_ids is not None:
+                report.count("unknown ids", name, _count_unknown(part, known_ids))
             parts.append((part, first))
             first += self._sparse.get(name, 0)
         return _concatenate(parts, first or None) if first or self.sparse else None
@@ -377,6 +387,16 @@ def _to_ids(features: Ragged, ids: Ints, *, field: bool) -> Ragged:
     chosen = np.full(features.row_count, ids[-1])
     chosen[features.rows] = ids[features.indices]
     return Ragged.single(chosen)
+
+
+def _count_unknown(cells: Ragged, known_ids: KnownIds) -> int:
+    """Count the rows that have ids, but no known one. Most texts have some new word or pair."""
+    ids, lengths = cells.indices.astype(np.int64, copy=False), np.diff(cells.indptr)
+    unknown = lengths > 0
+    unknown[unknown] = ~known_ids(ids[cells.indptr[:-1][unknown]])  # the first id settles most rows
+    rows = np.repeat(np.flatnonzero(unknown), lengths[unknown])
+    unknown[rows[known_ids(ids[np.repeat(unknown, lengths)])]] = False
+    return int(unknown.sum())
 
 
 def _concatenate(parts: Sequence[tuple[Ragged, int]], width: int | None) -> Sparse:

@@ -17,6 +17,7 @@ from nodes.data.pipeline.inputs import Input, quote
 from nodes.data.pipeline.operations.text import UNSPACED_SCRIPTS
 from nodes.data.pipeline.values import InputKind, Ints, Report
 from nodes.data.readers.tabular.cells import find_date_formats, parse_dates, swap_day_and_month
+from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import pluralize
 
 FEW_VALUES = 20
@@ -29,6 +30,8 @@ MAX_DATES_EXAMINED = 200
 """Distinct strings on which every date format is tried."""
 REPEATED = 5
 """Occurrences from which a value counts as a category that can be learned from."""
+MIN_HASH_SPREAD = 2.0**61
+"""Half the interquartile range of 63-bit hashes. For times in nanoseconds, it would be 73 years."""
 
 _IDENTIFIER = "looks like an ID or a name"
 _MULTIPLIERS = frozenset({"k", "K", "M", "B", "mn", "bn", "Mio"})
@@ -122,9 +125,8 @@ def _infer_numbers(source: Input, array: pa.Array) -> ColumnType:
     if len(present) > FEW_VALUES and (present == np.floor(present)).all():
         counts = np.unique(present, return_counts=True)[1]
         distinct = len(counts)
-        if (
-            ID_NAME.search(source.name) and distinct > FEW_VALUES
-        ):  # codes, whose order means nothing
+        is_named = ID_NAME.search(source.name) and distinct > FEW_VALUES
+        if is_named or _are_hashes(present, array.type):  # codes, whose order means nothing
             if _rarely_repeat(counts):
                 return ColumnType(source, "identifier", _identifier_remark(distinct, len(values)))
             return ColumnType(Input(name=source.name, kind="category"))
@@ -133,6 +135,14 @@ def _infer_numbers(source: Input, array: pa.Array) -> ColumnType:
                 source, remark="looks like a row number: if it is, add it to data.drop"
             )
     return ColumnType(source)
+
+
+def _are_hashes(integers: Doubles | Floats, stored: pa.DataType) -> bool:
+    """Return True if integers are scattered over 63 or 64 bits, as no count or measurement is."""
+    if pa.types.is_floating(stored) or not MIN_HASH_SPREAD < np.abs(integers).max() <= 2.0**64:
+        return False
+    low, high = np.quantile(np.unique(integers), [0.25, 0.75])
+    return bool(high - low > MIN_HASH_SPREAD)
 
 
 def _identifier_remark(distinct: int, rows: int) -> str:

@@ -32,6 +32,8 @@ from paramserver.config.sections import Section
 
 FLOAT32_MAX = float(np.finfo(np.float32).max)
 MAX_QUOTED_LENGTH = 60
+_ROUNDED_INTEGER = r"^-?[1-9](\.\d+)?[eE]\+1[5-9]$"
+"""A large integer as pandas and spreadsheets write its float. Hexadecimal ids have no plus sign."""
 
 
 class Input(Section):
@@ -92,7 +94,15 @@ class Input(Section):
                 array.cast(pa.int64(), safe=False).fill_null(MISSING_ID).to_numpy()
             )
         self._check_exact(array, np.arange(len(array)), report)
-        strings = read_strings(array)
+        return self.ids_of(read_strings(array), report)
+
+    def ids_of(self, strings: Strings, report: Report) -> Ragged:
+        """Return the id of each string, and reject large floats such as "1.2e+18"; see `read`."""
+        if cells.contains(strings.dictionary, "+"):
+            rounded = parsing.matches(strings.dictionary, _ROUNDED_INTEGER)[strings.codes]
+            if rounded.any():
+                cell = strings.dictionary[strings.codes[rounded.argmax()]].as_py()
+                report.reject(self.name, np.flatnonzero(rounded), _lost_digits(cell))
         return Ragged.single(string_ids(strings.dictionary)[strings.codes])
 
     def _read_tokens(self, array: pa.Array, report: Report) -> Tokens:
@@ -110,10 +120,7 @@ class Input(Section):
         if pa.types.is_floating(ids.type):
             values = parsing.to_doubles(ids)
             if (rounded := np.abs(values) >= cells.MAX_EXACT_INTEGER).any():
-                problem = (
-                    f"has the id {values[rounded.argmax()]}, which has lost digits as a float "
-                    "(integers and strings do not)"
-                )
+                problem = _lost_digits(values[rounded.argmax()])
                 report.reject(self.name, np.unique(rows[rounded]), problem)
 
     def _read_numbers(self, array: pa.Array, report: Report) -> Doubles:
@@ -175,6 +182,13 @@ class Input(Section):
             report.reject(self.name, np.unique(entries.rows[huge]), problem)
             return Ragged(entries.indptr, entries.indices, np.where(huge, np.nan, entries.values))
         return entries
+
+
+def _lost_digits(cell: object) -> str:
+    return (
+        f"has the id {cell}, which has lost digits as a float (strings and integers keep them; in "
+        "pandas, use the type Int64)"
+    )
 
 
 def quote(cell: str) -> str:

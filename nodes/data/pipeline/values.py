@@ -198,11 +198,12 @@ class UnusableImages(CellError):
         self.problems = problems
 
 
-Event = Literal["imputed", "unseen", "outside", "invalid"]
+Event = Literal["imputed", "unseen", "unknown ids", "outside", "invalid"]
 
 _EVENTS: dict[Event, str] = {
     "imputed": "imputed missing values",
     "unseen": "categories not seen in training",
+    "unknown ids": "ids unknown to the model",
     "outside": "clipped values far outside the training range",
     "invalid": "invalid values treated as missing",
 }

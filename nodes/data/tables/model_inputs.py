@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 
 from nodes.data.config import DataConfig
-from nodes.data.encoded import Encoded
+from nodes.data.encoded import Encoded, KnownIds
 from nodes.data.label_encoding import LabelEncoder
 from nodes.data.pipeline.fitted import FittedPipeline
 from nodes.data.pipeline.inputs import Input, is_string, plain_array
@@ -65,13 +65,15 @@ def select_as_trained(
     return table.select(names, text=text, numbers=numbers, dates=dates)
 
 
-def pipeline_encoder(schema: Schema, pipeline: FittedPipeline, paths: ImagePaths) -> Encode:
+def pipeline_encoder(
+    schema: Schema, pipeline: FittedPipeline, paths: ImagePaths, known_ids: KnownIds | None = None
+) -> Encode:
     """Return a function that applies a pipeline, and then `data.rescale_pixels`."""
     scale = np.float32(schema.transform.scale)
     images = {source.name: source.path for source in pipeline.inputs if source.kind == "image"}
 
     def encode(batch: pa.RecordBatch, report: Report) -> Encoded:
-        encoded = pipeline.transform(paths.resolve(batch, images), report)
+        encoded = pipeline.transform(paths.resolve(batch, images), report, known_ids)
         return encoded if scale == 1 else Encoded(encoded.dense * scale, encoded.sparse)
 
     return encode
@@ -90,6 +92,7 @@ class ModelInputs:
         labeled: Read the labels too. Otherwise they are None, and no row is ever left out.
         label: The label column, if it is not where it was in training.
         paths: Finds the images that the table names; by default in the current directory.
+        known_ids: The model's ids, to count the others.
 
     Attributes:
         rows: The number of rows, including any that iteration leaves out.
@@ -107,6 +110,7 @@ class ModelInputs:
         labeled: bool,
         label: str | int | None = None,
         paths: ImagePaths | None = None,
+        known_ids: KnownIds | None = None,
     ) -> None:
         known = schema.table or _unnamed_numbers(schema.features)
         self._names, found = match_columns(table, known, label)
@@ -136,7 +140,7 @@ class ModelInputs:
         else:
             pipeline = load_pipeline(schema.table)
             self._width = pipeline.dense_width
-            self._encode = pipeline_encoder(schema, pipeline, paths or ImagePaths())
+            self._encode = pipeline_encoder(schema, pipeline, paths or ImagePaths(), known_ids)
 
     def __enter__(self) -> Self:
         return self

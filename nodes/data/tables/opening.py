@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from nodes.data.config import DataConfig
+from nodes.data.encoded import KnownIds
 from nodes.data.readers import npz
 from nodes.data.readers.arrays import is_frame, is_sparse_matrix
 from nodes.data.readers.numpy_files import read_npy
@@ -30,6 +32,7 @@ def open_for_model(
     labeled: bool,
     label: str | int | None = None,
     sql: str | None = None,
+    known_ids: KnownIds | None = None,
 ) -> ModelInputs:
     """Open a table for prediction or evaluation.
 
@@ -41,6 +44,7 @@ def open_for_model(
         labeled: Read the labels too.
         label: The label column, if it is not where it was in training.
         sql: A query to run over the table first.
+        known_ids: The model's ids, to count the others.
 
     Raises:
         DataError: The data is missing or invalid, or does not match the model.
@@ -52,12 +56,12 @@ def open_for_model(
     config = config.model_copy(update=keys)
     expected = [column.name for column in known.columns] if known and known.named else []
     options = ReadOptions(config, expected, inference=True, keep_empty_rows=not labeled)
+    inputs = partial(ModelInputs, labeled=labeled, known_ids=known_ids)
     if isinstance(data, Path):
         name = str(data)
         if data.suffix.lower() not in (".npy", ".npz"):
             table = open_table(data, options, sql=sql)
-            paths = ImagePaths(data)
-            return ModelInputs(table, schema, config, labeled=labeled, label=label, paths=paths)
+            return inputs(table, schema, config, label=label, paths=ImagePaths(data))
         data = _read_arrays(data, labeled=labeled)
     if known is not None:
         x, y = data if labeled and not is_frame(data) else (data, None)
@@ -77,7 +81,7 @@ def open_for_model(
         if y is not None:
             data, label = with_labels(x, y, known.label if known.named else "label")
     table = open_frame(data, options, name=name, sql=sql)
-    return ModelInputs(table, schema, config, labeled=labeled, label=label)
+    return inputs(table, schema, config, label=label)
 
 
 def _read_arrays(path: Path, *, labeled: bool) -> Any:

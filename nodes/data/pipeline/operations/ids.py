@@ -56,7 +56,7 @@ class MakeIds(Operation):
 
     def _entries(self, value: Strings | Tokens | Ragged | Doubles, report: Report) -> Ragged:
         if isinstance(value, Strings):
-            return Ragged.single(string_ids(value.dictionary)[value.codes])
+            return Input(name=self.column, kind="id").ids_of(value, report)
         if isinstance(value, Tokens):
             order = np.argsort(value.rows, kind="stable")
             ids = string_ids(value.strings.dictionary)[value.strings.codes[order]]

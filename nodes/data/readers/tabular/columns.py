@@ -339,7 +339,8 @@ def _format(values: pa.Array) -> pa.Array:
     if not pa.types.is_floating(kind):
         return values.cast(pa.string())
     values = cells.null_where(pc.is_nan(values), values)
-    whole = pc.and_(pc.equal(values, pc.floor(values)), pc.less(pc.abs(values), 2.0**63))
+    exact = pc.less(pc.abs(values), float(cells.MAX_EXACT_INTEGER))  # else not to pass for an id
+    whole = pc.and_(pc.equal(values, pc.floor(values)), exact)
     integers = pc.if_else(whole, values, 0.0).cast(pa.int64(), safe=False)
     return pc.if_else(whole, integers.cast(pa.string()), values.cast(pa.string()))
 

@@ -156,6 +156,12 @@ CASES = {
         lambda r: {"user": r.zipf(1.1, ROWS) % 2500 + r.integers(0, 900, ROWS)},
     ),
     "many string ids": (True, lambda r: {"a": [f"s{i}" for i in r.integers(0, 2000, ROWS)]}),
+    "hashes": (True, lambda r: {"C1": r.choice(r.integers(0, 2**63, 2000), ROWS)}),
+    "unsigned hashes as text": (
+        True,
+        lambda r: {"C1": r.choice(r.integers(0, 2**64, 2000, np.uint64), ROWS).astype(str)},
+    ),
+    "nanoseconds": (False, lambda r: {"t": r.choice(r.integers(0, 2 * 10**18, 2000), ROWS)}),
     "few ids": (False, lambda r: {"user": r.integers(0, 900, ROWS)}),
     "integers that are no ids": (False, lambda r: {"price": r.integers(0, 2000, ROWS)}),
     "a row id": (False, lambda r: {"id": r.permutation(ROWS), **numbers(r)}),
