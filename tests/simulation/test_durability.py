@@ -38,10 +38,10 @@ SIZE = 4096
 ONES = np.ones(SIZE, np.float32)
 
 
-def failures_of(seeds: range) -> str:
-    results = (simulate(seed, durable=True) for seed in seeds)
+def failures_of(seeds: range, *, rows: bool = False) -> str:
+    results = (simulate(seed, durable=True, rows=rows) for seed in seeds)
     return "\n".join(
-        f"scripts/simulate --durable --seed {result.seed}: {result.failure}"
+        f"scripts/simulate --durable {'--rows ' * rows}--seed {result.seed}: {result.failure}"
         for result in results
         if result.failure is not None
     )
@@ -55,6 +55,11 @@ def test_acknowledged_checkpoints_survive_random_faults() -> None:
 @pytest.mark.parametrize("first", range(DEFAULT_SEEDS, 150, 50))
 def test_acknowledged_checkpoints_survive_many_more_seeds(first: int) -> None:
     assert failures_of(range(first, first + 50)) == ""
+
+
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 54), marks=pytest.mark.long)])
+def test_checkpoints_of_a_sparse_table_survive_random_faults(seeds: range) -> None:
+    assert failures_of(seeds, rows=True) == ""
 
 
 def play(

@@ -1,7 +1,7 @@
 """Simulates a durable table: clients push and checkpoint while shards, clusters and disks fail.
 
-Each pusher adds one update to its own elements, so a pull shows how many of its pushes each slice
-has. After a rollback, that must be at least the number at the last acknowledged checkpoint.
+Each pusher adds one update to its own elements or rows, so a pull shows how many of its pushes each
+slice has. After a rollback, that must be at least the number at the last acknowledged checkpoint.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
+from typing import Any
 from unittest import mock
 
 import numpy as np
@@ -19,11 +20,13 @@ import numpy.typing as npt
 
 from paramserver.base.identity import PeerId
 from paramserver.client.connect import Client
+from paramserver.client.sparse import SparseTableClient
 from paramserver.client.table import TableClient
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.durability.checkpointer import KEPT_CHECKPOINTS
 from paramserver.durability.files import decode_manifest, decode_slice
 from paramserver.errors import NotReady, ParamserverError, RequestFailed, RolledBack, StorageFailed
+from paramserver.spec.rows import SparseOptimizer
 from paramserver.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer
 from paramserver.storage.directory import Content, Directory
@@ -43,11 +46,19 @@ SETTLE_TIMEOUT = 90.0
 MAX_PUSHES = 20_000
 RESET_EVERY = 10
 """Updates after which the momentum is zeroed, or it would converge and hide a stale state."""
+ROWS_PER_SLICE, ADAGRAD_RATE = 16, 16.0
+SMALL_PARTS = (
+    ("paramserver.shard.rows.scan.CHUNK_BYTES", 64),
+    ("paramserver.shard.rows.scan.MAX_INLINE_SORT", 0),
+    ("paramserver.durability.transfer.PART_BYTES", 128),
+)
+"""Limits under which a slice's few rows are stored in several files, while pushes go on."""
 FAULTS = ("kill_all", "restart", "shutdown", "kill_some", "freeze", "replace", "full_disk", "join")
 CLEAN_FAULTS = {"kill_all", "restart", "shutdown", "full_disk"}
 """The faults that never delay a push to only some slices."""
 
 Counts = npt.NDArray[np.int64]
+Table = TableClient | SparseTableClient
 
 
 class MemoryDirectory(Directory):
@@ -100,6 +111,8 @@ class DurableScenario:
         interval: ``cluster.checkpoint_interval``.
         disk: Maximum seconds per call to the storage.
         faults: Names from `FAULTS`, in order.
+        sparse: Whether the table is sparse, with one weight per row.
+        limits: Smaller values for some of the product's constants, by name.
     """
 
     mode: str
@@ -109,10 +122,12 @@ class DurableScenario:
     interval: float
     disk: float
     faults: tuple[str, ...]
+    sparse: bool = False
+    limits: tuple[tuple[str, int], ...] = ()
 
     @classmethod
-    def generate(cls, seed: int) -> DurableScenario:
-        """Return the scenario of a seed."""
+    def generate(cls, seed: int, *, rows: bool = False) -> DurableScenario:
+        """Return the scenario of a seed; with ``rows``, its table is sparse."""
         random = Random(seed)
         return cls(
             random.choice(("bsp", "asp", "shared")),
@@ -122,6 +137,8 @@ class DurableScenario:
             random.choice((0.3, 2.0, 600.0)),
             random.choice((0.002, 0.02, 0.1)),
             tuple(random.choices(FAULTS, k=random.randint(1, 3))),
+            rows,
+            SMALL_PARTS if rows and random.random() < 0.5 else (),
         )
 
 
@@ -206,7 +223,9 @@ class _Clients:
     def __init__(self, world: DurableCluster) -> None:
         self._world, self._random = world, world.loop.random
         self._mode = world.scenario.mode
-        self._size = world.scenario.slices * MIN_SLICE_BYTES // ITEMSIZE
+        self._sparse = world.scenario.sparse
+        per_slice = ROWS_PER_SLICE if self._sparse else MIN_SLICE_BYTES // ITEMSIZE
+        self._size = world.scenario.slices * per_slice
         self._pushers = 2 if self._mode == "shared" else 1
         self.floor, self.acked, self.sent = (np.zeros(self._size, np.int64) for _ in range(3))
         self.may_roll_back = False
@@ -220,6 +239,9 @@ class _Clients:
         self._weights = np.cumsum([0, *(2 - 0.5 ** (np.arange(MAX_PUSHES) % RESET_EVERY))])
         if self._mode == "shared":
             self._optimizer, self._weights = Optimizer(learning_rate=1.0), np.arange(MAX_PUSHES)
+        if self._sparse:  # likewise with AdaGrad
+            steps = ADAGRAD_RATE / np.sqrt(np.arange(1, MAX_PUSHES))
+            self._weights = np.cumsum([0, *steps], dtype=np.float32)
 
     def check_commit(self, key: str, content: bytes) -> None:
         """Check every checkpoint as it is committed, since only a few are ever restored."""
@@ -232,7 +254,7 @@ class _Clients:
         folder = f"{key.partition('/log/')[0]}/slices/{manifest.checkpoint}"
         for index, file in enumerate(manifest.slices):
             stored = self._world.storage.files.get(f"{folder}/{index:04d}.safetensors")
-            if stored is not None and (count := file.updates):
+            if stored is not None and not self._sparse and (count := file.updates):
                 tensors, weight = decode_slice(stored, file).tensors, self._weights[count]
                 found = tensors["weights"][0], abs(tensors["state.0"][0])
                 if not np.allclose(found, (weight, weight - self._weights[count - 1]), 0, 0.001):
@@ -242,13 +264,24 @@ class _Clients:
         table = await self._open()
         await table.checkpoint()
 
-    async def _open(self) -> TableClient:
+    async def _open(self) -> Table:
         """Open the table as a script that starts over would, with initial weights at hand."""
+        microbatches = 1 if self._mode == "bsp" else None
+        if self._sparse:
+            return await self._world.client.create_sparse_table(
+                TABLE,
+                dim=1,
+                optimizer=SparseOptimizer(name="adagrad", learning_rate=ADAGRAD_RATE),
+                init_scale=0.0,
+                microbatches=microbatches,
+                slices=self._world.scenario.slices,
+                exist_ok=True,
+            )
         return await self._world.client.create_table(
             TABLE,
             np.zeros(self._size, np.float32),
             optimizer=self._optimizer,
-            microbatches=1 if self._mode == "bsp" else None,
+            microbatches=microbatches,
             min_slice_bytes=MIN_SLICE_BYTES,
             exist_ok=True,
         )
@@ -275,8 +308,11 @@ class _Clients:
     def _attempt(self) -> int:
         return self._world.client._maps.view.map.tables[TABLE].attempt
 
-    async def _pull(self, table: TableClient) -> Counts:
-        weights = await table.pull()
+    async def _pull(self, table: Table) -> Counts:
+        if isinstance(table, SparseTableClient):
+            weights = (await table.pull(np.arange(self._size)))[:, 0]
+        else:
+            weights = await table.pull()
         counts: Counts = np.searchsorted(self._weights, weights - 0.01)
         if not np.allclose(self._weights[counts], weights, rtol=0, atol=0.01):
             raise InvariantViolation(f"no number of pushes gives {np.unique(weights)}")
@@ -295,7 +331,7 @@ class _Clients:
         if rolled_back and (self._mode == "bsp" or is_clean) and len(np.unique(counts)) > 1:
             raise InvariantViolation(f"the checkpoint mixes {np.unique(counts)} pushes")
 
-    async def _use(self, table: TableClient) -> None:
+    async def _use(self, table: Table) -> None:
         checkpoints = asyncio.create_task(self._checkpoint(table))
         tasks = [asyncio.create_task(self._push(table, lane)) for lane in range(self._pushers)]
         try:
@@ -305,20 +341,22 @@ class _Clients:
                 task.cancel()
             await asyncio.gather(*tasks, checkpoints, return_exceptions=True)
 
-    async def _push(self, table: TableClient, lane: int) -> None:
+    async def _push(self, table: Table, lane: int) -> None:
         ones = (np.arange(self._size) % self._pushers == lane).astype(np.int64)
+        ids = np.flatnonzero(ones)
+        gradient: tuple[Any, ...] = (ids, -ones[ids, np.newaxis]) if self._sparse else (-ones,)
         while not self.finishing:
             if self._mode == "bsp":
                 self.sent = self.acked + ones
-                await table.push_microbatch(-ones, step=int(self.acked[0]), microbatch=0)
+                await table.push_microbatch(*gradient, step=int(self.acked[0]), microbatch=0)
             else:
                 self.sent += ones
-                await table.push(-ones)
+                await table.push(*gradient)
             self.acked += ones
             self.healthy.set()
             await asyncio.sleep(self._random.choice((0.0, 0.0, 0.05, 0.3)))
 
-    async def _checkpoint(self, table: TableClient) -> None:
+    async def _checkpoint(self, table: Table) -> None:
         while True:
             await asyncio.sleep(self._random.uniform(0, 1.5))
             before = self.acked.copy()
@@ -326,7 +364,7 @@ class _Clients:
                 await table.checkpoint()
                 self.floor = np.maximum(self.floor, before)
 
-    async def _finish(self, table: TableClient) -> None:
+    async def _finish(self, table: Table) -> None:
         await table.checkpoint()
         files = self._world.storage.files
         manifests = [key for key, content in files.items() if key.endswith(".json") and content]

@@ -56,6 +56,7 @@ SMALL_LIMITS = {
     "paramserver.client.rows.MAX_PULL_BYTES": (1000,),
     "paramserver.client.rows.MAX_REQUEST_BYTES": (200,),
     "paramserver.client.row_transfer.CHUNK_BYTES": (500,),
+    "paramserver.durability.transfer.PART_BYTES": (500,),
     "paramserver.client.steps.MAX_SUMS_BYTES": (1,),
 }
 """Values for limits that only large tables would reach: beyond them, rows travel in pieces."""

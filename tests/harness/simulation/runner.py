@@ -90,15 +90,15 @@ def simulate(
 ) -> SeedResult:
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
-    With ``rows``, the run always has row tables. With ``storage``, the shards have one.
-    With ``slow_network``, the run has compression or DiLoCo.
+    With ``rows``, the run always has row tables, or the table is sparse. With ``storage``, the
+    shards have one. With ``slow_network``, the run has compression or DiLoCo.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
     started = time.process_time()
     generate = DetachedScenario.generate if detached else generate_scenario
     scenario = (
-        DurableScenario.generate(seed)
+        DurableScenario.generate(seed, rows=rows)
         if durable
         else generate_slow_network(seed)
         if slow_network
@@ -112,7 +112,7 @@ def simulate(
         tempfile.TemporaryDirectory(dir=TMPFS if TMPFS.is_dir() else None) as directory,
         suppress_echo(),
         _capture_logs(loop, trace),
-        small_limits(scenario.limits if isinstance(scenario, Scenario) else ()),
+        small_limits(() if isinstance(scenario, DetachedScenario) else scenario.limits),
         virtual_wall_clock(loop) if storage else nullcontext(),
         ExitStack() as observers,
     ):
