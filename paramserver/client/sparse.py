@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 from paramserver.base.arrays import Floats
 from paramserver.client.push_result import PushResult
@@ -16,18 +17,22 @@ from paramserver.errors import NonFinite, ShardFull, UserError
 from paramserver.spec.rows import (
     LIBRARY_ROWS,
     Ids,
+    Keys,
     RowBlock,
     RowsSpec,
     SparseOptimizer,
     coalesce,
     distinct_keys,
     ids_of,
+    put_rows,
     slice_offsets,
 )
 from paramserver.spec.table import Optimizer, TableSpec, parse_table_spec
 from paramserver_kernels.engine.magnitude import is_finite
 
 _NO_ELEMENTS = np.empty(0, np.float32)
+MAX_REMEMBERED_IDS = 1 << 18
+"""The most ids of a pull whose order is kept, so that their push need not sort them again."""
 
 
 def sparse_table_spec(
@@ -105,6 +110,7 @@ class SparseTableClient:
     def __init__(self, table: TableClient, spec: TableSpec) -> None:
         self._table = table
         self._slices = spec.slices
+        self._last_pull: tuple[bytes, Keys, npt.NDArray[np.intp]] | None = None
         self.name = table.name
         self.spec: RowsSpec = spec.rows[LIBRARY_ROWS]
 
@@ -140,6 +146,8 @@ class SparseTableClient:
         """
         array = as_ids(self.name, ids)
         keys, positions = distinct_keys(array.reshape(-1))
+        if 0 < len(keys) == array.size <= MAX_REMEMBERED_IDS:
+            self._last_pull = array.tobytes(), keys, positions
         step = check_integer(step) if step is not None else None
         pulled = await self._table.pull_rows([keys], step=step, zeros=not training)
         return pulled.weights[0].take(positions, axis=0).reshape(*array.shape, self.dim)
@@ -226,7 +234,12 @@ class SparseTableClient:
             )
         with np.errstate(over="ignore"):
             values = values.astype(np.float32, copy=False).reshape(-1, self.dim)
-        block = coalesce(array.reshape(-1), values)
+        last = self._last_pull
+        if last is not None and len(last[1]) == array.size and last[0] == array.tobytes():
+            block = RowBlock(last[1], np.empty(values.shape, np.float32))
+            put_rows(block.values, last[2], values)
+        else:
+            block = coalesce(array.reshape(-1), values)
         if not is_finite(block.values.reshape(-1)):
             first = ids_of(block.keys[~np.isfinite(block.values).all(axis=1)]).min()
             raise NonFinite(

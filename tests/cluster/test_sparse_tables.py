@@ -71,6 +71,17 @@ async def test_pull_and_push_any_ids(monkeypatch: pytest.MonkeyPatch) -> None:
             await client.open_table("t")
 
 
+async def test_push_follows_ids_that_were_changed_in_place_after_their_pull() -> None:
+    async with connected(shards=1, replicas=1) as (_, client):
+        table = await client.create_sparse_table("t", dim=1, **SUMS)
+        ids, gradients = np.arange(50), -np.arange(50.0)[:, np.newaxis]
+        await table.pull(ids)
+        await table.push(ids, gradients)
+        ids += 50
+        await table.push(ids, 2 * gradients)
+        assert (await table.pull(np.arange(100)) == -np.vstack([gradients, 2 * gradients])).all()
+
+
 async def test_bad_input_changes_nothing() -> None:
     async with connected(shards=1) as (running, client):
         options: dict[str, Any]

@@ -23,7 +23,7 @@ REHASH_LOAD, MAX_LOAD = 0.4, 0.6
 """The load factors at which a larger table is begun, and at which it must be finished at once."""
 REHASH_RATE = 8
 """The slots that are moved to the larger table for each key that is added."""
-_WINDOW = np.arange(1, 9)
+_WINDOW = np.arange(1, 9)[:, np.newaxis]
 """The positions after a collision that one pass probes, once it has few keys left."""
 FEW_KEYS = 200
 """Up to this many keys, a pass costs more than the extra probes of `_WINDOW`."""
@@ -53,14 +53,14 @@ class _Table:
             slots[pending] = probed = self.cells.take(positions, mode="wrap").astype(np.intp)
             (left,) = np.logical_and(probed, stored.take(probed) != keys.take(pending)).nonzero()
             pending, positions = pending.take(left), positions.take(left)
-        positions = positions[:, np.newaxis]
         while len(pending):
             window = self.cells.take(positions + _WINDOW, mode="wrap")
-            ends = stored.take(window) == keys.take(pending)[:, np.newaxis]
-            ends |= window == MISSING
-            first = ends.argmax(axis=1) + np.arange(0, ends.size, len(_WINDOW))
-            slots[pending] = window.take(first)
-            goes_on = ~ends.take(first)
+            # At most one slot has the key, so a match beyond an empty cell is right as well.
+            matches = window * (stored.take(window) == keys.take(pending))
+            slots[pending] = found = np.maximum.reduce(matches)
+            if np.count_nonzero(found) == len(found):
+                break
+            goes_on = (found == MISSING) & (np.minimum.reduce(window) != MISSING)
             pending, positions = pending[goes_on], positions[goes_on] + len(_WINDOW)
         return slots
 

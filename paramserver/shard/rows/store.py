@@ -28,6 +28,7 @@ MAX_SLOTS = (1 << 32) - 1
 MIN_MAPPED_BYTES = 1 << 20
 MIN_HUGE_PAGES_BYTES = 4 << 20
 """From this size, an array asks for huge pages: random access is then limited by TLB misses."""
+HUGE_PAGE_BYTES = 2 << 20
 MAX_UNUSED = 1 / 8
 """The fraction of slots that may be unused before new rows search for them."""
 MAX_REMEMBERED_KEYS = 1 << 16
@@ -55,7 +56,11 @@ class _GrowingArray:
             return
         dtype, shape = self.array.dtype, (max(length, 2 * used), *self.array.shape[1:])
         size = dtype.itemsize * math.prod(shape)
-        if self._memory is not None and self._remap(self._memory, size):
+        if huge := size >= MIN_HUGE_PAGES_BYTES:
+            size += -size % HUGE_PAGE_BYTES
+        # Small pages would stay small, so the array is copied when it first asks for huge ones.
+        memory = None if huge and len(self._memory or b"") < MIN_HUGE_PAGES_BYTES else self._memory
+        if memory is not None and self._remap(memory, size):
             return
         memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE) if size >= MIN_MAPPED_BYTES else None
         array = np.empty(shape, dtype) if memory is None else _view(memory, dtype, shape[1:])
@@ -78,7 +83,8 @@ def _view(memory: mmap.mmap, dtype: np.dtype[Any], shape: tuple[int, ...]) -> np
     if len(memory) >= MIN_HUGE_PAGES_BYTES:
         with contextlib.suppress(AttributeError, OSError):  # only Linux has them
             memory.madvise(mmap.MADV_HUGEPAGE)
-    return np.frombuffer(memory, dtype).reshape(-1, *shape)
+    items = len(memory) // dtype.itemsize
+    return np.frombuffer(memory, dtype, items - items % math.prod(shape)).reshape(-1, *shape)
 
 
 class RowStore:
@@ -94,7 +100,7 @@ class RowStore:
         self._records = _GrowingArray(np.float32, width)
         self._records.array[MISSING] = np.nan
         self._index = KeyIndex()
-        self._found: tuple[Keys, Slots] | None = None
+        self._found: tuple[bytes, Slots] | None = None
         self._end = 1  # the slots from here on have never been used
         self._rows = self._reserved = 0
         self._reuse_at = self._sweep_at = 1
@@ -107,12 +113,12 @@ class RowStore:
 
     def find(self, keys: Keys) -> Slots:
         """Return the slots of keys, read-only. They stay valid until the next `write`."""
-        if self._found is not None and np.array_equal(keys, self._found[0]):
-            return self._found[1]
-        slots = self._index.find(keys, self._keys.array)
-        if len(keys) <= MAX_REMEMBERED_KEYS:
-            self._found = keys.copy(), slots  # a view would keep a whole request alive
-        return slots
+        if len(keys) > MAX_REMEMBERED_KEYS:
+            return self._index.find(keys, self._keys.array)
+        wanted = keys.tobytes()  # faster to compare than an array
+        if self._found is None or self._found[0] != wanted:
+            self._found = wanted, self._index.find(keys, self._keys.array)
+        return self._found[1]
 
     def take(self, slots: Slots) -> Floats:
         """Return a copy of the records in slots, float32 [n, width]."""

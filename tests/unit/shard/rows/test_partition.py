@@ -51,6 +51,8 @@ def test_store_matches_a_dict_while_it_grows_and_reuses_slots(
     rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "MIN_MAPPED_BYTES", 4096)
+    monkeypatch.setattr(store, "MIN_HUGE_PAGES_BYTES", 12_000)
+    monkeypatch.setattr(store, "HUGE_PAGE_BYTES", 4100)  # no multiple of a row's size
     rows, expected = RowStore(2), dict[int, float]()
     for step in range(600):
         low = 15 * max(step - 200, 0)  # later, a window of keys moves on
