@@ -33,12 +33,21 @@ class ReplicaChecker:
                 continue
             self._batches += 1
             if batch.rows.snapshot or self._batches % COMPARE_EVERY == 0:
-                sender, backup = (self._rows(p, request.table, batch) for p in (client, process))
-                if sender and backup and not _agree(sender, backup, batch.n):
-                    self._cluster.fabric.loop.violations.append(
-                        f"{client.name} and {process.name} have different rows in slice "
-                        f"{request.table}/{batch.slice} at update {batch.n}"
-                    )
+                self._compare(client, process, request.table, batch)
+
+    def _compare(self, sender: Process, backup: Process, table: str, batch: SliceBatch) -> None:
+        """Compare the batch's version; after a snapshot, also the steps that it can undo."""
+        mine, theirs = self._rows(sender, table, batch), self._rows(backup, table, batch)
+        if mine is None or theirs is None or batch.rows is None:
+            return
+        undone = batch.rows.updates if batch.rows.snapshot else 0
+        oldest = max(batch.n - undone, mine.n - len(mine.log), theirs.n - len(theirs.log))
+        for n in range(oldest, batch.n + 1):
+            if not _agree(mine, theirs, n):
+                self._cluster.fabric.loop.violations.append(
+                    f"{sender.name} and {backup.name} have different rows in slice "
+                    f"{table}/{batch.slice} at update {n}"
+                )
 
     def _rows(self, process: Process, table: str, batch: SliceBatch) -> RowPartition | None:
         """Return a process's rows of a batch's slice, if it can still read the batch's version."""
