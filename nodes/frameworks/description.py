@@ -167,7 +167,7 @@ class Description(FrozenModel):
         if self.size > MAX_TABLE_SIZE:
             raise ValueError(f"the model has {self.size:,} weights: the limit is 2^40")
         for name in (name for tensor in self.tensors for name in tensor.names if self.rows):
-            if name.startswith(ROWS_PREFIX) and name.endswith((".keys", ".weights")):
+            if name.startswith(ROWS_PREFIX) and name.endswith((".keys", ".weights", ".checksums")):
                 raise ValueError(f"model files reserve the name {name} for a row table: rename it")
         if not self.data.examples:
             raise ValueError("drop_last leaves no batch, because the dataset is smaller than one")

@@ -15,6 +15,7 @@ Tensors. `<i>` is the layer's name or, if it has none, its index. A dense layer 
     pretraining.<...>   float32, used only by pretraining
     rows.<i>.keys       uint64 [rows], only for a sparse layer: see paramserver.checkpoint.rows
     rows.<i>.weights    float32 [rows, dim]
+    rows.<i>.checksums  uint64 [pages]
     input.mean          float64 [features], only if the data was standardized
     input.factor        float64 [features], only if the data was standardized
 
@@ -45,7 +46,7 @@ Metadata (all values are strings):
     validation  JSON, only in a run's best model: epoch, steps and metrics of its validation
     data        the fingerprint of the prepared dataset, with its splits. Optional.
     checksum    xxh3-128 (hex) of the strings model and recipe, then of the tensors' bytes in name
-                order, except those of rows. Optional: remove it if you edit the file.
+                order, except rows, which have their own. Optional: remove it if you edit the file.
 """
 
 from __future__ import annotations

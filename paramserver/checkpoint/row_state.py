@@ -17,13 +17,7 @@ from pathlib import Path
 
 import numpy as np
 
-from paramserver.checkpoint.rows import (
-    ROWS_PREFIX,
-    MappedRows,
-    keys_tensor,
-    row_tensors,
-    weights_tensor,
-)
+from paramserver.checkpoint.rows import ROWS_PREFIX, MappedRows, RowWriter, row_tensors
 from paramserver.checkpoint.tensors import (
     MappedTensors,
     TensorInfo,
@@ -85,9 +79,8 @@ async def write_rows(
         if state is not None:
             rest = await stack.enter_async_context(_extending(state, state, in_state))
 
-        def append_rows(name: str, dim: int, block: RowBlock) -> None:
-            weights.append(keys_tensor(name), block.keys)
-            weights.append(weights_tensor(name), block.values[:, :dim])
+        def append_rows(writer: RowWriter, name: str, dim: int, block: RowBlock) -> None:
+            writer.append(RowBlock(block.keys, block.values[:, :dim]))
             if rest is not None:
                 rest.append(_state_tensor(name), block.values[:, dim:])
 
@@ -99,8 +92,9 @@ async def write_rows(
 
         for store, (name, rows) in enumerate(tables):
             columns = rows.dim if rest is None else rows.width
+            writer = RowWriter(weights, name, sum(counts[store]), rows.dim)
             async for block in lease.blocks(store, counts[store], columns):
-                await loop.run_in_executor(None, append_rows, name, rows.dim, block)
+                await loop.run_in_executor(None, append_rows, writer, name, rows.dim, block)
         for store, name in counters:
             async for block in lease.blocks(store, counts[store], COUNTER_WIDTH):
                 await loop.run_in_executor(None, append_candidates, name, block)

@@ -1,22 +1,33 @@
 """The rows of sparse tables in a model file, which is a plain safetensors file.
 
-Beside its dense tensors, the file has two for each row table:
+Beside its dense tensors, the file has these for each row table:
 
-    rows.<name>.keys      uint64 [rows], ascending: `paramserver.spec.rows.keys_of` the ids
-    rows.<name>.weights   float32 [rows, dim]
+    rows.<name>.keys       uint64 [rows], ascending: `paramserver.spec.rows.keys_of` the ids
+    rows.<name>.weights    float32 [rows, dim]
+    rows.<name>.checksums  uint64 [pages]: xxh3-64 of a page's weights, seeded with that of its keys.
+                           Optional: remove it if you edit the rows.
+
+A page is as many rows as fit in 8 KiB with their keys, and at least one. It is checked when it is
+first used.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.tensors import MappedTensors, TensorInfo, extend_safetensors
+from paramserver.checkpoint.row_checksums import page_checksums, page_count, page_rows
+from paramserver.checkpoint.tensors import (
+    MappedTensors,
+    TensorInfo,
+    TensorWriter,
+    extend_safetensors,
+)
 from paramserver.errors import BadCheckpoint
 from paramserver.spec.rows import Ids, Keys, RowBlock, keys_of, slice_offsets
 
@@ -27,6 +38,9 @@ CHECKED_KEYS = 256
 """How many keys, evenly spread, are checked for their order when a file is opened."""
 SMALL_TABLE = 1 << 16
 """Up to this many rows, all keys are checked."""
+
+Positions = npt.NDArray[np.intp]
+_Check = Callable[[Positions], None]
 
 
 def keys_tensor(table: str) -> str:
@@ -39,30 +53,62 @@ def weights_tensor(table: str) -> str:
     return f"{ROWS_PREFIX}{table}.weights"
 
 
+def checksums_tensor(table: str) -> str:
+    """Return the name of the tensor with the checksums of a row table's pages."""
+    return f"{ROWS_PREFIX}{table}.checksums"
+
+
 def row_tensors(table: str, rows: int, dim: int) -> dict[str, TensorInfo]:
-    """Return the two tensors that store a row table."""
+    """Return the tensors that store a row table."""
     return {
         keys_tensor(table): TensorInfo("U64", (rows,)),
         weights_tensor(table): TensorInfo("F32", (rows, dim)),
+        checksums_tensor(table): TensorInfo("U64", (page_count(rows, dim),)),
     }
 
 
-def lookup_rows(keys: Keys, weights: Floats, ids: Ids) -> Floats:
+class RowWriter:
+    """Fills the `row_tensors` of a table of ``rows`` rows, from blocks of any size."""
+
+    def __init__(self, writer: TensorWriter, table: str, rows: int, dim: int) -> None:
+        self._writer, self._table, self._left = writer, table, rows
+        self._partial_page = RowBlock.empty(dim)
+
+    def append(self, block: RowBlock) -> None:
+        """Write the next rows; raises like `TensorWriter.append`."""
+        self._writer.append(keys_tensor(self._table), block.keys)
+        self._writer.append(weights_tensor(self._table), block.values)
+        self._left -= len(block.keys)
+        keys = np.concatenate((self._partial_page.keys, block.keys))
+        values = np.concatenate((self._partial_page.values, block.values))
+        rows = RowBlock(keys, np.ascontiguousarray(values))
+        end = len(keys) - (len(keys) % page_rows(values.shape[1]) if self._left else 0)
+        self._writer.append(checksums_tensor(self._table), page_checksums(rows.part(0, end)))
+        self._partial_page = rows.part(end, len(keys))
+
+
+def lookup_rows(keys: Keys, weights: Floats, ids: Ids, check: _Check | None = None) -> Floats:
     """Return the rows of ``ids`` among the ``weights`` of ascending ``keys``; zeros for the others."""
     rows = np.zeros((len(ids), weights.shape[1]), np.float32)
-    found, positions = _find(keys, ids)
+    found, positions = _find(keys, ids, check)
     rows[found] = weights[positions]
     return rows
 
 
-def _find(keys: Keys, ids: Ids) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.intp]]:
-    """Return the indices of the ``ids`` that are among ascending ``keys``, and their positions."""
+def _find(keys: Keys, ids: Ids, check: _Check | None) -> tuple[Positions, Positions]:
+    """Return the indices of the ``ids`` that are among ascending ``keys``, and their positions.
+
+    ``check`` gets the positions of the rows on both sides of where each search has ended. If those
+    are intact, the result is right, even if the search has passed other keys that are not.
+    """
     if not len(keys):
         return np.empty(0, np.intp), np.empty(0, np.intp)
     wanted = keys_of(ids.astype(np.int64, casting="same_kind", copy=False))
     order = np.argsort(wanted)  # searches in ascending order share most of their pages
     wanted = wanted[order]
     positions = np.minimum(np.searchsorted(keys, wanted), len(keys) - 1)
+    if check is not None:
+        check(np.concatenate((positions, np.maximum(positions - 1, 0))))
     found = keys[positions] == wanted
     return order[found], positions[found]
 
@@ -84,10 +130,16 @@ class MappedRows:
         if weights is None or len(weights.shape) != 2 or not weights.shape[1]:
             raise self._corrupt("its weights are missing, or are not a matrix")
         rows, self.dim = weights.shape
-        if (keys, weights) != tuple(row_tensors(name, rows, self.dim).values()):
+        *expected, checksums = row_tensors(name, rows, self.dim).values()
+        if [keys, weights] != expected:
             raise self._corrupt(f"it needs U64 keys [{rows}] and F32 weights")
         self._keys, self._weights = file.view(keys_name), file.view(values_name)
         self._check_order(self._keys[:: 1 if rows <= SMALL_TABLE else rows // CHECKED_KEYS])
+        self._checksums, self._checked = None, np.zeros(checksums.shape, np.bool_)
+        if keys_name == keys_tensor(name) and checksums_tensor(name) in file.tensors:
+            if file.tensors[checksums_tensor(name)] != checksums:
+                raise self._corrupt(f"it needs U64 checksums {[*checksums.shape]}")
+            self._checksums = file.view(checksums_tensor(name))
 
     @classmethod
     def open(cls, path: Path, *, writable: bool = False) -> dict[str, MappedRows]:
@@ -119,20 +171,25 @@ class MappedRows:
         """Return the rows of ``ids``, shape [n], as float32 [n, dim]; zeros for ids without a row.
 
         Raises:
-            BadCheckpoint: One of these rows contains NaN or infinity.
+            BadCheckpoint: One of these rows contains NaN or infinity, or its page is corrupt.
         """
-        return self._check_finite(lookup_rows(self._keys, self._weights, ids))
+        return self._check_finite(lookup_rows(self._keys, self._weights, ids, self._check_rows))
 
     def contains(self, ids: Ids) -> npt.NDArray[np.bool_]:
         """Return a mask [n] of the ``ids`` [n] that have a row."""
         mask = np.zeros(len(ids), np.bool_)
-        mask[_find(self._keys, ids)[0]] = True
+        mask[_find(self._keys, ids, self._check_rows)[0]] = True
         return mask
 
     @property
     def arrays(self) -> tuple[Keys, Floats]:
-        """The mapped keys, uint64 [rows], and weights, float32 [rows, dim]."""
+        """The mapped keys, uint64 [rows], and weights, float32 [rows, dim]; see `verify`."""
         return self._keys, self._weights
+
+    def verify(self) -> None:
+        """Check all checksums, for a caller that uses the `arrays`; raises as `read`."""
+        for _ in self.blocks() if self._checksums is not None else ():
+            pass
 
     def offsets(self, slices: int) -> list[int]:
         """Return the positions at which the rows divide among the slices of a table."""
@@ -142,19 +199,36 @@ class MappedRows:
         """Return a copy of the rows at positions ``[start, stop)`` in the order of their keys.
 
         Raises:
-            BadCheckpoint: The keys do not ascend, or a row contains NaN or infinity.
+            BadCheckpoint: The keys do not ascend, a row contains NaN or infinity, or a page is corrupt.
         """
-        before = min(start, 1)  # the order must hold between blocks too
-        keys = self._file.read(self._keys_name, start - before, stop)
+        size = page_rows(self.dim)
+        first = max(start - 1, 0) // size * size  # the order must hold between blocks too
+        last = min(-(-stop // size) * size, len(self))
+        keys = self._file.read(self._keys_name, first, last)
         self._check_order(keys)
-        weights = self._file.read(self._values_name, start, stop)
-        return RowBlock(keys[before:], self._check_finite(weights))
+        pages = RowBlock(keys, self._check_finite(self._file.read(self._values_name, first, last)))
+        self._check_pages(first // size, pages)
+        return pages.part(start - first, stop - first)
 
     def blocks(self) -> Iterator[RowBlock]:
         """Yield all rows in the order of their keys, a few megabytes at a time; raises as `read`."""
         count = max(BLOCK_BYTES // (8 + 4 * self.dim), 1)
         for start in range(0, len(self), count):
             yield self.read(start, min(start + count, len(self)))
+
+    def _check_rows(self, positions: Positions) -> None:
+        if self._checksums is not None:
+            size = page_rows(self.dim)
+            pages, rows = positions // size, RowBlock(self._keys, self._weights)
+            for page in np.unique(pages[~self._checked[pages]]).tolist():
+                self._check_pages(page, rows.part(page * size, (page + 1) * size))
+
+    def _check_pages(self, first: int, pages: RowBlock) -> None:
+        if self._checksums is not None:
+            found = page_checksums(pages)
+            if (found != self._checksums[first : first + len(found)]).any():
+                raise self._corrupt("checksum mismatch")
+            self._checked[first : first + len(found)] = True
 
     def _check_order(self, keys: Keys) -> None:
         if not (keys[1:] > keys[:-1]).all():
@@ -196,11 +270,12 @@ def add_rows(
         NotReady: The file cannot be written; it is unchanged.
     """
     added: dict[str, TensorInfo] = {}
+    shapes: dict[str, tuple[int, ...]] = {}
     for name, rows in tables.items():
-        shape = (len(rows), rows.dim) if isinstance(rows, MappedRows) else rows.values.shape
-        added |= row_tensors(name, *shape)
+        shapes[name] = (len(rows), rows.dim) if isinstance(rows, MappedRows) else rows.values.shape
+        added |= row_tensors(name, *shapes[name])
     with extend_safetensors(path, target or path, added) as writer:
         for name, rows in tables.items():
+            own = RowWriter(writer, name, *shapes[name])
             for block in rows.blocks() if isinstance(rows, MappedRows) else (rows,):
-                writer.append(keys_tensor(name), block.keys)
-                writer.append(weights_tensor(name), block.values)
+                own.append(block)

@@ -10,13 +10,13 @@ from safetensors import SafetensorError, safe_open
 
 from nodes.frameworks.torch.embedding import row_modules
 from nodes.frameworks.torch.row_sources import StoredRows
-from paramserver.checkpoint.rows import MappedRows, keys_tensor, weights_tensor
+from paramserver.checkpoint.rows import MappedRows, row_tensors
 from paramserver.checkpoint.tensors import MappedTensors
 from paramserver.errors import BadCheckpoint
 
 
 def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str]:
-    """Load a run's ``model.safetensors`` or ``best.safetensors``. Rows are memory-mapped, not read.
+    """Load a run's ``model.safetensors`` or ``best.safetensors``. Rows are checked, then memory-mapped.
 
     Args:
         model: A model like the one that was trained.
@@ -38,8 +38,11 @@ def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str
     for name, rows in tables.items():
         if name not in modules or modules[name].embedding_dim != rows.dim:
             raise BadCheckpoint(f"{path}: the model has no embedding {name} of width {rows.dim}")
-    row_tensors = {tensor(name) for name in tables for tensor in (keys_tensor, weights_tensor)}
-    dense = [name for name in MappedTensors(path).tensors if name not in row_tensors]
+        rows.verify()
+    sparse = {
+        tensor for n, rows in tables.items() for tensor in row_tensors(n, len(rows), rows.dim)
+    }
+    dense = [name for name in MappedTensors(path).tensors if name not in sparse]
     expected = model.state_dict()
     if unknown := set(dense) - expected.keys():
         raise BadCheckpoint(f"{path} has the tensor {min(unknown)}, which the model lacks")

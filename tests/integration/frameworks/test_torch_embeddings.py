@@ -158,6 +158,10 @@ def test_validation_stores_no_rows_and_the_result_is_saved_and_mapped(
     model.state_dict()["pair.weights"].zero_()
     assert not model.pair(IDS).any()
     assert file.read_bytes() == content
+    damaged, row = tmp_path / "damaged.safetensors", load_file(file)["rows.pair.weights"][0].numpy()
+    damaged.write_bytes(content.replace(row.tobytes(), (-row).tobytes()))
+    with pytest.raises(BadCheckpoint, match="checksum mismatch"):
+        load_model(lacking, damaged)
 
     lacking.load_state_dict(load_file(file), strict=False)
     with pytest.warns(UserWarning, match="found no rows for this Embedding"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import mmap
 import os
@@ -13,9 +14,10 @@ import pytest
 from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 
+from paramserver.checkpoint import row_checksums
 from paramserver.checkpoint import rows as row_files
 from paramserver.checkpoint.rows import MappedRows, add_rows, row_tensors
-from paramserver.checkpoint.tensors import extend_safetensors, write_safetensors
+from paramserver.checkpoint.tensors import MappedTensors, extend_safetensors, write_safetensors
 from paramserver.errors import BadCheckpoint
 from paramserver.spec.rows import coalesce, keys_of
 
@@ -56,7 +58,7 @@ def test_the_file_does_not_depend_on_how_rows_arrive(
 ) -> None:
     copy = model.with_name("copy.safetensors")
     copy.write_bytes(model.read_bytes())
-    tables = {name: coalesce(np.arange(50), rng.random((50, 3), np.float32)) for name in "ab"}
+    tables = {name: coalesce(np.arange(900), rng.random((900, 3), np.float32)) for name in "ab"}
     add_rows(model, tables)
     monkeypatch.setattr(row_files, "BLOCK_BYTES", 140)
     add_rows(copy, dict(reversed(MappedRows.open(model).items())))
@@ -69,6 +71,7 @@ def test_a_wrong_number_of_rows_leaves_the_file_unchanged(model: Path, rows: int
         with extend_safetensors(model, model, row_tensors("a", 3, 1)) as writer:
             writer.append("rows.a.keys", np.arange(rows, dtype=np.uint64))
             writer.append("rows.a.weights", np.zeros(3, np.float32))
+            writer.append("rows.a.checksums", np.zeros(1, np.uint64))
 
     before = model.read_bytes()
     with pytest.raises(ValueError, match="than declared"):
@@ -98,6 +101,30 @@ def test_malformed_rows_are_refused(model: Path, keys: Any, weights: Any, reason
     save_file({name: array for name, array in tensors.items() if array is not None}, model)
     with pytest.raises(BadCheckpoint, match=reason):
         list(MappedRows.open(model)["a"].blocks())
+
+
+@pytest.mark.parametrize("tensor", ["keys", "weights", "checksums"])
+def test_a_flipped_bit_never_gives_a_wrong_row(
+    model: Path, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch, tensor: str
+) -> None:
+    """A damaged key also misleads the searches for others. Lookups check only the pages they need."""
+    monkeypatch.setattr(row_checksums, "PAGE_BYTES", 48)
+    monkeypatch.setattr(row_files, "SMALL_TABLE", 0)
+    monkeypatch.setattr(row_files, "CHECKED_KEYS", 1)
+    ids, values = np.arange(31), rng.random((31, 2), np.float32)
+    add_rows(model, {"a": coalesce(ids, values)})
+    intact = model.read_bytes()
+    start, stop = MappedTensors(model)._spans[f"rows.a.{tensor}"]
+    for at in range(start + 7, stop, 8):
+        model.write_bytes(intact[:at] + bytes([intact[at] ^ 0x80]) + intact[at + 1 :])
+        table, served = MappedRows.open(model)["a"], 0
+        for id_ in ids:
+            with contextlib.suppress(BadCheckpoint):
+                assert (table.lookup(ids[id_ : id_ + 1]) == values[id_]).all()
+                served += 1
+        assert 0 < served < len(ids)
+        with pytest.raises(BadCheckpoint, match="row table 'a' is corrupt"):
+            table.verify()
 
 
 def test_files_that_are_not_models_are_refused(model: Path) -> None:

@@ -1,0 +1,29 @@
+"""The checksums of a row table in a file: one for each page of rows, so a lookup checks few."""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+import xxhash
+
+from paramserver.spec.rows import KEY_BYTES, RowBlock
+
+PAGE_BYTES = 8192
+
+
+def page_rows(dim: int) -> int:
+    """Return the number of rows of ``dim`` weights in a page; the last page may have fewer."""
+    return max(PAGE_BYTES // (KEY_BYTES + 4 * dim), 1)
+
+
+def page_count(rows: int, dim: int) -> int:
+    """Return the number of pages of a table."""
+    return -(-rows // page_rows(dim))
+
+
+def page_checksums(block: RowBlock) -> npt.NDArray[np.uint64]:
+    """Return the checksum of each page of contiguous rows that begin with a page."""
+    (keys, weights), size = block, page_rows(block.values.shape[1])
+    digest = xxhash.xxh3_64_intdigest
+    pages = (slice(start, start + size) for start in range(0, len(keys), size))
+    return np.array([digest(weights[p].data, digest(keys[p].data)) for p in pages], np.uint64)
