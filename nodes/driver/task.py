@@ -28,7 +28,7 @@ from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.scheduler.early_stopping import exploded
 from paramserver.spec.run import EarlyStoppingSpec, RunSpec
 from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Combine, Optimizer, TableSpec
+from paramserver.spec.table import Combine, Optimizer, parse_table_spec
 from paramserver.training.driver.plan import Plan
 from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader, RunSolver
 
@@ -123,17 +123,20 @@ class RecipeTask:
         return RunSpec(
             name=name,
             seed=recipe.seed,
-            table=TableSpec(
-                size=self.model.size,
-                optimizer=optimizer if local is None and not solves else outer,
-                consistency=recipe.consistency,
-                microbatches=microbatches,
-                combine="solver" if solves else combine,
-                state=self.model.state,
-                min_slice_bytes=min_slice_bytes,
-                compression=train.build_compression(),
-                rows=self.model.row_specs(recipe.seed),
-                row_slices=train.row_slices,
+            table=parse_table_spec(
+                "model",
+                {
+                    "size": self.model.size,
+                    "optimizer": optimizer if local is None and not solves else outer,
+                    "consistency": recipe.consistency,
+                    "microbatches": microbatches,
+                    "combine": "solver" if solves else combine,
+                    "state": self.model.state,
+                    "min_slice_bytes": min_slice_bytes,
+                    "compression": train.build_compression(),
+                    "rows": self.model.row_specs(recipe.seed),
+                    "row_slices": train.row_slices,
+                },
             ),
             staleness=recipe.staleness,
             batch_size=batch_size,

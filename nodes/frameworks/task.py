@@ -22,7 +22,7 @@ from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, UserError
 from paramserver.spec.rows import DEFAULT_ROW_SLICES
 from paramserver.spec.run import SCRIPT_TASK, RunSpec
-from paramserver.spec.table import TableSpec
+from paramserver.spec.table import parse_table_spec
 
 if TYPE_CHECKING:
     from paramserver.checkpoint.files import Checkpoint
@@ -78,15 +78,20 @@ class ScriptTask:
             name=name,
             task=SCRIPT_TASK,
             seed=script.seed,
-            table=TableSpec(
-                size=script.size,
-                optimizer=script.optimizer,
-                consistency="bsp",
-                microbatches=microbatches or script.microbatches or min(workers, data.batch_size),
-                state=script.size - script.trainable_size,
-                min_slice_bytes=cluster.min_slice_bytes,
-                rows=script.row_tables(),
-                row_slices=script.row_slices if script.rows else DEFAULT_ROW_SLICES,
+            table=parse_table_spec(
+                "model",
+                {
+                    "size": script.size,
+                    "optimizer": script.optimizer,
+                    "consistency": "bsp",
+                    "microbatches": microbatches
+                    or script.microbatches
+                    or min(workers, data.batch_size),
+                    "state": script.size - script.trainable_size,
+                    "min_slice_bytes": cluster.min_slice_bytes,
+                    "rows": script.row_tables(),
+                    "row_slices": script.row_slices if script.rows else DEFAULT_ROW_SLICES,
+                },
             ),
             batch_size=data.batch_size,
             elastic_microbatches=not fixed,

@@ -42,6 +42,10 @@ Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 MAX_PHASES = 100
 """The maximum number of phases of an optimizer, which is stored in every cluster map."""
 MAX_TABLE_MICROBATCHES = 65536
+MAX_EMPTY_ROWS_BYTES, EMPTY_STORE_BYTES = 256 << 20, 2048
+"""What a table's row tables may take before they have a row; each has one record and this overhead
+in every slice.
+"""
 DEFAULT_DENSITY = 0.02
 RUN_TABLE_SUFFIX = "/model"
 """Appended to a run's name to form the name of its table."""
@@ -287,6 +291,12 @@ class TableSpec(FrozenModel):
             raise ValueError("size: a table needs at least one element")
         if self.rows and self.combine != "update":
             raise ValueError(f"combine={self.combine!r} cannot update row tables")
+        empty = sum([EMPTY_STORE_BYTES + 4 * rows.width for rows in self.rows.values()])
+        if self.rows and empty * self.slices > MAX_EMPTY_ROWS_BYTES:
+            raise ValueError(
+                f"row_slices: {self.slices:,} are too many for rows this wide or in this many "
+                f"tables: use at most {MAX_EMPTY_ROWS_BYTES // empty:,}"
+            )
         if self.compression is not None and self.combine != "update":
             raise ValueError(f"combine={self.combine!r} cannot use compression")
         check_shapes(self.shapes, self.size)

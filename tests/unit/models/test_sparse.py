@@ -14,6 +14,7 @@ from nodes.cli.summary import summary
 from nodes.data import Schema
 from nodes.data.encoded import IdBatch
 from nodes.data.schema import IdSchema
+from nodes.driver.task import RecipeTask
 from nodes.errors import ModelError
 from nodes.models import Model, ModelConfig
 from nodes.models.file import write_model
@@ -26,6 +27,7 @@ from nodes.worker.sparse_compute import SparseModelCompute
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.rows import add_rows
 from paramserver.config.error_messages import format_first_error
+from paramserver.errors import UserError
 from paramserver.spec.rows import Ids, RowsSpec, coalesce, initial_rows, keys_of
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
@@ -262,3 +264,11 @@ def test_invalid_recipe_is_refused(
     with pytest.raises(ValidationError) as error:
         Recipe.model_validate({"model": {"layers": [layer]}, "data": {"source": "iris"}, **keys})
     assert format_first_error(error.value, Recipe).startswith(message)
+
+
+def test_too_many_slices_for_wide_rows_are_refused_in_one_line() -> None:
+    layers = [{"type": "embedding_bag", "units": 16384}, {}]
+    sections = {"model": {"layers": layers}, "train": {"row_slices": 4096}}
+    recipe = Recipe.model_validate({"data": {"source": "iris"}, **sections})
+    with pytest.raises(UserError, match="row_slices: 4,096 are too many"):
+        RecipeTask(recipe, planted_dataset(64, held_out=8)).spec("run", 1, None)

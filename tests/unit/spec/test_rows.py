@@ -89,3 +89,11 @@ def test_keys_that_differ_only_in_their_low_bits_are_sorted(
     distinct, first = np.unique(keys[order], return_index=True)
     expected = distinct, np.add.reduceat(values[order], first)
     np.testing.assert_equal(tuple(coalesce(ids_of(keys), values)), expected)
+
+
+@pytest.mark.parametrize(("tables", "dim"), [(1, 65536), (64, 1)])
+def test_a_table_cannot_exhaust_a_shard_before_it_has_a_row(tables: int, dim: int) -> None:
+    rows = {str(index): RowsSpec(dim=dim) for index in range(tables)}
+    assert TableSpec(size=0, rows=rows, row_slices=256).slices == 256
+    with pytest.raises(ValueError, match="row_slices: 4,096 are too many"):
+        TableSpec(size=0, rows=rows, row_slices=4096)
