@@ -107,12 +107,15 @@ class RowPayload:
             )
         self._rows = [(block, slice_offsets(block.keys, slices)) for block in rows]
 
-    def halves(self, group: SliceGroup, bounds: Sequence[int]) -> list[SliceGroup]:
-        """Split a group that has more than `MAX_REQUEST_BYTES` of rows; otherwise return nothing."""
+    def split(self, group: SliceGroup, bounds: Sequence[int]) -> list[SliceGroup]:
+        """Halve a group until each part has one slice, or at most `MAX_REQUEST_BYTES` of rows."""
         indices, middle = group.indices, len(group.indices) // 2
         size = sum([b.part(at[indices[0]], at[indices[-1] + 1]).nbytes for b, at in self._rows])
-        parts = (indices[:middle], indices[middle:]) if middle and size > MAX_REQUEST_BYTES else ()
-        return [SliceGroup(group.member, p, bounds[p[0]], bounds[p[-1] + 1]) for p in parts]
+        if not middle or size <= MAX_REQUEST_BYTES:
+            return [group]
+        halves = indices[:middle], indices[middle:]
+        groups = [SliceGroup(group.member, h, bounds[h[0]], bounds[h[-1] + 1]) for h in halves]
+        return [part for half in groups for part in self.split(half, bounds)]
 
     def of(self, group: SliceGroup) -> tuple[tuple[int, ...], list[memoryview]]:
         """Return a group's number of rows in each row table, and their bytes."""

@@ -430,12 +430,6 @@ class TableClient:
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> PushReply:
             """Send the push. If the shard has no record of this worker, resend it as a first try."""
-            if payload is not None and (halves := payload.halves(group, entry.spec.bounds)):
-                replies = [await send_group(entry, half, retry) for half in halves]
-                retry.deadline.restart()
-                return PushReply(
-                    True, *map(sum, zip(*(astuple(r)[1:] for r in replies), strict=True))
-                )
             is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices
             sent.update(group.indices)
             for index in group.indices if is_retry else ():
@@ -496,10 +490,19 @@ class TableClient:
                 )
             return reply
 
+        async def send_parts(entry: TableEntry, group: SliceGroup, retry: RetryState) -> PushReply:
+            assert payload is not None
+            replies = []
+            for part in payload.split(group, entry.spec.bounds):
+                replies.append(await send_group(entry, part, retry))
+                retry.deadline.restart()
+            return PushReply(True, *map(sum, zip(*(astuple(r)[1:] for r in replies), strict=True)))
+
+        send = send_group if payload is None else send_parts
         deadline = Deadline(timeout if timeout is not None else self._timeout)
         result = PushResult()
         try:
-            for reply in await send_to_all(self._router, send_group, deadline, slices=slices):
+            for reply in await send_to_all(self._router, send, deadline, slices=slices):
                 result.add(reply)
         finally:
             self._in_flight.discard(sequence)  # acknowledged or abandoned: never sent again

@@ -156,7 +156,7 @@ class Device:
     def weights(self) -> None:
         """Do nothing, because there are no weights."""
 
-    upload_again = release_buffers = weights
+    upload_again = drop_ahead = release_buffers = weights
 
 
 class PacedRun:

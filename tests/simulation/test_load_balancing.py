@@ -150,7 +150,8 @@ def test_device_that_hangs_while_releasing_buffers_is_taken_over(
 
         async def hang(thread: ComputeThread, function: Callable[..., Any], *args: Any) -> Any:
             name = asyncio.get_running_loop().running().name
-            if function.__name__ == "release_buffers" and name != "peer-3" and not hung:
+            releases = getattr(function, "__name__", "") == "release_buffers"
+            if releases and name != "peer-3" and not hung:
                 hung.append(name)
                 await asyncio.sleep(1e6)
             return await take_time(thread, function, *args)

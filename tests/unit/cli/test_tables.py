@@ -16,6 +16,7 @@ def test_shard_that_holds_only_backups_is_listed(capsys: pytest.CaptureFixture[s
         {
             "t": {
                 "size": 3,
+                "rows": {},
                 "optimizer": "sgd",
                 "slices": 1,
                 "replicas": 2,

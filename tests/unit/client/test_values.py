@@ -182,7 +182,7 @@ def test_invalid_initial_value_is_rejected() -> None:
     endless: list[Any] = [MODEL]
     endless.append(endless)
     for value, text in [
-        ({}, "greater than 0"),
+        ({}, "at least one element"),
         ({1: np.ones(2)}, "the value has the key 1: keys must be printable strings"),
         ({"a": {"\n": np.ones(2)}}, r"'a' has the key '\n'"),
         ({"a.b": 1.0, "a": {"b": 2.0}}, "two arrays have 'a.b'"),

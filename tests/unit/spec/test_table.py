@@ -76,7 +76,7 @@ def test_unused_momentum_is_rejected_unless_deserialized() -> None:
 @pytest.mark.parametrize(
     ("spec", "message"),
     [
-        ({"size": 0}, "size: Input should be greater than 0"),
+        ({"size": 0}, "size: a table needs at least one element"),
         ({}, "size: Field required"),
         ({"size": 9, "optimizer": {"name": "adam", "beta1": 1}}, "optimizer.beta1: .* less than 1"),
         ({"size": 9, "state": 10}, r"state \(10\) must not exceed size \(9\)"),
