@@ -22,16 +22,15 @@ from paramserver.errors import (
     NotReady,
     ParamserverError,
     Rejected,
-    ViewLost,
     WrongAttempt,
 )
-from paramserver.shard import snapshots
+from paramserver.shard import replies, snapshots
 from paramserver.shard.applier import Applier
 from paramserver.shard.pushes import SequencedPush, apply_directly
 from paramserver.shard.rounds import RoundWork, closes_at, join_rounds
 from paramserver.shard.rows import requests as row_requests
 from paramserver.shard.rows.leases import LEASE_TIMEOUTS, RowLeases
-from paramserver.shard.slice import DEMOTED, Slice, SliceSnapshot
+from paramserver.shard.slice import DEMOTED, Slice
 from paramserver.shard.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.store import SliceStore
 from paramserver.shard.sums import HeldBodies, HeldBody
@@ -52,14 +51,11 @@ from paramserver.wire.messages.replication import EVICTED, DedupEntry
 from paramserver.wire.messages.row_checkpoints import LoadRows, LoadRowsReply
 from paramserver.wire.messages.shard import (
     Capture,
-    CapturedVersion,
-    CaptureReply,
     Evict,
     EvictReply,
     Initialize,
     InitializeReply,
     Pull,
-    PullReply,
     PullRows,
     PullRowsReply,
     Push,
@@ -70,7 +66,6 @@ from paramserver.wire.messages.shard import (
     Restore,
     RoundTerms,
     SliceRef,
-    SliceVersion,
 )
 from paramserver.wire.messages.vectors import Compute, ComputeReply
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
@@ -243,8 +238,10 @@ class Shard:
 
         def read(ready: bool) -> Response:
             if ready and message.views:
-                return _compressed_reply(table, slices, message, uncommitted=uncommitted)
-            return _pull_reply(slices if ready else (), message.step, uncommitted=uncommitted)
+                return replies.compressed_reply(table, slices, message, uncommitted=uncommitted)
+            return replies.pull_reply(
+                slices if ready else (), message.step, uncommitted=uncommitted
+            )
 
         return self._read(request, table, slices, message.step, read, uncommitted=uncommitted)
 
@@ -283,7 +280,7 @@ class Shard:
                 return read(ready)
             return self._pull_with_lease(request, table, replication, slices, read)
 
-        reached = partial(_has_reached, table, slices, step or 0, uncommitted=uncommitted)
+        reached = partial(replies.has_reached, table, slices, step or 0, uncommitted=uncommitted)
         return self._reply_when(request, table, reached, reply)
 
     async def _pull_with_lease(
@@ -369,14 +366,16 @@ class Shard:
             return self._applied_later(request, push, slices, done)
         if not push.in_flight_mask:
             return self._after_commit(
-                request, table, slices, lambda: _push_reply(push, committed=True)
+                request, table, slices, lambda: replies.push_reply(push, committed=True)
             )
         # An earlier attempt is in flight. Once it ends, this retry is either a duplicate or new.
         return self._long_poll(
             request,
             table,
             push.original_finished,
-            lambda ended: self._push(request) if ended else _push_reply(push, committed=False),
+            lambda ended: (
+                self._push(request) if ended else replies.push_reply(push, committed=False)
+            ),
         )
 
     def _push_to_round(
@@ -456,7 +455,7 @@ class Shard:
             request,
             push.table,
             slices,
-            lambda: _push_reply(push, committed=not push.in_flight_mask),
+            lambda: replies.push_reply(push, committed=not push.in_flight_mask),
         )
 
     @handles(PushSums)
@@ -511,9 +510,9 @@ class Shard:
         step, has_solver = message.step, table.spec.combine == "solver"
         early = message.early and table.serves_uncommitted
         if has_solver:
-            is_closed = _gradient_condition(table, slices, step)
+            is_closed = replies.gradient_condition(table, slices, step)
         else:
-            is_closed = partial(_has_reached, table, slices, step + 1, uncommitted=early)
+            is_closed = partial(replies.has_reached, table, slices, step + 1, uncommitted=early)
 
         def is_measured() -> bool:
             return message.measure and all(
@@ -527,10 +526,10 @@ class Shard:
         def reply(is_ready: bool) -> Response:
             closed = is_ready and is_closed()
             returned = slices if closed and message.return_weights and not has_solver else ()
-            versions, weights, unpin = _pin(returned, step + 1, uncommitted=early)
+            versions, weights, unpin = replies.pin_weights(returned, step + 1, uncommitted=early)
             outcome = PushSumsReply(
                 closed,
-                committed=step + 1 if closed and has_solver else _committed_step(slices),
+                committed=step + 1 if closed and has_solver else replies.committed_step(slices),
                 duplicates=len(slices) - len(new),
                 held=precise_clock()() - arrived,
                 versions=versions,
@@ -601,7 +600,7 @@ class Shard:
                 self._leases.hold(message.lease, (table.name, table.attempt), pins)
                 for snapshot in pending:
                     snapshot.rows = None
-            return _capture_reply(pending if ready else (), ready=ready)
+            return replies.capture_reply(pending if ready else (), ready=ready)
 
         try:
             if work.has_job:
@@ -664,93 +663,3 @@ class Shard:
             entry = DedupEntry(message.worker, message.incarnation, EVICTED, 0)
             table.replication.record(slices, entry)
         return self._after_commit(request, table, slices, lambda: Response(EvictReply(highest)))
-
-
-def _has_reached(
-    table: ShardTable, slices: Sequence[Slice], step: int, *, uncommitted: bool
-) -> bool:
-    """Return True if the slices can serve the weights of ``step``, or later ones.
-
-    Raises:
-        Moved: This shard has lost a slice, so the client should ask the new primary.
-    """
-    table.raise_if_moved(slices)
-    return all(
-        s.committed is not None and (s.step if uncommitted else s.committed.step) >= step
-        for s in slices
-    )
-
-
-def _gradient_condition(
-    table: ShardTable, slices: Sequence[Slice], step: int
-) -> Callable[[], bool]:
-    """Return a predicate that is True once a solver's gradient of ``step`` is committed."""
-    committed: Callable[[], bool] | None = None
-
-    def condition() -> bool:
-        nonlocal committed
-        table.raise_if_moved(slices)
-        if any(max(s.vectors.closed_steps, s.step) <= step for s in slices):
-            return False
-        if table.replication is None:
-            return True
-        committed = committed or table.replication.commit_condition(slices)
-        return committed()
-
-    return condition
-
-
-def _committed_step(slices: Sequence[Slice]) -> int:
-    """Return the step below which all steps of these slices are known to be committed."""
-    return min([s.committed.step if s.committed is not None else 0 for s in slices], default=0)
-
-
-def _pull_reply(slices: Sequence[Slice], step: int | None, *, uncommitted: bool) -> Response:
-    """Build a reply with the slices' weights (see `Slice.pin`); without slices, "not ready"."""
-    versions, body, unpin = _pin(slices, step, uncommitted=uncommitted)
-    return Response(PullReply(bool(slices), versions, _committed_step(slices)), body, on_sent=unpin)
-
-
-def _compressed_reply(
-    table: ShardTable, slices: Sequence[Slice], message: Pull, *, uncommitted: bool
-) -> Response:
-    """Build a reply that advances a worker's views of the slices."""
-    views = [slice_.views for slice_ in slices if slice_.views is not None]
-    if len(views) != len(message.views):
-        raise BadMessage(f"a pull has {len(message.views)} views of {len(views)} compressed slices")
-    if not all(own.knows(name) for own, name in zip(views, message.views, strict=True)):
-        raise ViewLost(f"this shard lacks {message.worker}'s version of table {table.name!r}")
-    versions, names, body = [], [], []
-    for slice_, own, old in zip(slices, views, message.views, strict=True):
-        weights = slice_.version(message.step, uncommitted=uncommitted)
-        name, payload = own.pull(message.worker, old, weights.array, weights.n)
-        versions.append(SliceVersion(slice_.chain_version, weights.n, weights.step))
-        names.append(name)
-        body.append(payload)
-    return Response(PullReply(True, versions, _committed_step(slices), tuple(names)), body)
-
-
-def _pin(
-    slices: Sequence[Slice], step: int | None, *, uncommitted: bool
-) -> tuple[list[SliceVersion], list[memoryview], Callable[[], None]]:
-    """Pin the slices' weights; return their versions, their buffers and an unpin callback."""
-    pinned = [(slice_, slice_.pin(step, uncommitted=uncommitted)) for slice_ in slices]
-
-    def unpin() -> None:
-        for slice_, version in pinned:
-            slice_.unpin(version)
-
-    versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in pinned]
-    return versions, [version.array.data.cast("B") for _, version in pinned], unpin
-
-
-def _push_reply(push: SequencedPush, *, committed: bool) -> Response:
-    """Build a push reply. The staleness covers only the slices to which the push was new."""
-    return Response(PushReply(committed, push.duplicates, sum(push.staleness), len(push.new)))
-
-
-def _capture_reply(snapshots: Sequence[SliceSnapshot], *, ready: bool) -> Response:
-    """Build a reply with the weights of all slices, followed by each optimizer state array."""
-    arrays = zip(*(snapshot.arrays for snapshot in snapshots), strict=True)
-    body = [array.data.cast("B") for group in arrays for array in group]
-    return Response(CaptureReply(ready, [CapturedVersion(s.n, s.step) for s in snapshots]), body)

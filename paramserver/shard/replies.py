@@ -1,0 +1,112 @@
+"""When a shard may reply to a request, and what it replies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from paramserver.errors import (
+    BadMessage,
+    ViewLost,
+)
+from paramserver.shard.pushes import SequencedPush
+from paramserver.shard.slice import Slice, SliceSnapshot
+from paramserver.shard.table import ShardTable
+from paramserver.transport.requests import (
+    Response,
+)
+from paramserver.wire.messages.shard import (
+    CapturedVersion,
+    CaptureReply,
+    Pull,
+    PullReply,
+    PushReply,
+    SliceVersion,
+)
+
+
+def has_reached(
+    table: ShardTable, slices: Sequence[Slice], step: int, *, uncommitted: bool
+) -> bool:
+    """Return True if the slices can serve the weights of ``step``, or later ones.
+
+    Raises:
+        Moved: This shard has lost a slice, so the client should ask the new primary.
+    """
+    table.raise_if_moved(slices)
+    return all(
+        s.committed is not None and (s.step if uncommitted else s.committed.step) >= step
+        for s in slices
+    )
+
+
+def gradient_condition(table: ShardTable, slices: Sequence[Slice], step: int) -> Callable[[], bool]:
+    """Return a predicate that is True once a solver's gradient of ``step`` is committed."""
+    committed: Callable[[], bool] | None = None
+
+    def condition() -> bool:
+        nonlocal committed
+        table.raise_if_moved(slices)
+        if any(max(s.vectors.closed_steps, s.step) <= step for s in slices):
+            return False
+        if table.replication is None:
+            return True
+        committed = committed or table.replication.commit_condition(slices)
+        return committed()
+
+    return condition
+
+
+def committed_step(slices: Sequence[Slice]) -> int:
+    """Return the step below which all steps of these slices are known to be committed."""
+    return min([s.committed.step if s.committed is not None else 0 for s in slices], default=0)
+
+
+def pull_reply(slices: Sequence[Slice], step: int | None, *, uncommitted: bool) -> Response:
+    """Build a reply with the slices' weights (see `Slice.pin`); without slices, "not ready"."""
+    versions, body, unpin = pin_weights(slices, step, uncommitted=uncommitted)
+    return Response(PullReply(bool(slices), versions, committed_step(slices)), body, on_sent=unpin)
+
+
+def compressed_reply(
+    table: ShardTable, slices: Sequence[Slice], message: Pull, *, uncommitted: bool
+) -> Response:
+    """Build a reply that advances a worker's views of the slices."""
+    views = [slice_.views for slice_ in slices if slice_.views is not None]
+    if len(views) != len(message.views):
+        raise BadMessage(f"a pull has {len(message.views)} views of {len(views)} compressed slices")
+    if not all(own.knows(name) for own, name in zip(views, message.views, strict=True)):
+        raise ViewLost(f"this shard lacks {message.worker}'s version of table {table.name!r}")
+    versions, names, body = [], [], []
+    for slice_, own, old in zip(slices, views, message.views, strict=True):
+        weights = slice_.version(message.step, uncommitted=uncommitted)
+        name, payload = own.pull(message.worker, old, weights.array, weights.n)
+        versions.append(SliceVersion(slice_.chain_version, weights.n, weights.step))
+        names.append(name)
+        body.append(payload)
+    return Response(PullReply(True, versions, committed_step(slices), tuple(names)), body)
+
+
+def pin_weights(
+    slices: Sequence[Slice], step: int | None, *, uncommitted: bool
+) -> tuple[list[SliceVersion], list[memoryview], Callable[[], None]]:
+    """Pin the slices' weights; return their versions, their buffers and an unpin callback."""
+    pinned = [(slice_, slice_.pin(step, uncommitted=uncommitted)) for slice_ in slices]
+
+    def unpin() -> None:
+        for slice_, version in pinned:
+            slice_.unpin(version)
+
+    versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in pinned]
+    return versions, [version.array.data.cast("B") for _, version in pinned], unpin
+
+
+def push_reply(push: SequencedPush, *, committed: bool) -> Response:
+    """Build a push reply. The staleness covers only the slices to which the push was new."""
+    return Response(PushReply(committed, push.duplicates, sum(push.staleness), len(push.new)))
+
+
+def capture_reply(snapshots: Sequence[SliceSnapshot], *, ready: bool) -> Response:
+    """Build a reply with the weights of all slices, followed by each optimizer state array."""
+    arrays = zip(*(snapshot.arrays for snapshot in snapshots), strict=True)
+    body = [array.data.cast("B") for group in arrays for array in group]
+    return Response(CaptureReply(ready, [CapturedVersion(s.n, s.step) for s in snapshots]), body)
