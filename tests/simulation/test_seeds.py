@@ -14,8 +14,8 @@ from tests.harness.simulation.runner import simulate
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS_PER_TEST = 10
 DEFAULT_SEEDS = 40
-SLOW_NETWORK_SEEDS = 0, 3, 14, 55, 61, 67, 70, 78, 180, 231, 271
-"""Short runs in which rounds close in every way, views are lost, and peers are terminated."""
+SLOW_NETWORK_SEEDS = 0, 3, 14, 55, 61, 67, 70, 78, 180, 231, 271, 503
+"""Short runs in which rounds close in every way, views are lost, and workers are interrupted."""
 
 
 def failures_of(seeds: range, *, rows: bool = False, slow_network: bool = False) -> str:

@@ -167,9 +167,9 @@ class DilocoTrainer:
                     await self._flush(session, group)
                 reporting.cancel()
         except BaseExceptionGroup as errors:
-            self._reporter.pending.repeated += session.unsynced_examples
             raise root_cause(errors) from errors
-        finally:
+        finally:  # also if a failed heartbeat cancels this call
+            self._reporter.pending.repeated += session.unsynced_examples
             self._reporter.pending.sync = None
 
     async def _train(self, session: _Session, group: asyncio.TaskGroup) -> bool:
