@@ -1,6 +1,6 @@
 """The codecs. Each encodes a float32 array into a size that depends only on its length. No I/O.
 
-Decoding is exact arithmetic on the payload, so every machine decodes the same bits.
+Decoding is exact arithmetic on the payload, so its result is bit-identical on every machine.
 """
 
 from __future__ import annotations

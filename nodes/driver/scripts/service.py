@@ -105,7 +105,7 @@ class CopyService:
         return await asyncio.to_thread(_read_part, self._model_file, request.message)
 
     def _record_fetch(self) -> None:
-        """Count a download as a sign of life: the copy does not report meanwhile."""
+        """Count a download as a heartbeat: the copy does not report meanwhile."""
         if (finisher := self._roster.finisher) is not None:
             finisher.seen_at = self._now()
 
