@@ -33,6 +33,7 @@ from scripts.benchmarks.suites import (
     scaling,
     scheduler,
     serving,
+    slowlink,
     sparse,
     start,
     step,
@@ -69,6 +70,7 @@ SUITES: dict[str, Suite] = {
         engines.SUITE,
         serving.SUITE,
         torch.SUITE,
+        slowlink.SUITE,
     )
 }
 ALL = "all"

@@ -247,6 +247,13 @@ ensure_engine() {
   esac
 }
 
+# Install what shapes the links of `scripts/bench slowlink`, or fail. wirefilter stands in for netem,
+# which some kernels lack.
+ensure_shaping() {
+  PATH=$PATH:/usr/sbin command -v tc >/dev/null || apt_install iproute2 || return 1
+  command -v wirefilter >/dev/null || apt_install vde-wirefilter
+}
+
 # Replace the shell with `python -m` of a module in the checkout that is not part of the package.
 exec_module() {
   # PYTHONSAFEPATH keeps the current directory off sys.path, also in child processes.

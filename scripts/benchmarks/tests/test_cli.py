@@ -20,7 +20,7 @@ FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"
 SUITES = (
     "gemm, conv, step, optimizers, wire, tls, latency, scheduler, train, scaling, checkpoint, "
     "durability, replication, memory, sparse, billion, faults, start, tables, data, engines, "
-    "serving, torch"
+    "serving, torch, slowlink"
 )
 
 

@@ -1,0 +1,126 @@
+"""Measures the round trip and the rate that a shaped link really has.
+
+As a module, it is one end of the measurement: ``link_check serve ADDRESS`` or ``connect ADDRESS``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+import statistics
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from paramserver.errors import NotReady
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case, Measurements, build_row
+from scripts.benchmarks.harness.suite import Settings
+from scripts.benchmarks.suites.slowlink.network import Network, equal_links, open_network
+from scripts.benchmarks.suites.slowlink.settings import RATE, RTT
+
+PORT = 7100
+PINGS = 11
+WARMUP_SECONDS, WINDOW_SECONDS = 1.0, 1.5
+"""The warm-up covers TCP's slow start."""
+TIMEOUT = 60.0
+
+
+@dataclass(frozen=True)
+class MeasuredLink:
+    """The path from the second host of a network to the first.
+
+    Attributes:
+        rtt: The median round trip of one byte, in seconds.
+        rate: Bits per second of one TCP stream's payload; the headers take 4.4 % of a link.
+        delay_load: The CPU cores that the delay processes used during that stream.
+    """
+
+    rtt: float
+    rate: float
+    delay_load: float
+
+
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Report how close the slow link is to its nominal rate and round trip."""
+    rate = Case("link/rate", "Mbit/s", 1e-6, target=0.9)
+    rtt = Case("link/round-trip", "ms", target=0.9)
+    if not (reporter.selects(rate) or reporter.selects(rtt)):
+        return
+    async with open_network(equal_links(2, RATE, RTT), settings.pair) as network:
+        link = await measure_link(network)
+        delay = f"wirefilter, using {link.delay_load:.0%} of a core" if network.delays else "netem"
+    reporter.note(f"link: one TCP stream's payload; delayed by {delay}")
+    for case, *seconds in ((rate, 1 / link.rate, 1 / RATE), (rtt, link.rtt, RTT)):
+        if reporter.selects(case):
+            ours, nominal = (Measurements([{"seconds": value}]) for value in seconds)
+            reporter.add(build_row("slowlink", case, ours, {"nominal": nominal}))
+
+
+async def measure_link(network: Network) -> MeasuredLink:
+    """Measure the path between the first two hosts.
+
+    Raises:
+        NotReady: They cannot reach each other.
+    """
+    near, far, *_ = network.hosts
+    with TemporaryDirectory(prefix="bench-") as directory:
+        logs = Path(directory, "serve.log"), Path(directory, "connect.log")
+        try:
+            async with (
+                asyncio.timeout(TIMEOUT),
+                far.running(__name__, "serve", far.address, log=logs[0]) as server,
+            ):
+                await _read(server)
+                async with near.running(__name__, "connect", far.address, log=logs[1]) as client:
+                    rtt = await _read(client)
+                    start, used = time.monotonic(), network.delay_cpu_seconds
+                    rate = await _read(client)
+                    load = (network.delay_cpu_seconds - used) / (time.monotonic() - start)
+        except (TimeoutError, ValueError):
+            lines = [line for log in logs if log.exists() for line in log.read_text().splitlines()]
+            reason = lines[-1] if lines else f"no result in {TIMEOUT:g} s"
+            raise NotReady(f"cannot measure the link to {far.name}: {reason}") from None
+    return MeasuredLink(rtt, rate, load)
+
+
+async def _read(process: asyncio.subprocess.Process) -> float:
+    assert process.stdout is not None
+    return float(json.loads(await process.stdout.readline()))
+
+
+def _serve(address: str) -> None:
+    with socket.create_server((address, PORT)) as listener:
+        print(PORT, flush=True)
+        connection, _ = listener.accept()
+    with connection, contextlib.suppress(ConnectionError):
+        for _ in range(PINGS):
+            connection.sendall(connection.recv(1))
+        connection.recv(1)
+        while True:
+            connection.sendall(bytes(1 << 16))
+
+
+def _connect(address: str) -> None:
+    with socket.create_connection((address, PORT)) as connection:
+        times = []
+        for _ in range(PINGS):
+            start = time.monotonic()
+            connection.sendall(b"?")
+            connection.recv(1)
+            times.append(time.monotonic() - start)
+        print(statistics.median(times), flush=True)
+        connection.sendall(b"!")
+        for seconds in (WARMUP_SECONDS, WINDOW_SECONDS):
+            start, received = time.monotonic(), 0
+            while (elapsed := time.monotonic() - start) < seconds:
+                received += len(connection.recv(1 << 20))
+        print(8 * received / elapsed, flush=True)
+
+
+if __name__ == "__main__":
+    {"serve": _serve, "connect": _connect}[sys.argv[1]](sys.argv[2])

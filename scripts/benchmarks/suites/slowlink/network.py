@@ -1,0 +1,250 @@
+"""Hosts as network namespaces, each with its own shaped link to one switch.
+
+Needs no privileges: the namespaces belong to a new user namespace. They have no names, and vanish
+with their last process; every process here dies with its parent, also after SIGKILL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from subprocess import DEVNULL, PIPE, STDOUT
+from tempfile import TemporaryDirectory
+
+import psutil
+
+from paramserver.errors import NotReady
+from scripts.benchmarks.harness.pinning import pinned_command
+
+INTERFACE = "eth0"
+QUEUE_SECONDS = 0.1
+"""A link drops what would wait longer than this, as a router's buffer does."""
+BURST_SECONDS = 0.002
+FRAME_BYTES = 1514
+SETUP_TIMEOUT = 30.0
+POLL_INTERVAL = 0.01
+DELAY_PRIORITY = -15
+"""The nice value of the delay processes, so that a busy core does not lengthen the round trip."""
+
+
+@dataclass(frozen=True)
+class Link:
+    """A host's link to the switch. The default is unshaped.
+
+    Attributes:
+        rate: Bits per second in each direction, including headers; None for no limit.
+        rtt: Seconds to the switch and back. Between two hosts, those of their links add up.
+    """
+
+    rate: float | None = None
+    rtt: float = 0.0
+
+
+def equal_links(count: int, rate: float | None = None, rtt: float = 0.0) -> list[Link]:
+    """Return the links of ``count`` hosts, of which any two are ``rtt`` seconds apart."""
+    if count == 2:  # one delay process is enough
+        return [Link(rate), Link(rate, rtt)]
+    return [Link(rate, rtt / 2)] * count
+
+
+@dataclass(frozen=True)
+class Host:
+    """A machine with its own host name, interfaces and Unix socket names; files are shared.
+
+    Attributes:
+        name: Its host name.
+        address: The IPv4 address of its interface, `INTERFACE`.
+        cores: The CPU cores of its processes.
+        pid: A process that keeps its namespaces alive.
+    """
+
+    name: str
+    address: str
+    cores: tuple[int, ...]
+    pid: int
+
+    def command(self, module: str, *arguments: str) -> list[str]:
+        """Return a command that runs ``python -m module`` here, and dies with this process."""
+        return [*_enter(self.pid), *pinned_command(self.cores, module, *arguments)]
+
+    @asynccontextmanager
+    async def running(
+        self, module: str, *arguments: str, log: Path, env: Mapping[str, str] | None = None
+    ) -> AsyncIterator[asyncio.subprocess.Process]:
+        """Run `command` with its stdout in a pipe and its stderr in ``log``; kill it on exit."""
+        with log.open("wb") as errors:
+            process = await asyncio.create_subprocess_exec(
+                *self.command(module, *arguments),
+                stdin=DEVNULL,
+                stdout=PIPE,
+                stderr=errors,
+                start_new_session=True,
+                env=env,
+            )
+        try:
+            yield process
+        finally:
+            await _kill(process)
+
+    @property
+    def sent(self) -> int:
+        """Bytes that the interface has sent, with headers.
+
+        Without a delay process, the kernel passes up to 64 KiB at once, under one header.
+        """
+        return int(_counters(self.pid)[INTERFACE][8])
+
+
+@dataclass(frozen=True)
+class Network:
+    """Hosts on one switch.
+
+    Attributes:
+        hosts: In the order of their links.
+        delays: The process IDs of the wirefilters; none if the kernel's netem adds the delay.
+    """
+
+    hosts: tuple[Host, ...]
+    delays: tuple[int, ...]
+
+    @property
+    def traffic(self) -> int:
+        """Bytes sent between all hosts so far, in both directions; each is counted at its sender."""
+        return sum(host.sent for host in self.hosts)
+
+    @property
+    def delay_cpu_seconds(self) -> float:
+        """The CPU time that the delay processes have used so far."""
+        return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in self.delays)
+
+
+@asynccontextmanager
+async def open_network(links: Sequence[Link], cores: Sequence[int]) -> AsyncIterator[Network]:
+    """Create one host per link; they take one of ``cores`` each, in turn.
+
+    Raises:
+        NotReady: A program is missing, or this user may not create namespaces.
+    """
+    async with AsyncExitStack() as stack:
+        switch = await _hold(stack, ["unshare", "--map-root-user", "--net", "--uts"], "switch")
+        await _run(switch, "ip link add switch type bridge && " + _up("switch"))
+        has_netem = any(link.rtt for link in links) and await _has_netem(switch)
+        hosts, delays = [], []
+        for index, link in enumerate(links):
+            name, port = f"host-{index}", f"port{index}"
+            pid = await _hold(stack, [*_enter(switch), "unshare", "--net", "--uts"], name)
+            host = Host(name, f"10.77.0.{index + 1}", (cores[index % len(cores)],), pid)
+            if link.rtt and not has_netem:
+                delays.append(await _start_wirefilter(stack, switch, port, link.rtt / 2))
+                link = Link(link.rate)
+            else:
+                await _run(switch, f"ip link add {port} type veth peer name {INTERFACE}")
+            attach = f"ip link set {INTERFACE} netns {pid} && ip link set {port} master switch"
+            await _run(switch, f"{attach} && {_shape(port, link)} && {_up(port)}")
+            address = f"ip addr add {host.address}/24 dev {INTERFACE}"
+            await _run(pid, f"{address} && {_shape(INTERFACE, link)} && {_up(INTERFACE)}")
+            hosts.append(host)
+        yield Network(tuple(hosts), tuple(delays))
+
+
+def _enter(pid: int) -> list[str]:
+    return ["nsenter", f"--target={pid}", "--user", "--net", "--uts", "--preserve-credentials"]
+
+
+def _counters(pid: int) -> dict[str, list[str]]:
+    """Return the counters of each interface in the network namespace of a process; see proc(5)."""
+    lines = (line.partition(":") for line in Path(f"/proc/{pid}/net/dev").read_text().splitlines())
+    return {name.strip(): fields.split() for name, _, fields in lines}
+
+
+def _up(device: str) -> str:
+    """Return the commands that start a device without IPv6, whose discovery would be counted."""
+    return f"{{ ip link set {device} addrgenmode none; ip link set {device} up; }}"
+
+
+def _shape(device: str, link: Link) -> str:
+    """Return the command that applies a link's rate and half of its round trip to a device."""
+    add = f"tc qdisc add dev {device} root"
+    if link.rtt:
+        rate = f" rate {link.rate:.0f}bit" if link.rate else ""
+        frames = (link.rate or 1e10) / 8 * (link.rtt / 2 + QUEUE_SECONDS) / FRAME_BYTES
+        return f"{add} netem delay {link.rtt / 2 * 1e6:.0f}us{rate} limit {max(frames, 10):.0f}"
+    if link.rate:
+        burst = max(link.rate / 8 * BURST_SECONDS, 2 * FRAME_BYTES)
+        return f"{add} tbf rate {link.rate:.0f}bit burst {burst:.0f} latency {QUEUE_SECONDS}s"
+    return "true"
+
+
+async def _has_netem(switch: int) -> bool:
+    try:
+        await _run(switch, "tc qdisc add dev lo root netem && tc qdisc del dev lo root")
+    except NotReady:
+        return False
+    return True
+
+
+async def _start_wirefilter(stack: AsyncExitStack, switch: int, port: str, delay: float) -> int:
+    """Join the new tap devices ``port`` and `INTERFACE` with a one-way delay; return the PID."""
+    if shutil.which("wirefilter") is None:
+        raise NotReady("this kernel has no netem to delay packets: install Debian's vde-wirefilter")
+    with TemporaryDirectory(prefix="bench-") as directory:
+        # wirefilter splits its argument at the first colon, so that end's URL is in a file.
+        url = Path(directory) / "url"
+        url.write_text(f"tap://{port}\n")
+        command = ["wirefilter", "-v", f"{url}:tap://{INTERFACE}", "-d", f"{delay * 1e3:g}"]
+        process = await _spawn(stack, [*_enter(switch), "setpriv", "--pdeathsig=KILL", *command])
+        deadline = time.monotonic() + SETUP_TIMEOUT
+        while not {port, INTERFACE} <= _counters(switch).keys():
+            if process.returncode is not None or time.monotonic() > deadline:
+                raise NotReady("wirefilter created no tap devices: is /dev/net/tun writable?")
+            await asyncio.sleep(POLL_INTERVAL)
+    await _run(switch, " && ".join(f"ip link set {d} txqueuelen 10000" for d in (port, INTERFACE)))
+    with contextlib.suppress(PermissionError):
+        os.setpriority(os.PRIO_PROCESS, process.pid, DELAY_PRIORITY)
+    return process.pid
+
+
+async def _hold(stack: AsyncExitStack, unshare: Sequence[str], name: str) -> int:
+    """Return the PID of a process that keeps new namespaces alive until its stdin closes."""
+    script = f"ip link set lo up && hostname {name} && echo ready && exec cat"
+    process = await _spawn(stack, [*unshare, "sh", "-c", script])
+    assert process.stdout is not None
+    line = b"timed out"
+    with contextlib.suppress(TimeoutError):
+        line = await asyncio.wait_for(process.stdout.readline(), SETUP_TIMEOUT)
+    if line != b"ready\n":
+        raise NotReady(f"cannot create a network namespace: {line.decode().strip()}")
+    return process.pid
+
+
+async def _run(pid: int, script: str) -> None:
+    """Run a shell script in the namespaces of a process; raise `NotReady` if it fails."""
+    async with AsyncExitStack() as stack:
+        process = await _spawn(stack, [*_enter(pid), "sh", "-c", script])
+        output = b"timed out"
+        with contextlib.suppress(TimeoutError):
+            output, _ = await asyncio.wait_for(process.communicate(), SETUP_TIMEOUT)
+        if process.returncode != 0:
+            raise NotReady(f"`{script}` failed: {' '.join(output.decode().split())}")
+
+
+async def _spawn(stack: AsyncExitStack, command: Sequence[str]) -> asyncio.subprocess.Process:
+    path = f"PATH={os.environ['PATH']}:/usr/sbin:/sbin"
+    process = await asyncio.create_subprocess_exec(
+        "env", path, *command, stdin=PIPE, stdout=PIPE, stderr=STDOUT, start_new_session=True
+    )
+    stack.push_async_callback(_kill, process)
+    return process
+
+
+async def _kill(process: asyncio.subprocess.Process) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        process.kill()
+    await process.wait()
