@@ -10,8 +10,10 @@ import numpy as np
 
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.shard.memory import allocate
+from paramserver.shard.outer_step import apply_outer_step
+from paramserver.wire.messages.replication import OuterStep
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
-from paramserver_kernels.errors import NotFinite
+from paramserver_kernels.errors import HostOutOfMemory, NotFinite
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
 Runners = Mapping[OptimizerSpec, OptimizerRunner]
@@ -122,7 +124,18 @@ class SumSquares:
     results: list[float]
 
 
-Op = Sum | Average | Updates | Copy | CheckBounded | Combine | Dot | Clamp | SumSquares
+@dataclass(slots=True)
+class Merge:
+    """Apply a DiLoCo round; the attributes are the arguments of `apply_outer_step`."""
+
+    step: OuterStep
+    total: Floats
+    trainable: int
+    old: Sequence[Floats]
+    new: Sequence[Floats]
+
+
+Op = Sum | Average | Updates | Copy | CheckBounded | Combine | Dot | Clamp | SumSquares | Merge
 
 
 class Job:
@@ -173,6 +186,9 @@ class Job:
                     _clamp(values, limit)
                 case SumSquares(values, results):
                     results.append(_sum_squares(values))
+                case Merge() as op:
+                    _merge(op)
+                    self.bounded = False
             del self._remaining[-1]
 
 
@@ -180,6 +196,9 @@ def _cost(op: Op) -> float:
     if isinstance(op, Updates):
         overhead, per_element = UPDATE_COST[state_count(op.optimizer.name)]
         return sum([overhead + per_element * update.weights.size for update in op.updates])
+    if isinstance(op, Merge):
+        overhead, per_element = UPDATE_COST[len(op.old)]
+        return overhead + per_element * op.total.size
     overhead, per_element = ELEMENTWISE_COST
     if isinstance(op, Sum):
         return (overhead + per_element * op.total.nbytes / 4) * len(op.terms)
@@ -266,6 +285,15 @@ def _sum_squares(values: Floats) -> float:
     if not math.isfinite(total):
         raise NotFinite("the gradient contains NaN or infinity")
     return total
+
+
+def _merge(op: Merge) -> None:
+    try:
+        apply_outer_step(op.step, op.total, op.trainable, op.old, op.new)
+    except MemoryError:
+        raise HostOutOfMemory("out of memory while applying a round") from None
+    if not all(map(is_finite, op.new)):
+        raise NotFinite("the round's result contains NaN or infinity")
 
 
 def _update(op: Updates, runners: Runners) -> bool:

@@ -8,47 +8,95 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import numpy as np
-
 from paramserver.base.arrays import Floats
-from paramserver.errors import NonFinite, ParamserverError
-from paramserver.shard.jobs import Job
-from paramserver.shard.memory import allocate
+from paramserver.base.identity import PeerId
+from paramserver.errors import NonFinite, ParamserverError, Rejected
+from paramserver.shard.jobs import Job, Merge
+from paramserver.shard.memory import allocate, allocate_resident
+from paramserver.shard.outer_step import add_push, is_outer_optimizer
 from paramserver.shard.slice import Round, Slice
 from paramserver.shard.table import ShardTable, Work
-from paramserver.shard.update_ops import Change, update_ops
-from paramserver.wire.messages.replication import DedupEntry
-from paramserver.wire.messages.shard import RoundTerms
+from paramserver.wire.messages.replication import DedupEntry, OuterStep
+from paramserver.wire.messages.shard import Push, RoundTerms
 from paramserver_kernels.errors import NotFinite
+
+PAST_ROUNDS = 8
+"""The number of rounds whose examples a slice remembers for `share_of`."""
+
+
+def require_rounds(table: ShardTable) -> None:
+    """Raise `Rejected` unless the table can apply rounds."""
+    spec = table.spec
+    if spec.consistency != "asp" or spec.rows or not is_outer_optimizer(spec.optimizer):
+        raise Rejected(
+            f"table {table.name!r} has no rounds: they require ASP and plain SGD or Nesterov "
+            "momentum, without row tables"
+        )
 
 
 def join_rounds(
-    pushed: Sequence[tuple[Slice, Floats]], entry: DedupEntry, examples: int, now: float
+    table: ShardTable, message: Push, new: Sequence[Slice], values: Floats, now: float
 ) -> None:
-    """Add a push to the open round of each slice.
+    """Add a push to the open rounds of the slices to which it is ``new``, and mark it as in flight.
+
+    Args:
+        table: The table.
+        message: The push, with its terms.
+        new: Some of its slices.
+        values: The concatenated values of all its slices.
+        now: The time in seconds.
 
     Raises:
         OutOfMemory: Nothing was changed.
     """
-    totals = [allocate(slice_.size) if slice_.round is None else None for slice_, _ in pushed]
-    for (slice_, values), total in zip(pushed, totals, strict=True):
-        if total is not None:
-            total.fill(0)
-            slice_.round = Round(total, now)
-        assert slice_.round is not None
-        with np.errstate(all="ignore"):  # the update checks the result
-            slice_.round.total += values * np.float32(examples)
-        slice_.round.examples += examples
-        slice_.round.pushes.append(entry)
+    assert message.terms is not None
+    worker, examples = PeerId(message.worker, message.incarnation), message.terms.examples
+    entry = DedupEntry(*worker, message.sequence, message.acknowledged_below)
+    rounds = {s.index: s.round or Round(allocate_resident(s.size), now) for s in new}
+    start = 0
+    for index, _, version in message.slices:
+        slice_ = table.slices[index]
+        if (round_ := rounds.get(index)) is not None:
+            slice_.round = round_
+            add_push(round_.total, values[start : start + slice_.size], examples)
+            round_.examples += examples
+            round_.version = max(round_.version, version)
+            round_.pushes.append(entry)
+        start += slice_.size
+    mask = sum(1 << index for index in rounds)
+    table.dedup.begin(worker, message.sequence, message.acknowledged_below, mask)
 
 
 def closes_at(round_: Round, terms: RoundTerms, now: float) -> float:
-    """Return when a round closes if no other push arrives, and note when it reached its quorum."""
+    """Return when a round closes if no other push arrives, and note its workers and its quorum."""
+    round_.workers = terms.workers
     if len(round_.pushes) >= terms.workers:
         return now
     if len(round_.pushes) >= terms.quorum:
         round_.quorum_at = min(round_.quorum_at, now)
     return min(round_.quorum_at + terms.grace, round_.opened_at + terms.timeout)
+
+
+def share_of(round_: Round, n: int, past: Sequence[int]) -> float:
+    """Return the fraction of an outer step that a closed round takes; 1 for an ordinary round.
+
+    A whole step for a few examples would overweight them, and apply the momentum once too often
+    (Liu et al. 2024). So a round in which every push is late gets the weight that it would have had in
+    the rounds that it missed. One that closes early, without some workers and with less than half of
+    the usual examples, gets its fraction of those.
+
+    Args:
+        round_: The round.
+        n: The number of updates that its slice has applied.
+        past: The examples of the latest of them, newest first; a new primary knows none.
+    """
+    examples, pushes = round_.examples, len(round_.pushes)
+    usual = max(past, default=examples * max(round_.workers / pushes, 1))
+    missed = max(n - round_.version, 0)
+    whole = examples + sum(past[:missed]) + usual * max(missed - len(past), 0)
+    if pushes < round_.workers and 2 * examples < usual:
+        whole = max(whole, usual)
+    return examples / whole
 
 
 class RoundWork(Work):
@@ -59,26 +107,36 @@ class RoundWork(Work):
     def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
         super().__init__(table, slices)
         self._rounds = {slice_: slice_.round for slice_ in slices if slice_.round is not None}
-        self._changes: list[Change] = []
+        self._merges: dict[Slice, Merge] = {}
         for slice_ in slices:
             slice_.round = None
 
     def prepare(self) -> Job:
-        """Return the job that updates the weights."""
-        outputs = self.table.buffers.acquire([slice_.size for slice_ in self._rounds])
-        self._changes = [
-            Change(slice_, round_.total, 1 / round_.examples, None, out)
-            for (slice_, round_), out in zip(self._rounds.items(), outputs, strict=True)
-        ]
-        return Job(update_ops(self.table, self._changes))
+        """Return the job that computes the new weights and momentum."""
+        table = self.table
+        outputs = table.buffers.acquire([slice_.size for slice_ in self._rounds])
+        for (slice_, round_), out in zip(self._rounds.items(), outputs, strict=True):
+            rate, momentum, _ = table.spec.optimizer.hyperparameters_at(slice_.n)
+            share = share_of(round_, slice_.n, slice_.past_rounds)
+            self._merges[slice_] = Merge(
+                OuterStep(float(round_.examples), share, float(rate), float(momentum)),
+                round_.total,
+                table.trainable_size(slice_),
+                (slice_.weights.array, *slice_.state),
+                (out, *[allocate(slice_.size) for _ in slice_.state]),
+            )
+        return Job([*self._merges.values()])
 
     def finish(self, job: Job) -> None:
         """Publish the new weights, and record every push of the rounds as applied."""
         table = self.table
         table.applied += 1
-        for change in self._changes:
-            slice_, pushes = change.slice, self._rounds[change.slice].pushes
-            slice_.publish(change.out, bounded=job.bounded)
+        for slice_, merge in self._merges.items():
+            round_, (weights, *state) = self._rounds[slice_], merge.new
+            pushes = round_.pushes
+            slice_.past_rounds = (round_.examples, *slice_.past_rounds)[:PAST_ROUNDS]
+            slice_.replace_state(tuple(state))
+            slice_.publish(weights, bounded=job.bounded)
             if table.replication is not None:
                 for entry in pushes:
                     table.replication.record([slice_], entry)

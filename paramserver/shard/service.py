@@ -21,13 +21,12 @@ from paramserver.errors import (
     NonFinite,
     NotReady,
     ParamserverError,
-    Rejected,
     WrongAttempt,
 )
 from paramserver.shard import replies, snapshots
 from paramserver.shard.applier import Applier
 from paramserver.shard.pushes import SequencedPush, apply_directly
-from paramserver.shard.rounds import RoundWork, closes_at, join_rounds
+from paramserver.shard.rounds import RoundWork, closes_at, join_rounds, require_rounds
 from paramserver.shard.rows import requests as row_requests
 from paramserver.shard.rows.leases import LEASE_TIMEOUTS, RowLeases
 from paramserver.shard.slice import DEMOTED, Slice
@@ -383,10 +382,7 @@ class Shard:
     ) -> HandlerResult:
         """Add a push to its slices' rounds, or wait for them. Polls are what closes a round in time."""
         message, now = request.message, asyncio.get_running_loop().time()
-        if table.spec.consistency != "asp" or table.spec.rows:
-            raise Rejected(
-                f"table {table.name!r} has no rounds: they require ASP, without row tables"
-            )
+        require_rounds(table)
         require_writable(table, slices)
         table.raise_if_paused(min(slice_.n for slice_ in slices))
         worker, sequence = PeerId(message.worker, message.incarnation), message.sequence
@@ -400,12 +396,7 @@ class Shard:
             if not is_finite(values):
                 table.rejected += 1
                 raise self._rejection(f"a push of {worker} contains NaN or infinity")
-            parts = zip(
-                slices, np.split(values, np.cumsum([s.size for s in slices])[:-1]), strict=True
-            )
-            entry = DedupEntry(*worker, sequence, below)
-            join_rounds([part for part in parts if part[0] in new], entry, terms.examples, now)
-            table.dedup.begin(worker, sequence, below, sum(1 << s.index for s in new))
+            join_rounds(table, message, new, values, now)
         pulled = {ref.slice: ref.n for ref in message.slices}
         staleness = sum(max(s.n - pulled[s.index], 0) for s in new)
         pending = PushReply(False, len(slices) - len(new), staleness, len(new))

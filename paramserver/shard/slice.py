@@ -78,6 +78,8 @@ class Round:
         total: Their sum, each multiplied by its examples.
         opened_at: When the first arrived, in seconds.
         quorum_at: When they became a quorum.
+        workers: The number of workers that it waits for.
+        version: The newest update count that one of them was computed from.
         examples: Their examples.
         pushes: Their IDs.
     """
@@ -85,6 +87,8 @@ class Round:
     total: Floats
     opened_at: float
     quorum_at: float = math.inf
+    workers: int = 0
+    version: int = 0
     examples: int = 0
     pushes: list[DedupEntry] = field(default_factory=list)
 
@@ -112,6 +116,7 @@ class Slice:
         vectors: The solver vectors.
         rows: The slice's part of the row tables, if any. It is updated just before `publish`.
         round: In DiLoCo, the open round, if any.
+        past_rounds: The examples of the latest rounds that this primary applied, newest first.
         views: With compression, the weights that the workers hold.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
@@ -146,6 +151,7 @@ class Slice:
         self.vectors = Vectors()
         self.rows: RowPartition | None = None
         self.round: Round | None = None
+        self.past_rounds: tuple[int, ...] = ()
         self.views: SliceViews | None = None
         self.bounded = False
         self.on_publish: Callable[[Slice], None] | None = None
@@ -314,6 +320,10 @@ class Slice:
         if self._state_pins:
             self.state, self._state_pins = tuple(map(self._buffers.copy, self.state)), 0
         return self.state
+
+    def replace_state(self, state: tuple[Floats, ...]) -> None:
+        """Install optimizer state that an update wrote to new arrays."""
+        self.state, self._state_pins = state, 0
 
     def _retire(self, version: Weights) -> None:
         version.retired = True

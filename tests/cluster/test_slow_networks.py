@@ -75,8 +75,12 @@ async def test_round_at_rate_one_averages_by_examples_and_closes_at_its_quorum()
         await asyncio.gather(early, push(second, 0, 1, 2, 2, 0.0, 600.0))
         assert (await first.pull() == (3 * 4 + 1 * 0) / 4).all()
         await push(first, 7, 5, 2, 1, 0.05, 600.0, slices=range(1, 3))  # the quorum, then the grace
+        await second.pull()
         await push(second, 6, 5, 9, 9, 0.0, 0.05, slices=range(2, 3))  # the timeout
         assert (await first.pull())[::1024].tolist() == [3, 2, 0, 3]
+        await push(first, 7, 6, 2, 1, 0.0, 600.0, slices=range(1))
+        await push(second, 4, 2, 1, 1, 0.0, 600.0, slices=range(1))  # it missed that round
+        assert (await first.pull())[0] == 3 - 1 - 4 * 2 / (6 + 2)
 
 
 async def test_compressed_sums_may_not_expand_without_a_bound() -> None:

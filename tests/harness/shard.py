@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import functools
 import weakref
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ from paramserver.errors import OutOfMemory, ParamserverError
 from paramserver.shard import snapshots
 from paramserver.shard.applier import Applier
 from paramserver.shard.pushes import SequencedPush
+from paramserver.shard.rounds import RoundWork, closes_at, join_rounds
 from paramserver.shard.slice import Slice
 from paramserver.shard.steps import StepWork, accept_sums
 from paramserver.shard.store import SliceStore
@@ -27,7 +28,14 @@ from paramserver.shard.table import ShardTable, Work
 from paramserver.spec.groups import Groups
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
-from paramserver.wire.messages.shard import Push, PushedSlice, PushSums, SliceRef, Subtree
+from paramserver.wire.messages.shard import (
+    Push,
+    PushedSlice,
+    PushSums,
+    RoundTerms,
+    SliceRef,
+    Subtree,
+)
 from paramserver_kernels.engine.magnitude import euclidean_norm
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
 from paramserver_kernels.factory import open_optimizer_device
@@ -138,6 +146,24 @@ class FakeShard:
             slices=[PushedSlice(slice_.index, 7, 0) for slice_ in to],
         )
         return SequencedPush(self.table, message, to, np.full(size, value, np.float32))
+
+    def round(
+        self,
+        pushes: Mapping[PeerId, tuple[float | Floats, int]],
+        sequence: int,
+        workers: int | None = None,
+        missed: int = 0,
+    ) -> RoundWork:
+        """Close a round of each worker's (values, examples), which are ``missed`` updates old."""
+        versions = [PushedSlice(slice_.index, 7, slice_.n - missed) for slice_ in self.slices]
+        for worker, (value, examples) in pushes.items():
+            terms = RoundTerms(examples, workers or len(pushes), 1, 0.0, 0.0)
+            message = Push("t", *worker, sequence, sequence, 1.0, versions, terms=terms)
+            join_rounds(self.table, message, self.slices, np.full(SIZE, value, np.float32), 0.0)
+        for slice_ in self.slices:
+            assert slice_.round is not None
+            closes_at(slice_.round, terms, 0.0)
+        return RoundWork(self.table, self.slices)
 
     def push_microbatch(
         self,

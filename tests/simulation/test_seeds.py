@@ -54,6 +54,7 @@ def test_invariants_hold_with_compression_and_diloco() -> None:
     assert {result.seed: result.failure for result in results if result.failure} == {}
     events = {name for result in results for name, count in result.events.items() if count}
     assert events >= {"lost views", "rounds closed by quorum", "rounds closed by timeout"}
+    assert events >= {"partial steps"}
 
 
 @pytest.mark.long

@@ -80,6 +80,22 @@ class RowsBatch(NamedTuple):
     staged: Count = 0
 
 
+class OuterStep(NamedTuple):
+    """The coefficients of a DiLoCo round; see `paramserver.shard.outer_step.apply_outer_step`.
+
+    Attributes:
+        examples: The examples of its pushes.
+        share: The fraction of a whole step that it takes.
+        rate: The outer learning rate.
+        momentum: The outer momentum.
+    """
+
+    examples: Annotated[float, Field(ge=1)]
+    share: Annotated[float, Field(gt=0, le=1)]
+    rate: Magnitude
+    momentum: Annotated[float, Field(ge=0, lt=1)]
+
+
 class SliceBatch(NamedTuple):
     """A `paramserver.cluster.chain.Batch` for one slice, in wire format.
 

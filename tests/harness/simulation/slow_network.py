@@ -26,7 +26,7 @@ from paramserver.client.table import TableClient
 from paramserver.compression.slices import Encoded, SliceCodec
 from paramserver.compression.views import NO_VIEW, SliceViews
 from paramserver.shard import rounds
-from paramserver.shard.jobs import Job
+from paramserver.shard.jobs import Job, Merge
 from paramserver.shard.slice import Round
 from paramserver.spec.run import DilocoSpec, RunSpec
 from paramserver.spec.table import CodecName, Compression, Optimizer
@@ -44,6 +44,8 @@ DILOCO_RATE = 0.6
 DILOCO_SIZE = 4096
 """Elements for four slices."""
 SGD = Optimizer(name="sgd", learning_rate=1.0)
+MOMENTUM = 0.25
+NESTEROV = Optimizer(name="nesterov", learning_rate=1.0, momentum=MOMENTUM)
 ROUNDING = 1e-4
 """The most by which float32 arithmetic near `INITIAL_WEIGHT` may miss an exact result."""
 CONTRACTION = 0.75
@@ -56,7 +58,8 @@ def generate_slow_network(seed: int) -> Scenario:
     scenario = generate_dense(rng, seed, plain=True)
     compression = Compression(codec=rng.choice(CODECS), density=0.5)
     if rng.random() < DILOCO_RATE:
-        scenario = _with_diloco(rng, scenario, rng.choice((None, compression)))
+        outer = SGD if seed % 4 == 1 else NESTEROV
+        scenario = _with_diloco(rng, scenario, rng.choice((None, compression)), outer)
     else:
         # Parameter groups make the gradient depend on the weights, which are not exact.
         optimizer = scenario.spec.table.optimizer.model_copy(update={"learning_rate": 1.0})
@@ -89,13 +92,15 @@ def generate_slow_network(seed: int) -> Scenario:
     return scenario
 
 
-def _with_diloco(rng: Random, scenario: Scenario, compression: Compression | None) -> Scenario:
+def _with_diloco(
+    rng: Random, scenario: Scenario, compression: Compression | None, outer: Optimizer
+) -> Scenario:
     spec = scenario.spec
     table = {
         "size": max(spec.table.size, DILOCO_SIZE),
         "consistency": "asp",
         "microbatches": 1,
-        "optimizer": SGD,
+        "optimizer": outer,
         "compression": compression,
     }
     diloco = DilocoSpec(
@@ -240,11 +245,13 @@ class Ledger:
             return time
 
         def on_finish(work: rounds.RoundWork, job: Job) -> None:
-            for change in work._changes:
-                entries = work._rounds[change.slice].pushes
-                pushes = [PushId(work.table.attempt, *entry[:3]) for entry in entries]
-                old = change.slice.weights.array
-                self._record_round(change.slice.index, old, change.out, pushes)
+            for slice_, merge in work._merges.items():
+                round_ = work._rounds[slice_]
+                pushes = [PushId(work.table.attempt, *entry[:3]) for entry in round_.pushes]
+                self._record_round(slice_.index, merge, pushes)
+                self._events["partial steps"] += (is_partial := merge.step.share < 1)
+                if is_partial and len(pushes) >= round_.workers and round_.version == slice_.n:
+                    self._fail(f"the ordinary round of {pushes} took only a partial step")
             finish(work, job)
 
         with (
@@ -268,14 +275,17 @@ class Ledger:
             self._fail(f"{push} for {examples} examples has steps on {trained:g} in slice {index}")
         self._pushes[push, index] = Pushed(examples, exact, sent)
 
-    def _record_round(self, index: int, old: Floats, new: Floats, pushes: list[PushId]) -> None:
+    def _record_round(self, index: int, merge: Merge, pushes: list[PushId]) -> None:
         """Check that a round applies the weighted mean of pushes that the slice did not have."""
+        old, new, share = merge.old[0], merge.new[0], merge.step.share
         merged = (*self._contents(index, old), *pushes)
         if len(set(merged)) < len(merged):
             self._fail(f"slice {index} applied one of {pushes} twice")
         own = [self._pushes[push, index] for push in pushes]
         mean = np.average([one.sent for one in own], axis=0, weights=[one.examples for one in own])
-        if abs(old - mean - new).max() > ROUNDING:
+        if len(merge.old) > 1:
+            mean += MOMENTUM * (merge.old[1] + share * (mean - (1 - MOMENTUM) * merge.old[1]))
+        if abs(old - share * mean - new).max() > ROUNDING:
             self._fail(f"slice {index} did not apply the mean of {pushes}")
         self._versions[index, new.tobytes()] = merged
 

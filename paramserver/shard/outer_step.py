@@ -1,0 +1,68 @@
+"""The arithmetic of a DiLoCo round, shared by a slice's primary and its backups. No I/O.
+
+It uses NumPy, and only float32 operations that IEEE 754 defines exactly, in a fixed order. So a backup
+that repeats a round gets the primary's result, whatever the primary's device.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.spec.table import Optimizer
+from paramserver.wire.messages.replication import OuterStep
+
+CHUNK_SIZE = 1 << 15
+"""Elements processed at a time, so that the temporary arrays stay in the cache."""
+
+
+def is_outer_optimizer(optimizer: Optimizer) -> bool:
+    """Return True if `apply_outer_step` implements all settings of ``optimizer``."""
+    extras = optimizer.weight_decay, optimizer.l1, optimizer.reset_every, optimizer.phases
+    return optimizer.name in ("sgd", "nesterov") and not any(extras)
+
+
+def add_push(total: Floats, values: Floats, examples: int) -> None:
+    """Add a push to the sum of a round, weighted by its examples. The sum may overflow."""
+    with np.errstate(all="ignore"):
+        for start in range(0, total.size, CHUNK_SIZE):
+            chunk = slice(start, start + CHUNK_SIZE)
+            total[chunk] += values[chunk] * np.float32(examples)
+
+
+def apply_outer_step(
+    step: OuterStep, total: Floats, trainable: int, old: Sequence[Floats], new: Sequence[Floats]
+) -> None:
+    """Apply a round's mean with SGD, or with Nesterov momentum in the form that PyTorch uses.
+
+    A round with a share ``s`` is that fraction of a step: the momentum moves ``s`` of the way to its
+    next value, and the weights take ``s`` of their step. So the rounds of a period together move the
+    weights about as far as one round with all their pushes, and a push counts by its examples.
+
+    Args:
+        step: The coefficients.
+        total: The sum of the pushes from `add_push`, float32 [size].
+        trainable: The number of leading elements that the optimizer updates. The others are
+            non-trainable state, which takes the round's share of the mean as it is.
+        old: The weights and, with Nesterov, the momentum, each float32 [size].
+        new: Receives their new values, which may be NaN or infinity.
+    """
+    with np.errstate(all="ignore"):
+        examples, share, momentum = map(np.float32, (step.examples, step.share, step.momentum))
+        rate = np.float32(step.rate * step.share)
+        decay = np.float32(step.momentum + (1 - step.share) * (1 - step.momentum))
+        for start in range(0, trainable, CHUNK_SIZE):
+            chunk = slice(start, min(start + CHUNK_SIZE, trainable))
+            change = total[chunk] / examples
+            if len(old) > 1:
+                velocity = np.multiply(old[1][chunk], decay, out=new[1][chunk])
+                velocity += change * share
+                change += velocity * momentum
+            change *= rate
+            np.subtract(old[0][chunk], change, out=new[0][chunk])
+        rest = slice(trainable, None)
+        np.subtract(old[0][rest], total[rest] / examples * share, out=new[0][rest])
+        if len(old) > 1:
+            new[1][rest] = old[1][rest]
