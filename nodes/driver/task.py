@@ -172,10 +172,10 @@ class RecipeTask:
         """Raise `ConfigurationError` if a step cannot be split into this many microbatches."""
         batch_size = self.recipe.train.batch_size
         if self.model.uses_batch_statistics:
-            if self.recipe.consistency != "bsp":
+            if self.recipe.consistency != "bsp" and self.recipe.mode != "diloco":
                 raise ConfigurationError(
                     'model.layers: batch_norm needs consistency = "bsp", because stale updates '
-                    "corrupt its running statistics: use bsp, or layer_norm"
+                    "corrupt its running statistics: use bsp, the mode diloco, or layer_norm"
                 )
             if batch_size < 2 * microbatches:
                 raise ConfigurationError(

@@ -162,15 +162,23 @@ class TableClient:
                 ErrorFeedback(codec),
             )
 
-    def encode(self, gradient: Floats, slices: Sequence[int] | None = None) -> Floats | Encoded:
+    def encode(
+        self,
+        gradient: Floats,
+        slices: Sequence[int] | None = None,
+        unused: Sequence[tuple[int, int]] = (),
+    ) -> Floats | Encoded:
         """Compress slices of a gradient for one push, with error feedback; blocks, on any one thread.
 
-        Without compression, it returns ``gradient``, float32 [size].
+        Without compression, it returns ``gradient``, float32 [size]. ``unused`` ranges stay zero.
 
         Raises:
             NonFinite: The gradient contains NaN or infinity.
         """
-        return gradient if self._feedback is None else self._feedback.encode(gradient, slices)
+        if self._feedback is None:
+            return gradient
+        with self._feedback.withholding(unused):
+            return self._feedback.encode(gradient, slices)
 
     def _arrays_per_request(self, entry: TableEntry) -> int:
         """Return how many table-sized arrays one request carries."""

@@ -5,7 +5,8 @@ Each slice is encoded by itself, so a retry has the same bytes however a failove
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import accumulate
 
@@ -91,6 +92,18 @@ class ErrorFeedback:
     def __init__(self, codec: SliceCodec) -> None:
         self._codec = codec
         self._residual = np.zeros(codec.bounds[-1], np.float32)
+
+    @contextmanager
+    def withholding(self, ranges: Iterable[tuple[int, int]]) -> Iterator[None]:
+        """Keep the residual of element ranges out of `encode`, because the shards may skip them."""
+        kept = [(self._residual[a:b], self._residual[a:b].copy()) for a, b in ranges]
+        for residual, _ in kept:
+            residual.fill(0)
+        try:
+            yield
+        finally:
+            for residual, values in kept:
+                residual += values
 
     def encode(self, values: Floats, indices: Iterable[int] | None = None) -> Encoded:
         """Encode slices of ``values``, float32 [size]; by default all.

@@ -265,7 +265,7 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     calibrated = report.speed is not None and report.progress is None
     pushed = report.ranges and run.spec.diloco is None  # else they were trained long ago
     if report.initialized or calibrated or pushed or report.evaluated:
-        range_pushes = sum(-(-examples // run.stride) for _, _, examples, _ in report.ranges)
+        range_pushes = sum(-(-examples // run.stride) for _, _, examples, *_ in report.ranges)
         assignment.record_completion(run, worker, range_pushes, now)
     if calibrated:
         assignment.postpone_calibration(worker, now)
@@ -284,8 +284,10 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
         _record_steps(run, worker, report, report.progress, now)
     if report.ranges:
         run.leases.bound.chain_version = max(run.leases.bound.chain_version, report.chain_version)
-    for lease, position, examples, sums in report.ranges:
-        run.range_done(worker, lease, position, MetricSums(examples, sums), now)
+    for lease, position, examples, sums, weight, rate in report.ranges:
+        if rate is not None:
+            run.statistics.reported_rate = rate
+        run.range_done(worker, lease, position, MetricSums(examples, sums, weight), now)
     for lease, examples, sums, weight in report.evaluated:
         run.range_evaluated(worker, lease, MetricSums(examples, sums, weight), now)
     if report.non_finite_error is not None:

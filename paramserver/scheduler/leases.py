@@ -206,7 +206,8 @@ class Leases:
             wanted, queue = progress.wanted, self.queue
             if self.spec.validation_examples or queue.next_epoch + 1 >= self.spec.epochs:
                 # Leases shrink toward a barrier, so that the workers reach it together.
-                unleased = self.spec.examples - queue.epochs.get(queue.next_epoch, Epoch()).assigned
+                assigned = queue.epochs.get(queue.next_epoch, Epoch()).assigned
+                unleased = self.spec.examples_in(queue.next_epoch) - assigned
                 wanted = min(wanted, unleased // (workers * batch_size))
             work = self._next_range(worker, batch_size, workers, statistics, max(wanted, 1))
             new, drained = ([], True) if work is None else ([self.grant(*work)], False)
@@ -231,10 +232,12 @@ class Leases:
         if number >= self.spec.epochs or blocked:
             return None
         epoch = queue.epochs.get(number) or queue.epochs.setdefault(number, Epoch())
+        if epoch.assigned >= (limit := self.spec.examples_in(number)):
+            return None
         by_share = examples // (8 * workers * stride)
         by_time = int(TARGET_LEASE_SECONDS / worker.push_seconds) if worker.push_seconds else 1
         start, pushes = epoch.assigned, pushes or max(min(by_share, by_time, MAX_LEASE_PUSHES), 1)
-        epoch.assigned = min(start + pushes * stride, examples)
+        epoch.assigned = min(start + pushes * stride, limit)
         if epoch.assigned == examples:
             queue.next_epoch += 1  # before the epoch can finish and be deleted, so it runs once
         return number, Span(start, epoch.assigned)
@@ -275,7 +278,8 @@ class Leases:
     def pop_finished_epochs(self) -> list[MetricSums]:
         """Remove completed epochs and return their metrics; an epoch waits for all earlier ones."""
         epochs, finished = self.queue.epochs, []
-        while epochs and epochs[min(epochs)].sums.examples >= self.spec.examples:
+        while epochs and epochs[min(epochs)].sums.examples >= self.spec.examples_in(min(epochs)):
+            self.queue.next_epoch = max(self.queue.next_epoch, min(epochs) + 1)  # if cut short
             finished.append(epochs.pop(min(epochs)).sums)
         return finished
 

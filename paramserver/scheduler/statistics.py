@@ -37,7 +37,7 @@ class Totals:
         versions: Sum of staleness in updates, and the number of slices that the sum covers.
         pushes: Numbers of applied, duplicate and rejected pushes.
         longest_pause: Longest interval between two updates, in seconds.
-        reported_rate: If workers send parameter groups, the first one's rate in the last step.
+        reported_rate: If workers choose the rate, that of the first parameter group in the last step.
     """
 
     steps: Count = 0
@@ -118,8 +118,8 @@ class Statistics(Totals):
     def total_examples(self) -> int:
         """The number of examples after which training ends, at the current batch size."""
         spec, size = self.spec, self.spec.examples
-        if spec.max_steps is None:
-            return size * spec.epochs
+        if spec.max_steps is None or spec.diloco is not None:
+            return size * (spec.epochs - 1) + spec.examples_in(spec.epochs - 1)
         stride = self.stride or spec.batch_size * spec.local_steps
         steps, rest = max(spec.max_steps - self.steps, 0), -self.examples % size
         if steps * stride <= rest:

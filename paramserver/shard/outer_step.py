@@ -24,12 +24,24 @@ def is_outer_optimizer(optimizer: Optimizer) -> bool:
     return optimizer.name in ("sgd", "nesterov") and not any(extras)
 
 
-def add_push(total: Floats, values: Floats, examples: int) -> None:
-    """Add a push to the sum of a round, weighted by its examples. The sum may overflow."""
+def add_push(total: Floats, values: Floats, examples: int, earlier: int, trainable: int) -> None:
+    """Add a push to the sum of a round, weighted by its examples. The sum may overflow.
+
+    Args:
+        total: The sum, float32 [size], from zeros. For non-trainable state it is a running mean, which
+            keeps a constant exact, and does not overflow on a mask of -3e38.
+        values: The change of the weights, and then the state itself: a late push would repeat its
+            change, which could make a variance negative.
+        examples: The push's examples.
+        earlier: Those of the pushes in ``total``.
+        trainable: The number of leading elements that are weights.
+    """
     with np.errstate(all="ignore"):
-        for start in range(0, total.size, CHUNK_SIZE):
-            chunk = slice(start, start + CHUNK_SIZE)
+        for start in range(0, trainable, CHUNK_SIZE):
+            chunk = slice(start, min(start + CHUNK_SIZE, trainable))
             total[chunk] += values[chunk] * np.float32(examples)
+        mean = total[trainable:]
+        mean += (values[trainable:] - mean) * np.float32(examples / (earlier + examples))
 
 
 def apply_outer_step(
@@ -45,7 +57,7 @@ def apply_outer_step(
         step: The coefficients.
         total: The sum of the pushes from `add_push`, float32 [size].
         trainable: The number of leading elements that the optimizer updates. The others are
-            non-trainable state, which takes the round's share of the mean as it is.
+            non-trainable state, which moves the round's share of the way to its mean.
         old: The weights and, with Nesterov, the momentum, each float32 [size].
         new: Receives their new values, which may be NaN or infinity.
     """
@@ -63,6 +75,6 @@ def apply_outer_step(
             change *= rate
             np.subtract(old[0][chunk], change, out=new[0][chunk])
         rest = slice(trainable, None)
-        np.subtract(old[0][rest], total[rest] / examples * share, out=new[0][rest])
+        np.add(total[rest], (old[0][rest] - total[rest]) * (1 - share), out=new[0][rest])
         if len(old) > 1:
             new[1][rest] = old[1][rest]

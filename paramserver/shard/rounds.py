@@ -58,7 +58,8 @@ def join_rounds(
         slice_ = table.slices[index]
         if (round_ := rounds.get(index)) is not None:
             slice_.round = round_
-            add_push(round_.total, values[start : start + slice_.size], examples)
+            own, trainable = values[start : start + slice_.size], table.trainable_size(slice_)
+            add_push(round_.total, own, examples, round_.examples, trainable)
             round_.examples += examples
             round_.version = max(round_.version, version)
             round_.pushes.append(entry)

@@ -7,7 +7,7 @@ examples. A kind of model plugs in by implementing three protocols:
   it may also be a `SparseTask`.
 - `Backend`, on each worker: owns the device, and builds a `Compute` for each run.
 - `Compute`, on each worker: computes gradients and evaluates. If the run has row tables, it is also a
-  `SparseCompute`.
+  `SparseCompute`. If it has its own optimizer for DiLoCo, it is also an `InPlaceCompute`.
 
 Data travels as blobs, immutable files named by content hash: `Task.blobs` offers them, and each
 worker downloads those that it needs with a `BlobFetcher`.
@@ -92,8 +92,10 @@ class StepResult:
         groups: The step's hyperparameters, the same in all its microbatches. Empty means the table's
             optimizer and schedule.
         rows: The gradient of each row table that has one, by name, summed like the dense gradient.
+        learning_rate: The rate of the last local step, if the `Compute` chose it.
 
     In training, ``weight``, ``unused`` and ``groups`` require BSP with an optimizer on the shards.
+    An `InPlaceCompute` may return ``weight`` too, which then applies only to ``sums``.
     """
 
     examples: int
@@ -104,9 +106,10 @@ class StepResult:
     unused: tuple[tuple[int, int], ...] = ()
     groups: tuple[ParameterGroup, ...] = ()
     rows: Mapping[str, RowGradient] = field(default_factory=dict)
+    learning_rate: float | None = None
 
     def __add__(self, other: StepResult) -> StepResult:
-        """Return the combined result of both minibatches: examples, sums and weight."""
+        """Return the combined result of both minibatches: examples, sums, weight and last rate."""
         sums = dict(self.sums)
         for name, value in other.sums.items():
             sums[name] = sums.get(name, 0.0) + value
@@ -114,7 +117,8 @@ class StepResult:
         if self.weight is not None or other.weight is not None:
             weight = sum(r.examples if r.weight is None else r.weight for r in (self, other))
         finite = self.finite and other.finite
-        return StepResult(self.examples + other.examples, sums, finite, weight=weight)
+        examples, rate = self.examples + other.examples, other.learning_rate
+        return StepResult(examples, sums, finite, weight=weight, learning_rate=rate)
 
 
 class Compute(Protocol):
@@ -207,6 +211,33 @@ class Compute(Protocol):
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
         """Return the metrics summed over examples ``[start, stop)`` of the validation or test split."""
+
+
+@runtime_checkable
+class InPlaceCompute(Protocol):
+    """What a `Compute` adds if it keeps a DiLoCo worker's weights, and has its own inner optimizer.
+
+    ``weights`` is the worker's copy in host memory, float32 [table size], which the `Compute` may
+    train directly. A whole `upload` comes first, and again after an evaluation.
+    """
+
+    def train_in_place(self, epoch: int, batches: Sequence[Span], update: int) -> StepResult:
+        """Take one local step per minibatch, instead of `Compute.train_locally`.
+
+        Args:
+            epoch: Index of the epoch, from 0.
+            batches: Positions of each minibatch in the epoch's order.
+            update: The first one's index among the minibatches of the whole run, for schedules.
+
+        Returns:
+            The metrics summed over all minibatches.
+        """
+
+    def download(self, weights: Floats, span: slice) -> None:
+        """Write the trained values of every tensor that overlaps ``span`` into ``weights``."""
+
+    def upload(self, weights: Floats, span: slice) -> None:
+        """Train on from ``weights`` in every tensor that overlaps ``span``."""
 
 
 class RowReader(Protocol):

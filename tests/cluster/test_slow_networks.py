@@ -131,6 +131,7 @@ async def test_diloco_goes_on_without_a_worker_that_hangs(tmp_path: Path) -> Non
         train={**TRAIN, "local_steps": 20, "compression": "int4"},
         diloco={"grace": 0.01},
         data={"source": "digits", "validation": 0.1},
+        model={"layers": [{"units": 16}, {"type": "batch_norm"}, {"units": 10}]},
         cluster={"timeout": 2.0},
     )
     together, released, calls = StartTogether(3), threading.Event(), iter(range(10**6))

@@ -268,7 +268,7 @@ class BspTrainer:
         if self._spec.table.compression is None:
             return total
         started = self._now()
-        encoded = await self._thread.run(self._table.encode, total.values)
+        encoded = await self._thread.run(self._table.encode, total.values, None, total.unused)
         self._reporter.pending.record_time(network=self._now() - started)
         return total._replace(encoded=cast(Encoded, encoded))
 

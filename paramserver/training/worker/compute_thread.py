@@ -212,7 +212,7 @@ class ComputeThread:
         """Return True if a result is finite; otherwise put the error into the next report."""
         if result.finite:
             return True
-        made = "gradient of" if self._spec.local_optimizer is None else "local training on"
+        made = "gradient of" if self._spec.mode in ("gradient", "downpour") else "local training on"
         self._reporter.pending.non_finite_error = (
             f"its {made} {what} contained NaN or infinity on {self._reporter.device}"
         )

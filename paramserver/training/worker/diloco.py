@@ -30,6 +30,7 @@ from paramserver.scheduler.leases import MAX_RESERVED
 from paramserver.spec.run import MAX_STEPS_PER_CALL, RunSpec
 from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.training.worker.local_weights import LocalWeights
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.wire.messages.scheduler import RangeDone, SyncProgress, SyncState, TrainRange
@@ -131,7 +132,8 @@ class DilocoTrainer:
         self._reporter, self._table = reporter, table
         self._thread, self._stopwatch = thread, stopwatch
         self._now = asyncio.get_running_loop().time
-        self._local, self._result = aligned(spec.table.size), aligned(spec.table.size)
+        self._weights = LocalWeights(spec.table, thread)
+        self._local = self._weights.array
         self._pushed = aligned(spec.table.size)  # the local weights at each fragment's last push
         self._step_seconds = CALL_SECONDS
         self._changes = Notifier()
@@ -162,7 +164,7 @@ class DilocoTrainer:
             async with asyncio.TaskGroup() as group:
                 reporting = group.create_task(self._report(session))
                 await self._pull(session, range(count))
-                await self._thread.run(np.copyto, self._local, session.shared.weights)
+                await self._thread.run(self._weights.reset, session.shared.weights)
                 if await self._train(session, group):
                     await self._flush(session, group)
                 reporting.cancel()
@@ -210,10 +212,7 @@ class DilocoTrainer:
         # Schedules count the minibatches of all workers, so a recipe means the same on any cluster.
         update = work.epoch * -(-self._spec.examples // size) + work.start // size
         with self._stopwatch.measure("compute"):
-            result, _ = await self._thread.train(
-                self._local, work.epoch, span, batches, update, self._result, work.learning_rate
-            )
-            await self._thread.run(np.copyto, self._local, self._result)
+            result = await self._weights.train(work.epoch, batches, update, work.learning_rate)
         if not self._thread.check_finite(
             result, f"positions {span.start} to {stop} of epoch {work.epoch}"
         ):
@@ -248,8 +247,10 @@ class DilocoTrainer:
 
     def _change_of(self, fragment: Fragment, shared: Floats) -> Floats | Encoded:
         """Return the fragment's outer gradient. Its buffer is free until the pull that follows."""
-        span = fragment.span
-        self._pushed[span] = self._local[span]
+        self._weights.download(fragment.span)
+        self._pushed[fragment.span] = self._local[fragment.span]
+        span, state = self._weights.split(fragment.span)
+        shared[state] = self._local[state]  # a round averages the state itself
         with np.errstate(all="ignore"):  # the shard or the encoder checks it
             shared[span] -= self._local[span]
         return self._table.encode(shared, fragment.slices)
@@ -287,7 +288,8 @@ class DilocoTrainer:
         synced = min(other.synced for other in session.fragments)
         while session.unsynced and session.unsynced[0].after <= synced:
             _, lease, position, result = session.unsynced.popleft()
-            done = RangeDone(lease, position, result.examples, dict(result.sums))
+            sums, rate = dict(result.sums), result.learning_rate
+            done = RangeDone(lease, position, result.examples, sums, result.weight, rate)
             self._reporter.pending.range_done(done, self._table.chain_version)
         if not last:
             await self._pull(session, fragment.slices)
@@ -305,9 +307,16 @@ class DilocoTrainer:
     async def _merge(self, session: _Session) -> None:
         """Rebase the fragments whose result has arrived, keeping the steps taken since their push."""
 
-        def rebase(span: slice) -> None:
+        def rebase(whole: slice) -> None:
+            self._weights.download(whole)
+            span, state = self._weights.split(whole)
             self._local[span] -= self._pushed[span]
             self._local[span] += session.shared.weights[span]
+            # State stays between two valid values, so that a variance cannot become negative.
+            own, mean = self._local[state], session.shared.weights[state]
+            limits = np.minimum(own, mean), np.maximum(own, mean)
+            np.clip(own - self._pushed[state] + mean, *limits, out=own)
+            self._weights.upload(whole)
 
         for fragment in session.fragments:
             if fragment.arrived:

@@ -217,12 +217,17 @@ class Speed(NamedTuple):
 
 
 class RangeDone(NamedTuple):
-    """Result of one SSP or ASP push, which advanced a lease to `position`."""
+    """Result of one SSP or ASP push, which advanced a lease to `position`.
+
+    A script's local steps also report what `sums` are summed over, and their last learning rate.
+    """
 
     lease: int
     position: int
     examples: int
     sums: Sums
+    weight: Weight | None = None
+    learning_rate: RateValue | None = None
 
 
 class RangeEvaluated(NamedTuple):

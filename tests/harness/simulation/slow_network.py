@@ -222,10 +222,10 @@ class Ledger:
         """Observe all pushes and rounds."""
         encode, push, finish = TableClient.encode, TableClient.push, rounds.RoundWork.finish
 
-        def on_encode(client: TableClient, change: Floats, slices: Any = None) -> Any:
+        def on_encode(client: TableClient, change: Floats, slices: Any = None, *rest: Any) -> Any:
             for index in slices or ():
                 self._changes[client, index] = change[self._spans[index]].copy()
-            return encode(client, change, slices)
+            return encode(client, change, slices, *rest)
 
         async def on_push(client: TableClient, values: Any, **options: Any) -> PushResult:
             if options.get("terms") is None:

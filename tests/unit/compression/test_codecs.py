@@ -65,6 +65,19 @@ def test_state_is_exact_and_feedback_loses_nothing(name: str, rng: np.random.Gen
     assert np.abs(total - 400 * gradient).max() < (20 if name == "top_k" else 0.2)
 
 
+def test_feedback_keeps_the_residual_of_unused_elements_until_they_are_used() -> None:
+    codec = codec_of("top_k", 200)
+    feedback, values = ErrorFeedback(codec), np.arange(200, dtype=np.float32)
+
+    def send(values: Any) -> Any:
+        return codec.decode([0], np.asarray(feedback.encode(values).of([0])))
+
+    total = send(values)
+    with feedback.withholding([(0, 200)]):
+        assert not send(0 * values).any()
+    assert (total + sum(send(0 * values) for _ in range(200)) == values).all()
+
+
 @pytest.mark.parametrize("name", CODECS)
 def test_malformed_payloads_are_refused(name: str, rng: np.random.Generator) -> None:
     codec = codec_of(name, 300)

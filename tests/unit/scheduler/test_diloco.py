@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from paramserver.scheduler.commands.instructions import Respond
+from paramserver.scheduler.progress import Progress
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import DilocoSpec
 from paramserver.spec.table import Optimizer
 from paramserver.wire.messages.scheduler import (
     Heartbeat,
     Leave,
+    RangeDone,
     SyncProgress,
     SyncState,
     TrainRange,
@@ -77,3 +79,16 @@ def test_worker_is_evicted_only_if_a_step_takes_far_longer_than_its_last() -> No
         apply_event(run, Heartbeat("run", *B), now)
         sync(run, known, 16, now)
         assert tick(run, now) == evicted
+
+
+def test_step_limit_cuts_the_last_epoch_short() -> None:
+    run, work = started(examples=40, test_examples=0, epochs=2, max_steps=5)
+    assert run.statistics.total_examples == 40 + 32
+    while not run.finished:
+        done = RangeDone(work.lease, work.stop, work.stop - work.start, {"loss": 6.0}, 3.0, 0.25)
+        apply_event(run, report(A, ranges=[done]), 0.0)
+        Progress.from_dict(run.progress(0.0), run.spec)
+        work = cast(TrainRange, request_work(run, A, 0.0))
+    totals = run.statistics
+    assert (run.status, totals.steps, totals.examples, totals.epochs_done) == ("done", 5, 72, 2)
+    assert (totals.loss, totals.learning_rate) == (2.0, 0.25)

@@ -211,7 +211,7 @@ class Cluster(RuleBasedStateMachine):
             self.handle(ask)
             return
         stop = min(work.start + work.batch_size, work.stop)
-        done = [(work.lease, stop, stop - work.start, {"loss": loss(work.start, stop)})]
+        done = [(work.lease, stop, stop - work.start, {"loss": loss(work.start, stop)}, None, None)]
         member.step += 1
         if stop == work.stop:
             self.report(member, ranges=done)

@@ -30,8 +30,22 @@ def test_whole_step_is_nesterov_and_state_takes_the_mean(rng: np.random.Generato
     new = stepped(OuterStep(7.0, 1.0, 0.7, 0.9), values[0], cut, values[1:])
     velocity[:cut] = 0.9 * velocity[:cut] + total[:cut] / 7
     weights[:cut] -= 0.7 * (total[:cut] / 7 + 0.9 * velocity[:cut])
-    weights[cut:] -= total[cut:] / 7
+    weights[cut:] = total[cut:]
     np.testing.assert_allclose(new, [weights, velocity], atol=1e-5)
+
+
+def test_late_push_keeps_a_variance_positive_and_constants_exact() -> None:
+    shard = FakeShard(optimizer=NESTEROV, state=3)
+    constants = [np.finfo(np.float32).min, np.float32(0.485)]
+
+    def state(variance: float) -> Floats:
+        return np.array([*[0] * (SIZE - 3), variance, *constants], np.float32)
+
+    shard.run(shard.round({A: (state(8), 3), B: (state(4), 1)}, 0))
+    assert [*shard.weights()[-3:]] == [7, *constants]
+    shard.run(shard.round({A: (state(1), 7)}, 1, workers=2))
+    shard.run(shard.round({B: (state(0), 7)}, 1, workers=2, missed=1))
+    assert [*shard.weights()[-3:]] == [0.5, *constants]
 
 
 def test_shares_of_a_steady_change_add_up_to_one_step() -> None:

@@ -1,0 +1,70 @@
+"""A DiLoCo worker's own copy of the weights, which its `Compute` may keep on a device."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from paramserver.base.arrays import Floats, aligned
+from paramserver.base.spans import Span
+from paramserver.errors import NonFinite
+from paramserver.spec.table import TableSpec
+from paramserver.training.task import InPlaceCompute, StepResult
+from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver_kernels.engine.magnitude import is_finite
+
+
+class LocalWeights:
+    """The weights that a worker trains between synchronizations.
+
+    All methods but `train` block, and are for the compute thread.
+
+    Attributes:
+        array: float32 [size]. Call `download` before using a part, and `upload` after changing it.
+    """
+
+    def __init__(self, table: TableSpec, thread: ComputeThread) -> None:
+        self.array, self._thread = aligned(table.size), thread
+        self._trainable = table.size - table.state
+        self._in_place = thread.compute if isinstance(thread.compute, InPlaceCompute) else None
+        self._result = aligned(table.size if self._in_place is None else 0)
+
+    def reset(self, weights: Floats) -> None:
+        """Start over from these weights, float32 [size]."""
+        np.copyto(self.array, weights)
+        self.upload(slice(0, len(weights)))
+
+    def download(self, span: slice) -> None:
+        """Bring a part of `array` up to date.
+
+        Raises:
+            NonFinite: It contains NaN or infinity.
+        """
+        if self._in_place is not None:
+            self._in_place.download(self.array, span)
+            if not is_finite(self.array[span]):
+                raise NonFinite("its local steps produced NaN or infinity")
+
+    def upload(self, span: slice) -> None:
+        """Train on from a part of `array`. No step may lie between its `download` and this call."""
+        if self._in_place is not None:
+            self._in_place.upload(self.array, span)
+
+    def split(self, span: slice) -> tuple[slice, slice]:
+        """Return the trainable weights of a span, and its non-trainable state."""
+        middle = min(max(self._trainable, span.start), span.stop)
+        return slice(span.start, middle), slice(middle, span.stop)
+
+    async def train(
+        self, epoch: int, batches: Sequence[Span], update: int, fixed_rate: float | None
+    ) -> StepResult:
+        """Take one local step per minibatch; see `ComputeThread.train` for the arguments."""
+        thread, span = self._thread, Span(batches[0].start, batches[-1].stop)
+        if self._in_place is not None:
+            return await thread.run(self._in_place.train_in_place, epoch, batches, update)
+        result, _ = await thread.train(
+            self.array, epoch, span, batches, update, self._result, fixed_rate
+        )
+        await thread.run(np.copyto, self.array, self._result)
+        return result
