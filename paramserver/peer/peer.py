@@ -215,6 +215,7 @@ class Peer:
             self.runs,
             self.health,
             self._network.traffic,
+            self._replicator.counters if self._replicator is not None else None,
         )
         self.address = ""
         self.status_address = ""

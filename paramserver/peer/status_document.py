@@ -7,6 +7,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 
 from paramserver.base.identity import PeerId
 from paramserver.cluster.listing import list_active, list_queued
@@ -16,6 +17,7 @@ from paramserver.cluster.row_usage import describe_rows
 from paramserver.coordination.coordinator import Coordinator
 from paramserver.peer.health import HealthMonitor
 from paramserver.peer.role import Role
+from paramserver.replication.replicator import ReplicationCounters
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.store import SliceStore
 from paramserver.status.summary import summarize
@@ -42,6 +44,7 @@ class PeerStatus:
         runs: The host of the scheduler.
         health: Knows the cluster's problems.
         traffic: What this peer has sent to others.
+        replication: Its share in the replication of slices; None if it is not a shard.
 
     Attributes:
         address: The peer's address; set once it listens.
@@ -61,8 +64,9 @@ class PeerStatus:
         runs: SchedulerHost,
         health: HealthMonitor,
         traffic: Traffic,
+        replication: ReplicationCounters | None,
     ) -> None:
-        self._traffic = traffic
+        self._traffic, self._replication = traffic, replication
         self._cluster = cluster
         self._me = me
         self._roles = roles
@@ -116,6 +120,7 @@ class PeerStatus:
                 "uptime": time.monotonic() - self._started,
                 "pid": os.getpid(),
                 "sent": {"frames": self._traffic.frames, "bytes": self._traffic.bytes},
+                "replication": None if self._replication is None else asdict(self._replication),
             },
             "health": self._health_document(),
             "coordinator": self._coordinator_document(),

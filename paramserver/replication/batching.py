@@ -10,11 +10,12 @@ from paramserver.base.arrays import Floats
 from paramserver.base.clock import Clock
 from paramserver.cluster.chain import Batch
 from paramserver.errors import ParamserverError
+from paramserver.replication.rounds import count_updates
 from paramserver.replication.rows import OutgoingRows, export_rows
 from paramserver.replication.slice_replica import BackupState, Change, SliceReplica
 from paramserver.shard.jobs import Job
 from paramserver.shard.pushes import SequencedPush
-from paramserver.shard.slice import RETAINED_STEPS, Slice, Weights
+from paramserver.shard.slice import RETAINED_STEPS, AppliedRound, Slice, Weights
 from paramserver.shard.table import ShardTable, Work
 from paramserver.shard.vectors import Vectors
 from paramserver.wire.messages.replication import (
@@ -46,6 +47,7 @@ class OutgoingBatch(NamedTuple):
         pinned: The pinned weight versions of ``primary``, newest first.
         state: The pinned optimizer state of ``primary``, if any.
         rows: The rows, if ``message`` has any.
+        decoded: The number of elements that the successor has to decode.
     """
 
     local: SliceReplica
@@ -56,6 +58,7 @@ class OutgoingBatch(NamedTuple):
     pinned: Sequence[Weights] = ()
     state: tuple[Floats, ...] | None = None
     rows: OutgoingRows | None = None
+    decoded: int = 0
 
     def complete(self, *, acked: bool) -> None:
         """Record the outcome, commit the sent version if it was acknowledged, and unpin the arrays."""
@@ -63,12 +66,14 @@ class OutgoingBatch(NamedTuple):
         (replica.on_ack if acked else replica.on_failure)(self.batch)
         if self.rows is not None and self.rows.pin is not None:
             self.rows.pin.release()
+        if self.message.round is not None and not acked:
+            self.local.discard_round()  # the successor may be unable to reproduce its result
         if self.primary is None:
-            self.local.trim_rows()
+            self.local.trim()
             return
         if acked and self.pinned and replica.commit_index == self.batch.last_index:
             self.primary.commit(self.pinned[0])
-            self.local.trim_rows()
+            self.local.trim()
         elif acked:
             self.local.commit()  # a new primary's first batch need not contain weights
         for version in self.pinned:
@@ -90,7 +95,8 @@ class MessageBudget:
 
     def consume(self, outgoing: OutgoingBatch) -> None:
         """Deduct one slice's batch from the budget."""
-        self._bytes -= sum(array.nbytes for array in outgoing.body)
+        # Decoding shows no progress, and top-k may expand a thousandfold. So charge at least 4 bits.
+        self._bytes -= max(sum(array.nbytes for array in outgoing.body), outgoing.decoded // 2)
         self._entries -= len(outgoing.message.dedup) + len(outgoing.message.changes)
         if outgoing.rows is not None:
             self._bytes -= outgoing.rows.nbytes
@@ -129,6 +135,12 @@ class BuildBatchesWork(Work):
             if slice_ is None or issued is None:
                 continue
             batch, pinned = _sendable(issued), list[Weights]()
+            if (applied := _only_round(slice_, batch)) is not None:
+                outgoing = _round_batch(local, issued, slice_, applied, slice_.size)
+                pinned = slice_.pin_newest(previous=0)  # the acknowledgment commits this version
+                self.batches.append(outgoing._replace(primary=slice_, pinned=pinned))
+                budget.consume(outgoing)
+                continue
             state: tuple[Floats, ...] | None = None
             if slice_.current is not None and _needs_weights(batch):
                 pinned = slice_.pin_newest(previous=_previous_needed(batch))
@@ -168,6 +180,10 @@ def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[Out
         if issued is None:
             continue
         batch = _sendable(issued)
+        if (applied := _only_round(backup, batch)) is not None:
+            batches.append(_round_batch(local, issued, backup, applied, backup.arrays[0].size))
+            budget.consume(batches[-1])
+            continue
         body = [*backup.arrays] if _needs_weights(batch) else []
         backup.shared |= bool(body)
         if body:
@@ -201,6 +217,29 @@ def _sendable(batch: Batch[Change]) -> Batch[Change]:
     return batch if size <= MAX_CHANGES_BYTES else replace(batch, prev_index=None, changes=())
 
 
+def _only_round(source: Slice | BackupState, batch: Batch[Change]) -> AppliedRound | None:
+    """Return the latest round, if the batch's changes are its pushes and any evictions."""
+    applied = source.applied_round
+    if applied is None or any(
+        c is not None and c.sequence == VECTORS_CHANGED for c in batch.changes
+    ):
+        return None
+    return applied if count_updates(batch.changes) == applied.update.pushes else None
+
+
+def _round_batch(
+    local: SliceReplica,
+    batch: Batch[Change],
+    source: Slice | BackupState,
+    applied: AppliedRound,
+    size: int,
+) -> OutgoingBatch:
+    """Return the batch that carries a round of a slice of ``size`` elements, not its result."""
+    message = _to_message(local, batch, [], 0, source, None)._replace(round=applied.update)
+    decoded = size * len(applied.update.encoded)
+    return OutgoingBatch(local, batch, message, applied.payload, decoded=decoded)
+
+
 def _needs_weights(batch: Batch[Change]) -> bool:
     """Return True if a batch is a snapshot or contains a weight update."""
     changed = any(entry is None or entry.sequence >= 0 for entry in batch.changes)
@@ -216,8 +255,7 @@ def _row_delta(source: Slice | BackupState, batch: Batch[Change]) -> OutgoingRow
     """Return the rows that the successor may lack, if the table has row tables."""
     if source.rows is None:
         return None
-    updates = sum([entry is None or entry.sequence >= 0 for entry in batch.changes])
-    lacks = None if batch.prev_index is None else updates
+    lacks = None if batch.prev_index is None else count_updates(batch.changes)
     return export_rows(source.rows, lacks, has_steps=source.step > 0)
 
 

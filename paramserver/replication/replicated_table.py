@@ -14,11 +14,12 @@ from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
+from paramserver.replication.rounds import Replay, RoundReader
 from paramserver.replication.rows import IncomingRows
 from paramserver.replication.slice_replica import Change, SliceReplica
-from paramserver.shard.memory import Recycler
+from paramserver.shard.memory import Recycler, copy_array
 from paramserver.shard.rows.partition import RowMemory, RowPartition, store_widths
-from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, Slice
+from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, AppliedRound, Slice
 from paramserver.shard.table import ShardTable
 from paramserver.spec.rows import RowBlock, read_blocks
 from paramserver.wire.messages.replication import SNAPSHOT_ROWS, RowPiece, SliceBatch, StageRows
@@ -60,6 +61,7 @@ class ReplicatedTable:
         self._on_change = on_change
         self._clock = clock
         self._copies = Recycler()
+        self._rounds = RoundReader(entry.spec)
 
     def __repr__(self) -> str:
         return f"<ReplicatedTable of {self.name}: {len(self.slices)} slices>"
@@ -158,10 +160,12 @@ class ReplicatedTable:
         """Split the body of a replication message into each batch's arrays (views) and rows (copies).
 
         Raises:
-            BadMessage: A slice index, a change count or the body size is inconsistent.
+            BadMessage: A slice index, a change count, a round or the body size is inconsistent.
         """
         result: list[list[Floats]] = []
-        start = 0
+        start, rounds = 0, [batch.slice for batch in batches if batch.round is not None]
+        if len(set(rounds)) < len(rounds):
+            raise BadMessage(f"a message has two rounds for one slice of table {self.name!r}")
         for batch in batches:
             if not 0 <= batch.slice < len(self._bounds) - 1:
                 raise BadMessage(f"table {self.name!r} has no slice {batch.slice}")
@@ -175,6 +179,8 @@ class ReplicatedTable:
             arrays = batch.arrays + (
                 sum(v.included for v in batch.vectors.vectors) if batch.vectors is not None else 0
             )
+            if batch.round is not None:
+                size, arrays = self._rounds.payload_size(batch, batch.round), 1
             result.append([body[start + i * size :][:size] for i in range(arrays)])
             start += size * arrays
             if (batch.rows is not None) != bool(self._widths and batch.arrays):
@@ -186,6 +192,22 @@ class ReplicatedTable:
         pieces = [batch.rows.pieces if batch.rows is not None else [] for batch in batches]
         blocks = iter(self._read_pieces([*chain(*pieces)], body[start:].data.cast("B")))
         return [(own, [*islice(blocks, len(p))]) for own, p in zip(result, pieces, strict=True)]
+
+    def plan_replays(self, batches: Sequence[SliceBatch], body: Floats) -> list[Replay]:
+        """Return the rounds in a message that follow this replica's state.
+
+        Raises:
+            BadMessage: See `split_body`.
+        """
+        replays: list[Replay] = []
+        for batch, (arrays, _) in zip(batches, self.split_body(batches, body), strict=True):
+            local = self.slices.get(batch.slice)
+            if batch.round is None or local is None or not local.backup.arrays:
+                continue
+            if local.backup.n + 1 == batch.n:
+                old = local.backup.arrays
+                replays.append(self._rounds.replay(batch.slice, batch.round, arrays[0], old))
+        return replays
 
     def _read_pieces(self, pieces: Sequence[RowPiece], body: memoryview) -> list[RowBlock]:
         if any(piece.store >= len(self._widths) for piece in pieces):
@@ -269,6 +291,7 @@ class ReplicatedTable:
         blocks: Sequence[RowBlock] = (),
         *,
         shared: bool = False,
+        replayed: Sequence[Floats] | None = None,
     ) -> Callable[[], bool]:
         """Apply a batch from the predecessor.
 
@@ -277,6 +300,7 @@ class ReplicatedTable:
             arrays: Its payload, from `split_body`.
             blocks: The rows in its message, from `split_body`.
             shared: True if the arrays' memory outlives the request, so they need not be copied.
+            replayed: If the batch has a round, the result of its `Replay`.
 
         Returns:
             A predicate that is True once all downstream replicas have the batch. It raises `Moved`
@@ -284,6 +308,7 @@ class ReplicatedTable:
 
         Raises:
             Moved, NotReady, Rejected: See `Replica.receive`.
+            Rejected: The batch has a round that is new, and was not ``replayed``.
             OutOfMemory: The arrays could not be copied; nothing was changed.
         """
         local = self._local(batch.slice)
@@ -291,7 +316,15 @@ class ReplicatedTable:
         is_new = batch.last_index > local.replica.last_index
         if batch.vectors is not None and batch.prev_index is not None and is_new:
             local.backup.vectors.check(batch.vectors)
-        replica, owned = local.replica, arrays if shared else [*map(self._copies.copy, arrays)]
+        applied = None
+        if batch.round is not None and is_new:
+            if replayed is None:
+                raise Rejected(f"slice {self.name}/{batch.slice} needs the result of its round")
+            if local.replica.position.successor is not None:
+                applied = AppliedRound(batch.round, [copy_array(arrays[0])])
+            batch, arrays, shared = batch._replace(arrays=len(replayed)), replayed, False
+        is_owned = shared or batch.round is not None
+        replica, owned = local.replica, arrays if is_owned else [*map(self._copies.copy, arrays)]
         new = replica.receive(
             Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
         )
@@ -302,10 +335,12 @@ class ReplicatedTable:
             local.reset()
         if new is not None:
             local.backup.apply(batch, new, owned, self._states, shared=shared)
+            if applied is not None:
+                local.backup.applied_round = applied
             if apply_rows is not None:
                 local.backup.rows = apply_rows()
                 local.count_rows()
-                local.trim_rows()
+                local.trim()
         batch_seq = replica.request_ack()
         self._notify(local)
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 
+from paramserver.base.arrays import Floats
 from paramserver.base.clock import Clock
 from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION, MAX_FAILED_TRANSFERS, POLL_INTERVAL
@@ -87,6 +89,21 @@ class ReplicationStream(NamedTuple):
     snapshots: bool
 
 
+@dataclass(slots=True)
+class ReplicationCounters:
+    """A peer's share in the replication of slices since it started.
+
+    Attributes:
+        sent_bytes: The payload of the messages that its successors have answered.
+        replayed_rounds: The DiLoCo rounds of a slice that it has computed as a backup.
+        mismatched_rounds: Those whose result differed from the primary's, and was discarded.
+    """
+
+    sent_bytes: int = 0
+    replayed_rounds: int = 0
+    mismatched_rounds: int = 0
+
+
 class Replicator:
     """Replicates all tables that this peer holds. `run` must be running.
 
@@ -128,6 +145,7 @@ class Replicator:
         self._monitor = monitor
         self._clock = clock
         self._tables: dict[str, ReplicatedTable] = {}
+        self.counters = ReplicationCounters()
         self._sender = ReplicationSender(pool, view, monitor, self._send_next)
 
     def __repr__(self) -> str:
@@ -252,7 +270,9 @@ class Replicator:
                     link, message, body, self._timeout, replicated.attempt, on_progress
                 )
             )
-            acked.update(reply.slices if reply is not None else ())
+            if reply is not None:
+                acked.update(reply.slices)
+                self.counters.sent_bytes += sum([buffer.nbytes for buffer in body])
         finally:
             for outgoing in batches:
                 outgoing.complete(acked=outgoing.message.slice in acked)
@@ -283,6 +303,7 @@ class Replicator:
                 if reply is None:
                     return None
                 on_progress(block.nbytes)
+                self.counters.sent_bytes += block.nbytes
                 position += 1
         return outgoing.message._replace(rows=outgoing.rows.describe(batch.batch_seq, position))
 
@@ -364,8 +385,9 @@ class Replicator:
     @handles(ReplicateSlices)
     def _receive(self, request: Request[ReplicateSlices]) -> HandlerResult:
         newest = max([batch.chain_version for batch in request.message.batches], default=0)
-        if self._view.map.revision >= newest and not _has_snapshot(request.message):
-            return self._store_batches(request)
+        takes_time = _has_snapshot(request.message) or _has_round(request.message)
+        if self._view.map.revision >= newest and not takes_time:
+            return self._store_batches(request, {})
         return self._receive_when_ready(request, newest)
 
     async def _receive_when_ready(
@@ -375,7 +397,26 @@ class Replicator:
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
         if _has_snapshot(request.message):
             await self._warm_up(request.message.table, wait)
-        return await await_response(self._store_batches(request))
+        replayed = await self._replay(request) if _has_round(request.message) else {}
+        return await await_response(self._store_batches(request, replayed))
+
+    async def _replay(self, request: Request[ReplicateSlices]) -> dict[int, list[Floats] | None]:
+        """Compute the results of a message's rounds in an executor, without changing any replica."""
+        message, body = request.message, np.frombuffer(request.body, np.float32)
+        replays = self._replicated(request).plan_replays(message.batches, body)
+        results = await asyncio.get_running_loop().run_in_executor(
+            None, lambda: {replay.index: replay.run() for replay in replays}
+        )
+        mismatched = sum([result is None for result in results.values()])
+        if mismatched and not self.counters.mismatched_rounds:
+            log.warning(
+                "a round of table %r gave another result here than on its primary: such rounds "
+                "are replicated in full, which takes more bandwidth",
+                message.table,
+            )
+        self.counters.replayed_rounds += len(results)
+        self.counters.mismatched_rounds += mismatched
+        return results
 
     @handles(StageRows)
     async def _receive_ahead(self, request: Request[StageRows]) -> Response:
@@ -396,7 +437,9 @@ class Replicator:
             )
         return replicated
 
-    def _store_batches(self, request: Request[ReplicateSlices]) -> HandlerResult:
+    def _store_batches(
+        self, request: Request[ReplicateSlices], replayed: Mapping[int, list[Floats] | None]
+    ) -> HandlerResult:
         """Store a message's batches, and reply once the downstream replicas have them."""
         message, replicated = request.message, self._replicated(request)
         # Rows are copied anyway, and would only keep the sender's memory in use.
@@ -408,7 +451,9 @@ class Replicator:
         waiting: dict[int, Callable[[], bool]] = {}
         for batch, payload in zip(message.batches, payloads, strict=True):
             try:
-                waiting[batch.slice] = replicated.receive(batch, *payload, shared=shared)
+                waiting[batch.slice] = replicated.receive(
+                    batch, *payload, shared=shared, replayed=replayed.get(batch.slice)
+                )
             except OutOfMemory:
                 raise  # if this persists, the leader removes this replica from the chain
             except (Rejected, NotReady) as error:
@@ -442,6 +487,10 @@ async def _pieces_ahead(rows: OutgoingRows) -> AsyncGenerator[Piece]:
             async with aclosing(read_pinned(rows.pin, store)) as blocks:
                 async for block in blocks:
                     yield RowPiece(SNAPSHOT_ROWS, store, len(block.keys)), block
+
+
+def _has_round(message: ReplicateSlices) -> bool:
+    return any(batch.round is not None for batch in message.batches)
 
 
 def _has_snapshot(message: ReplicateSlices) -> bool:

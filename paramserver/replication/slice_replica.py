@@ -10,7 +10,7 @@ from paramserver.cluster.chain import Position, Replica, ReplicaRole
 from paramserver.replication.rows import IncomingRows
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.rows.partition import RowPartition
-from paramserver.shard.slice import RETAINED_STEPS, Slice
+from paramserver.shard.slice import RETAINED_STEPS, AppliedRound, Slice
 from paramserver.shard.vectors import Vectors
 from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry, SliceBatch
 
@@ -32,6 +32,7 @@ class BackupState:
         dedup: The pushes that the slice has applied.
         vectors: The slice's solver vectors.
         rows: The slice's rows, once it has any state. Unlike the arrays, they are updated in place.
+        applied_round: The round behind the arrays, until the successor has it.
     """
 
     def __init__(self) -> None:
@@ -43,6 +44,7 @@ class BackupState:
         self.dedup = DedupLog()
         self.vectors = Vectors()
         self.rows: RowPartition | None = None
+        self.applied_round: AppliedRound | None = None
 
     def __repr__(self) -> str:
         return f"<BackupState n={self.n} step={self.step}, {len(self.arrays)} arrays>"
@@ -74,7 +76,7 @@ class BackupState:
             kept = own[skipped:][: max(RETAINED_STEPS - len(previous), 0)]
             self.previous, self.shared = previous + kept, shared or (self.shared and bool(kept))
             self.arrays, self.n, self.step = tuple(arrays), batch.n, batch.step
-            self.squares = batch.squares
+            self.squares, self.applied_round = batch.squares, None
         if batch.prev_index is None:
             self.dedup = DedupLog()
         for entry in (*batch.dedup, *new_changes):
@@ -130,10 +132,16 @@ class SliceReplica:
         replicated = replica.commit_index == replica.last_index
         if slice_ is not None and slice_.current is not None and replicated:
             slice_.commit(slice_.current)
-        self.trim_rows()
+        self.trim()
 
-    def trim_rows(self) -> None:
-        """Free the logs of the rows that neither a reader nor the successor can need any more."""
+    def discard_round(self) -> None:
+        """Forget the latest round; a successor that lacks it then gets the resulting state."""
+        (self.primary or self.backup).applied_round = None
+
+    def trim(self) -> None:
+        """Free the round and the logs of rows that neither a reader nor the successor can need."""
+        if not self.replica.backlog:
+            self.discard_round()
         if self.primary is not None:
             self.primary.trim_rows(self.replica.backlog)
         elif self.backup.rows is not None:

@@ -10,7 +10,7 @@ import numpy as np
 
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.shard.memory import allocate
-from paramserver.shard.outer_step import apply_outer_step
+from paramserver.shard.outer_step import apply_outer_step, checksum_of
 from paramserver.wire.messages.replication import OuterStep
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
@@ -126,13 +126,14 @@ class SumSquares:
 
 @dataclass(slots=True)
 class Merge:
-    """Apply a DiLoCo round; the attributes are the arguments of `apply_outer_step`."""
+    """Apply a DiLoCo round with `apply_outer_step`, and set ``checksum`` to that of the result."""
 
     step: OuterStep
     total: Floats
     trainable: int
     old: Sequence[Floats]
     new: Sequence[Floats]
+    checksum: str = ""
 
 
 Op = Sum | Average | Updates | Copy | CheckBounded | Combine | Dot | Clamp | SumSquares | Merge
@@ -294,6 +295,7 @@ def _merge(op: Merge) -> None:
         raise HostOutOfMemory("out of memory while applying a round") from None
     if not all(map(is_finite, op.new)):
         raise NotFinite("the round's result contains NaN or infinity")
+    op.checksum = checksum_of(op.new)
 
 
 def _update(op: Updates, runners: Runners) -> bool:

@@ -9,19 +9,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
+import xxhash
 
 from paramserver.base.arrays import Floats
-from paramserver.spec.table import Optimizer
+from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.replication import OuterStep
 
 CHUNK_SIZE = 1 << 15
 """Elements processed at a time, so that the temporary arrays stay in the cache."""
 
 
-def is_outer_optimizer(optimizer: Optimizer) -> bool:
-    """Return True if `apply_outer_step` implements all settings of ``optimizer``."""
+def has_rounds(spec: TableSpec) -> bool:
+    """Return True if a table can apply rounds: `apply_outer_step` implements all its settings."""
+    optimizer = spec.optimizer
     extras = optimizer.weight_decay, optimizer.l1, optimizer.reset_every, optimizer.phases
-    return optimizer.name in ("sgd", "nesterov") and not any(extras)
+    is_plain = optimizer.name in ("sgd", "nesterov") and not any(extras)
+    return is_plain and spec.consistency == "asp" and not spec.rows
 
 
 def add_push(total: Floats, values: Floats, examples: int, earlier: int, trainable: int) -> None:
@@ -78,3 +81,11 @@ def apply_outer_step(
         np.add(total[rest], (old[0][rest] - total[rest]) * (1 - share), out=new[0][rest])
         if len(old) > 1:
             new[1][rest] = old[1][rest]
+
+
+def checksum_of(arrays: Sequence[Floats]) -> str:
+    """Return a 128-bit hash of a slice's weights and optimizer state."""
+    digest = xxhash.xxh3_128()
+    for array in arrays:
+        digest.update(array.data)
+    return digest.hexdigest()

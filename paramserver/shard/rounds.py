@@ -8,15 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import numpy as np
+
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.errors import NonFinite, ParamserverError, Rejected
 from paramserver.shard.jobs import Job, Merge
-from paramserver.shard.memory import allocate, allocate_resident
-from paramserver.shard.outer_step import add_push, is_outer_optimizer
-from paramserver.shard.slice import Round, Slice
+from paramserver.shard.memory import allocate, allocate_resident, copy_array
+from paramserver.shard.outer_step import add_push, has_rounds
+from paramserver.shard.slice import AppliedRound, Round, Slice
 from paramserver.shard.table import ShardTable, Work
-from paramserver.wire.messages.replication import DedupEntry, OuterStep
+from paramserver.wire.messages.replication import (
+    MAX_ENCODED_PUSHES,
+    DedupEntry,
+    OuterStep,
+    RoundUpdate,
+)
 from paramserver.wire.messages.shard import Push, RoundTerms
 from paramserver_kernels.errors import NotFinite
 
@@ -26,8 +33,7 @@ PAST_ROUNDS = 8
 
 def require_rounds(table: ShardTable) -> None:
     """Raise `Rejected` unless the table can apply rounds."""
-    spec = table.spec
-    if spec.consistency != "asp" or spec.rows or not is_outer_optimizer(spec.optimizer):
+    if not has_rounds(table.spec):
         raise Rejected(
             f"table {table.name!r} has no rounds: they require ASP and plain SGD or Nesterov "
             "momentum, without row tables"
@@ -35,7 +41,12 @@ def require_rounds(table: ShardTable) -> None:
 
 
 def join_rounds(
-    table: ShardTable, message: Push, new: Sequence[Slice], values: Floats, now: float
+    table: ShardTable,
+    message: Push,
+    new: Sequence[Slice],
+    values: Floats,
+    body: memoryview,
+    now: float,
 ) -> None:
     """Add a push to the open rounds of the slices to which it is ``new``, and mark it as in flight.
 
@@ -44,6 +55,7 @@ def join_rounds(
         message: The push, with its terms.
         new: Some of its slices.
         values: The concatenated values of all its slices.
+        body: What they were decoded from, if the push is encoded.
         now: The time in seconds.
 
     Raises:
@@ -53,7 +65,7 @@ def join_rounds(
     worker, examples = PeerId(message.worker, message.incarnation), message.terms.examples
     entry = DedupEntry(*worker, message.sequence, message.acknowledged_below)
     rounds = {s.index: s.round or Round(allocate_resident(s.size), now) for s in new}
-    start = 0
+    encoded, start = _copy_encoded(table, message, rounds, body), 0
     for index, _, version in message.slices:
         slice_ = table.slices[index]
         if (round_ := rounds.get(index)) is not None:
@@ -63,9 +75,32 @@ def join_rounds(
             round_.examples += examples
             round_.version = max(round_.version, version)
             round_.pushes.append(entry)
+            round_.encoded = (
+                [*round_.encoded, (examples, encoded[index])] if index in encoded else []
+            )
         start += slice_.size
     mask = sum(1 << index for index in rounds)
     table.dedup.begin(worker, message.sequence, message.acknowledged_below, mask)
+
+
+def _copy_encoded(
+    table: ShardTable, message: Push, rounds: dict[int, Round], body: memoryview
+) -> dict[int, Floats]:
+    """Return a push's payload for each round whose encoded pushes stay smaller than their sum."""
+    if table.codec is None or not message.encoded or not _has_backups(table):
+        return {}
+    words, copies = np.frombuffer(body, np.float32), {}
+    for index, *_ in message.slices:
+        payload, words = np.split(words, [table.codec.sizes[index] // 4])
+        if (round_ := rounds.get(index)) is not None and len(round_.encoded) == len(round_.pushes):
+            count = len(round_.pushes) + 1
+            if count <= MAX_ENCODED_PUSHES and count * payload.size < round_.total.size:
+                copies[index] = copy_array(payload)
+    return copies
+
+
+def _has_backups(table: ShardTable) -> bool:
+    return table.replication is not None and table.replication.has_backups
 
 
 def closes_at(round_: Round, terms: RoundTerms, now: float) -> float:
@@ -138,6 +173,12 @@ class RoundWork(Work):
             slice_.past_rounds = (round_.examples, *slice_.past_rounds)[:PAST_ROUNDS]
             slice_.replace_state(tuple(state))
             slice_.publish(weights, bounded=job.bounded)
+            if _has_backups(table) and (round_.encoded or state):  # else the weights are no larger
+                examples = [count for count, _ in round_.encoded]
+                slice_.applied_round = AppliedRound(
+                    RoundUpdate(merge.step, len(pushes), examples, merge.checksum),
+                    [payload for _, payload in round_.encoded] or [round_.total],
+                )
             if table.replication is not None:
                 for entry in pushes:
                     table.replication.record([slice_], entry)

@@ -396,7 +396,7 @@ class Shard:
             if not is_finite(values):
                 table.rejected += 1
                 raise self._rejection(f"a push of {worker} contains NaN or infinity")
-            join_rounds(table, message, new, values, now)
+            join_rounds(table, message, new, values, request.body, now)
         pulled = {ref.slice: ref.n for ref in message.slices}
         staleness = sum(max(s.n - pulled[s.index], 0) for s in new)
         pending = PushReply(False, len(slices) - len(new), staleness, len(new))

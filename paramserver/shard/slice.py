@@ -13,7 +13,7 @@ from paramserver.shard.memory import BufferPool
 from paramserver.shard.rows.partition import RowPartition, RowPin
 from paramserver.shard.sums import StepSums
 from paramserver.shard.vectors import Vectors
-from paramserver.wire.messages.replication import DedupEntry
+from paramserver.wire.messages.replication import DedupEntry, RoundUpdate
 
 RETAINED_STEPS = 2
 """The number of previous BSP steps whose weights each replica of a replicated slice keeps.
@@ -82,6 +82,7 @@ class Round:
         version: The newest update count that one of them was computed from.
         examples: Their examples.
         pushes: Their IDs.
+        encoded: The examples and payload of each, while the backups can use these instead of ``total``.
     """
 
     total: Floats
@@ -91,6 +92,15 @@ class Round:
     version: int = 0
     examples: int = 0
     pushes: list[DedupEntry] = field(default_factory=list)
+    encoded: list[tuple[int, Floats]] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class AppliedRound:
+    """The round that produced a replica's newest weights, as its successor receives it."""
+
+    update: RoundUpdate
+    payload: Sequence[Floats]
 
 
 class Slice:
@@ -116,6 +126,7 @@ class Slice:
         vectors: The solver vectors.
         rows: The slice's part of the row tables, if any. It is updated just before `publish`.
         round: In DiLoCo, the open round, if any.
+        applied_round: The round behind ``current``, until the successor has it.
         past_rounds: The examples of the latest rounds that this primary applied, newest first.
         views: With compression, the weights that the workers hold.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
@@ -151,6 +162,7 @@ class Slice:
         self.vectors = Vectors()
         self.rows: RowPartition | None = None
         self.round: Round | None = None
+        self.applied_round: AppliedRound | None = None
         self.past_rounds: tuple[int, ...] = ()
         self.views: SliceViews | None = None
         self.bounded = False
@@ -229,7 +241,7 @@ class Slice:
         self.n += 1
         self.step += self.has_steps
         self.current = Weights(array, self.n, self.step)
-        self.bounded = bounded
+        self.bounded, self.applied_round = bounded, None
         if self.has_steps:
             if self.sums.square is not None:
                 self.squares = (self.sums.square, *self.squares)[:RETAINED_STEPS]

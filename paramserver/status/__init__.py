@@ -23,7 +23,8 @@ any other key being missing or null.
 - ``time``: when the document was built, in Unix seconds on the peer's clock.
 - ``cluster``: the cluster's name.
 - ``peer``: ``name incarnation roles address device pid``, ``uptime`` in seconds, and ``sent``: the
-  ``frames`` and ``bytes`` that it has sent to other processes.
+  ``frames`` and ``bytes`` that it has sent to other processes. On a shard, ``replication`` has the
+  `paramserver.replication.replicator.ReplicationCounters`.
 - ``health``: ``state`` as at ``/readyz``; ``problems``, the most serious first, each a
   `paramserver.wire.messages.health.Problem`; and ``checkpoints`` by active run: the ``age`` in seconds
   of its last one or, unless one was ``saved``, of its attempt.

@@ -42,6 +42,24 @@ PEER = (
     MetricSpec("paramserver_map_revision", "map.revision", "Version of this peer's cluster map."),
     MetricSpec("paramserver_sent_frames", "peer.sent.frames", "Frames sent to other peers.", True),
     MetricSpec("paramserver_sent_bytes", "peer.sent.bytes", "Bytes of the frames sent.", True),
+    MetricSpec(
+        "paramserver_replication_sent_bytes",
+        "peer.replication.sent_bytes",
+        "Payload bytes sent to the next replicas of slices.",
+        True,
+    ),
+    MetricSpec(
+        "paramserver_replication_replayed_rounds",
+        "peer.replication.replayed_rounds",
+        "DiLoCo rounds of a slice that this peer computed as a backup.",
+        True,
+    ),
+    MetricSpec(
+        "paramserver_replication_mismatched_rounds",
+        "peer.replication.mismatched_rounds",
+        "Replayed rounds that differed from the primary's, and were then received in full.",
+        True,
+    ),
 )
 CHECKPOINTS = (
     MetricSpec(

@@ -7,6 +7,7 @@ import contextlib
 import functools
 import weakref
 from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -27,7 +28,7 @@ from paramserver.shard.sums import HeldBodies, HeldBody
 from paramserver.shard.table import ShardTable, Work
 from paramserver.spec.groups import Groups
 from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.spec.table import Compression, Optimizer, TableSpec
 from paramserver.wire.messages.shard import (
     Push,
     PushedSlice,
@@ -101,6 +102,7 @@ class FakeShard:
         optimizer: Optimizer = ADD,
         combine: Any = "update",
         state: int = 0,
+        compression: Compression | None = None,
     ) -> None:
         """Create a BSP table with ``steps`` microbatches per step, or an ASP table if that is 0."""
         self.store = SliceStore()
@@ -112,6 +114,7 @@ class FakeShard:
             microbatches=steps or 1,
             combine=combine,
             state=state,
+            compression=compression,
             min_slice_bytes=MIN_SLICE_BYTES,
         )
         self.load_table(spec)
@@ -159,7 +162,12 @@ class FakeShard:
         for worker, (value, examples) in pushes.items():
             terms = RoundTerms(examples, workers or len(pushes), 1, 0.0, 0.0)
             message = Push("t", *worker, sequence, sequence, 1.0, versions, terms=terms)
-            join_rounds(self.table, message, self.slices, np.full(SIZE, value, np.float32), 0.0)
+            values, body = np.full(SIZE, value, np.float32), np.empty(0, np.uint8)
+            if (codec := self.table.codec) is not None:
+                parts = enumerate(np.split(values, codec.bounds[1:-1]))
+                body = np.concatenate([codec.encode(index, part) for index, part in parts])
+                values, message = codec.decode(range(3), body), replace(message, encoded=True)
+            join_rounds(self.table, message, self.slices, values, body.data, 0.0)
         for slice_ in self.slices:
             assert slice_.round is not None
             closes_at(slice_.round, terms, 0.0)

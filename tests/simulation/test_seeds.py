@@ -54,7 +54,8 @@ def test_invariants_hold_with_compression_and_diloco() -> None:
     assert {result.seed: result.failure for result in results if result.failure} == {}
     events = {name for result in results for name, count in result.events.items() if count}
     assert events >= {"lost views", "rounds closed by quorum", "rounds closed by timeout"}
-    assert events >= {"partial steps"}
+    assert events >= {"partial steps", "mismatched rounds", "rounds forwarded by a backup"}
+    assert events >= {f"rounds replicated {how}" for how in ("as pushes", "as sums", "in full")}
 
 
 @pytest.mark.long

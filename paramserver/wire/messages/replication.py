@@ -18,6 +18,8 @@ VECTORS_CHANGED = -4
 """Special `DedupEntry.sequence`: solver vectors changed; the last field is their revision."""
 SNAPSHOT_ROWS = -1
 """Special `RowPiece.update`: the rows are part of a snapshot, not of an update's log."""
+MAX_ENCODED_PUSHES = 64
+"""The most pushes in a `RoundUpdate`; a backup has to decode each."""
 
 
 class DedupEntry(NamedTuple):
@@ -96,6 +98,23 @@ class OuterStep(NamedTuple):
     momentum: Annotated[float, Field(ge=0, lt=1)]
 
 
+class RoundUpdate(NamedTuple):
+    """A DiLoCo round, from which a backup computes the new weights and optimizer state itself.
+
+    Attributes:
+        step: The coefficients.
+        pushes: The number of its pushes.
+        encoded: The examples of each push, if the payload is the encoded pushes in the order in which
+            they were added. Empty if the payload is their weighted sum.
+        checksum: The hash of the primary's result.
+    """
+
+    step: OuterStep
+    pushes: Annotated[int, Field(gt=0)]
+    encoded: Annotated[list[Annotated[Count, Field(gt=0)]], Field(max_length=MAX_ENCODED_PUSHES)]
+    checksum: Annotated[str, Field(max_length=32)]
+
+
 class SliceBatch(NamedTuple):
     """A `paramserver.cluster.chain.Batch` for one slice, in wire format.
 
@@ -115,6 +134,7 @@ class SliceBatch(NamedTuple):
         vectors: The solver vectors' metadata, or None if they are unchanged.
         squares: See `paramserver.shard.slice.Slice`; valid if the payload has weights.
         rows: The changes of its rows, if the table has row tables and the payload has weights.
+        round: If given, the only update among the changes. The payload is then the round's.
     """
 
     slice: int
@@ -129,6 +149,7 @@ class SliceBatch(NamedTuple):
     vectors: VectorsState | None
     squares: tuple[Magnitude, ...] = ()
     rows: RowsBatch | None = None
+    round: RoundUpdate | None = None
 
 
 @message(193)

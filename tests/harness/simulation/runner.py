@@ -34,6 +34,7 @@ from tests.harness.simulation.loop import START_TIME, InvariantViolation, Proces
 from tests.harness.simulation.moves import Library
 from tests.harness.simulation.neighbors import allotment_errors, train_neighbor
 from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.replays import ReplayChecker
 from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.rows import small_limits
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
@@ -65,7 +66,7 @@ class SeedResult:
         cpu: Real CPU time in seconds.
         failure: The end of the traceback, or None if the seed passed.
         trace: The last traced events.
-        events: With ``slow_network``, how often each way to close a round or lose a view occurred.
+        events: With ``slow_network``, how often rounds ended in each way, and views were lost.
     """
 
     seed: int
@@ -121,6 +122,8 @@ def simulate(
             if scenario.spec.diloco is not None:
                 ledger = Ledger(scenario.spec, loop.violations.append, events)
                 observers.enter_context(ledger.installed())
+                replays = ReplayChecker(seed, loop.violations.append, events)
+                observers.enter_context(replays.installed())
         try:
             loop.run_until_complete(
                 run_durable_scenario(scenario, loop, trace)
