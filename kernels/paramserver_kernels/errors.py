@@ -1,7 +1,8 @@
 """Exceptions raised by the kernels package.
 
 KernelError
-├── NotFinite                an optimizer update produced NaN or infinity
+├── NotFinite                an optimizer update or a codec met NaN or infinity
+├── MalformedPayload         no codec writes this payload
 ├── HostOutOfMemory          the host cannot allocate memory for an optimizer update
 └── DeviceError              no device, invalid selection, failed build or lost context
     └── NoWritableDirectory  no writable directory for the kernel cache
@@ -13,7 +14,11 @@ class KernelError(Exception):
 
 
 class NotFinite(KernelError):
-    """An optimizer update produced NaN or infinity and was rolled back."""
+    """An optimizer update produced NaN or infinity and was rolled back, or a codec met one."""
+
+
+class MalformedPayload(KernelError):
+    """A compressed payload is not one that an encoder writes."""
 
 
 class HostOutOfMemory(KernelError):

@@ -183,7 +183,7 @@ class TrainConfig(Section, Hyperparameters):
             minibatches, 20 by default. In the mode `"diloco"`, the steps of the fastest worker between
             two synchronizations of each weight, 100 by default.
         compression: Compresses the workers' pushes and pulls, with error feedback: `"bf16"` (2 times),
-            `"int8"` (3.9 times), `"int4"` (7 times) or `"top_k"`. Results are then not bit-identical.
+            `"int8"` (3.9 times), `"int4"` (7.5 times) or `"top_k"`. Results are then not bit-identical.
         top_k_density: The fraction of the elements that `"top_k"` sends, in 4 bytes each.
         pull_every: In the mode `"downpour"`, the number of local steps between pulls. Defaults to
             `local_steps`.

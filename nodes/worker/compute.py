@@ -22,6 +22,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
 from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowGradient, StepResult
+from paramserver_kernels.codec import CodecRunner
 from paramserver_kernels.engine.interface import Engine
 
 EVAL_BATCH_SIZE = 1024
@@ -65,6 +66,7 @@ class ModelCompute:
         class_weights: Floats | None = None,
     ) -> None:
         self._model = model
+        self._codec_runner = CodecRunner(engine.info)
         self._pretraining = pretraining
         self._dataset = dataset
         self._seed = seed
@@ -89,6 +91,10 @@ class ModelCompute:
             else 0
         )
         self._x, self._y = dataset.buffers(max(self._rows, wanted))
+
+    def codec_runner(self) -> CodecRunner:
+        """See `paramserver.training.task.DeviceCompute`."""
+        return self._codec_runner
 
     def release_buffers(self) -> None:
         """Drop all references to the arrays of earlier calls."""

@@ -8,22 +8,26 @@ from dataclasses import replace
 
 import numpy as np
 
-from paramserver.base.arrays import Floats, aligned
+from paramserver.base.arrays import Floats
 from paramserver.client.retry import RetryState
 from paramserver.client.routing import SliceGroup
-from paramserver.compression.slices import SliceCodec
+from paramserver.compression.slices import Bytes, SliceCodec, fits_event_loop
 from paramserver.compression.views import NO_VIEW
 from paramserver.errors import BadMessage, ViewLost
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import Pull, PullReply
+from paramserver_kernels.codec import CodecRunner
 
 
 class ViewClient:
     """Keeps a worker's view of each slice, and advances it by compressed differences."""
 
-    def __init__(self, pool: ConnectionPool, codec: SliceCodec, worker: str) -> None:
-        self._pool, self._codec, self._worker = pool, codec, worker
-        self._weights = aligned(codec.bounds[-1])
+    def __init__(
+        self, pool: ConnectionPool, codec: SliceCodec, runner: CodecRunner, worker: str
+    ) -> None:
+        self._pool, self._codec, self._runner, self._worker = pool, codec, runner, worker
+        self._views: dict[int, Floats] = {}
+        self._decoding = asyncio.Lock()  # or many replies would occupy all of the loop's threads
         self._names = [NO_VIEW] * len(codec.sizes)
 
     async def pull(
@@ -70,14 +74,24 @@ class ViewClient:
         payloads: Sequence[np.ndarray],
         out: Floats,
     ) -> None:
-        """Apply one slice at a time, without a pause inside, so a canceled pull leaves valid views."""
+        """Apply one slice at a time. A thread changes no array, so a pull may be canceled."""
         for at, (index, payload) in enumerate(zip(indices, payloads, strict=True)):
-            span = slice(*self._codec.bounds[index : index + 2])
-            if old[at] == NO_VIEW:
-                self._weights[span] = payload.view(np.float32)
-            elif old[at] == self._names[index]:
-                self._weights[span] += self._codec.decode([index], payload)
-            else:
-                raise ViewLost("another pull has replaced the view")
-            self._names[index], out[span] = new[at], self._weights[span]
-            await asyncio.sleep(0)
+            async with self._decoding:
+                if old[at] == NO_VIEW:
+                    view = payload.view(np.float32)
+                elif old[at] == self._names[index]:
+                    view = await self._advanced(index, payload)
+                else:
+                    raise ViewLost("another pull has replaced the view")
+                self._names[index], self._views[index] = new[at], view
+                out[slice(*self._codec.bounds[index : index + 2])] = view
+                await asyncio.sleep(0)
+
+    async def _advanced(self, index: int, payload: Bytes) -> Floats:
+        view = self._views[index]
+        if fits_event_loop(len(view)):
+            return self._codec.advance(index, view, payload)
+        # Not on the compute thread, so that a prefetch still overlaps with computing.
+        return await asyncio.get_running_loop().run_in_executor(
+            None, self._codec.advance, index, view, payload, self._runner
+        )

@@ -47,6 +47,7 @@ from paramserver.wire.messages.shard import (
     PushReply,
     RoundTerms,
 )
+from paramserver_kernels.codec import REFERENCE, CodecRunner
 
 __all__ = ["PartialSum", "PulledTable", "StepOutcome", "TableClient"]
 
@@ -153,14 +154,12 @@ class TableClient:
     def _spec(self) -> TableSpec:
         return self._router.route()[0].spec
 
-    def use_compression(self, spec: TableSpec) -> None:
+    def use_compression(self, spec: TableSpec, runner: CodecRunner = REFERENCE) -> None:
         """Allocate what `encode` and approximate pulls need, if the table has compression."""
         if spec.compression is not None:
             codec = SliceCodec(spec)
-            self._views, self._feedback = (
-                ViewClient(self._pool, codec, str(self._me)),
-                ErrorFeedback(codec),
-            )
+            self._views = ViewClient(self._pool, codec, runner, str(self._me))
+            self._feedback = ErrorFeedback(codec, runner)
 
     def encode(
         self,

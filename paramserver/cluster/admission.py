@@ -13,6 +13,7 @@ from paramserver.base.wording import describe_shortfall
 from paramserver.cluster.allocation import Demand, allocate
 from paramserver.cluster.map import ClusterMap, Member, QueuedRun, RunEntry
 from paramserver.cluster.view import LeaderView, available_shards, is_registered, workers_for
+from paramserver.compression.views import view_bytes
 from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import ITEMSIZE
 from paramserver.spec.table import TableSpec
@@ -23,6 +24,8 @@ MAX_QUEUED_RUNS = 100
 """The most runs that the map lists as queued; further ones enter the queue as it advances."""
 BSP_VERSIONS = 3
 """Versions of a replicated BSP slice's weights: the current one, and those of the retained steps."""
+ROUND_COPIES = 2
+"""Copies of a slice for DiLoCo: the open round, and the one that is being applied."""
 
 
 def schedule_runs(view: LeaderView) -> ClusterMap:
@@ -140,13 +143,16 @@ def _place(view: LeaderView, cluster_map: ClusterMap, spec: RunSpec) -> ClusterM
 def _missing_memory(view: LeaderView, placed: ClusterMap, spec: RunSpec) -> str | None:
     """Describe the first shard of a run that ``placed`` gives more than its memory, if any."""
     total, own = Counter[Member](), Counter[Member]()
+    with_rounds = {run.table_name for run in view.runs.values() if run.diloco is not None}
     for name, entry in placed.tables.items():
         is_saved = entry.storage is not None or placed.run_of(name) is not None
-        pinned = checkpoint_bytes(entry.spec) if is_saved else 0
+        on_primaries = view_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
+        if name in with_rounds:
+            on_primaries += ROUND_COPIES * ITEMSIZE * entry.spec.size
         for chain in placed.chains_of(name):
             size = table_bytes(entry.spec, len(chain.members)) * chain.slices // entry.slices
             sizes = Counter(dict.fromkeys(chain.all_members, size))
-            sizes[chain.members[0]] += pinned * chain.slices // entry.slices
+            sizes[chain.members[0]] += on_primaries * chain.slices // entry.slices
             total.update(sizes)
             if name == spec.table_name:
                 own.update(sizes)

@@ -8,17 +8,26 @@ whose view a new primary lacks pulls the slice in full.
 
 from __future__ import annotations
 
-import numpy as np
 import xxhash
 
 from paramserver.base.arrays import Floats
-from paramserver.compression.codecs import Bytes
-from paramserver.compression.slices import SliceCodec
+from paramserver.compression.slices import Bytes, SliceCodec
+from paramserver.errors import NonFinite, ViewLost
+from paramserver.spec.slicing import ITEMSIZE
+from paramserver.spec.table import TableSpec
+from paramserver_kernels.codec import REFERENCE, CodecRunner
 
 NO_VIEW = 0
 MAX_HOLDERS = 4096
 MAX_VIEWS = 32
-"""The most different views of a slice, each of which takes its memory. BSP workers share one."""
+"""The most workers with different views of a slice, however much memory there is."""
+RESERVED_COPIES = 3
+"""The copies of a slice that its views may always take: in BSP, two steps' and a difference."""
+
+
+def view_bytes(spec: TableSpec) -> int:
+    """Return the memory that the primaries of a whole table reserve for views, in bytes."""
+    return 0 if spec.compression is None else RESERVED_COPIES * ITEMSIZE * spec.size
 
 
 def _name(content: memoryview, base: int) -> int:
@@ -38,63 +47,103 @@ class View:
 
 
 class SliceViews:
-    """The views of one slice on its primary."""
+    """The views of one slice on its primary. For one thread, but any may call `release`."""
 
     def __init__(self, codec: SliceCodec, index: int) -> None:
         self._codec, self._index = codec, index
         self._views: dict[int, View] = {}
         self._held: dict[str, tuple[View, ...]] = {}  # by worker, the least recent first
         self._newest: tuple[int, View] | None = None
+        self._released: set[str] = set()
+
+    @property
+    def nbytes(self) -> int:
+        """The memory of the views, which may share their arrays."""
+        arrays: dict[int, Floats | Bytes] = {}
+        for view in (*self._views.values(), *(self._newest or ())[1:]):
+            for one in (view, *(view.next or ())[1:]):
+                arrays |= {id(a): a for a in (one.base, one.payload) if a is not None}
+        return sum([array.nbytes for array in arrays.values()])
 
     def knows(self, name: int) -> bool:
         """Return True if `pull` can start from this view."""
         return name == NO_VIEW or name in self._views
 
-    def pull(self, worker: str, name: int, weights: Floats, n: int) -> tuple[int, memoryview]:
-        """Advance a worker's view.
+    def pull(
+        self,
+        worker: str,
+        name: int,
+        weights: Floats,
+        n: int,
+        runner: CodecRunner = REFERENCE,
+        spare: float = 0.0,
+    ) -> tuple[int, memoryview]:
+        """Advance a worker's view, and forget those of the least recent workers if memory is short.
 
         Args:
             worker: The worker.
             name: The view that it holds, or `NO_VIEW`.
             weights: The slice's weights.
             n: Their update count.
+            runner: Encodes and decodes.
+            spare: The copies of the slice that the views may take beyond `RESERVED_COPIES`.
 
         Returns:
             The new view, and the encoded difference; without an old view, the new one in float32.
+
+        Raises:
+            ViewLost: The difference overflows.
         """
         if name == NO_VIEW:
             if self._newest is None or self._newest[0] != n:
                 self._newest = n, View(_name(weights.data, n), weights.copy())
-            view = self._newest[1]  # a joining worker shares the view of the others
-            self._hold(worker, view)
-            return view.name, self._weights_of(view).data.cast("B")
-        old = self._views[name]
-        if old.next is None or old.next[0] != n or old.next[1].payload is None:
-            base = self._weights_of(old)
-            payload = self._codec.encode(self._index, weights - base)
-            old.next = self._newest = n, View(_name(payload.data, name), base, payload)
-        new = old.next[1]
-        assert new.payload is not None
-        self._hold(worker, old, new)  # the reply may be lost
-        return new.name, new.payload.data
+            new = self._newest[1]  # a joining worker shares the view of the others
+            body = self._weights_of(new, runner).data.cast("B")
+            self._hold(worker, new)
+        else:
+            old = self._views[name]
+            if old.next is None or old.next[0] != n or old.next[1].payload is None:
+                base = self._weights_of(old, runner)
+                try:
+                    payload = self._codec.encode(self._index, weights, runner, base=base)
+                except NonFinite:
+                    raise ViewLost(f"{worker}'s weights are too far from the shard's") from None
+                old.next = self._newest = n, View(_name(payload.data, name), base, payload)
+            new = old.next[1]
+            assert new.payload is not None
+            body = new.payload.data
+            self._hold(worker, old, new)  # the reply may be lost
+        # The padding of a tiny slice's difference may exceed its copy.
+        self._trim((RESERVED_COPIES + spare) * max(weights.nbytes, self._codec.sizes[self._index]))
+        return new.name, body
 
-    def _weights_of(self, view: View) -> Floats:
+    def release(self, worker: str) -> None:
+        """Let the next pull forget the views that only this worker holds."""
+        if worker in self._held:
+            self._released.add(worker)
+
+    def _weights_of(self, view: View, runner: CodecRunner) -> Floats:
         if view.payload is not None:
-            weights = self._codec.decode([self._index], view.payload)
-            view.base, view.payload = np.add(view.base, weights, out=weights), None
+            view.base = self._codec.advance(self._index, view.base, view.payload, runner)
+            view.payload = None
         return view.base
 
     def _hold(self, worker: str, *views: View) -> None:
         held = tuple(self._views.setdefault(view.name, view) for view in views)
         for view in held:
             view.holders += 1
-        self.release(worker)
+        self._forget(worker)
         self._held[worker] = held
-        while len(self._held) > MAX_HOLDERS or len(self._views) > 2 * MAX_VIEWS:
-            self.release(next(iter(self._held)))
 
-    def release(self, worker: str) -> None:
-        """Forget the views that only this worker holds."""
+    def _trim(self, limit: float) -> None:
+        while self._released:
+            self._forget(self._released.pop())
+        while len(self._held) > MAX_HOLDERS or (
+            len(self._held) > 1 and (len(self._views) > 2 * MAX_VIEWS or self.nbytes > limit)
+        ):
+            self._forget(next(iter(self._held)))
+
+    def _forget(self, worker: str) -> None:
         for view in self._held.pop(worker, ()):
             view.holders -= 1
             if not view.holders:

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from typing import TypeVar
 
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import Notifier
@@ -20,12 +21,15 @@ from paramserver.errors import (
 from paramserver.shard.jobs import Job, Runners
 from paramserver.shard.table import ShardTable, Work
 from paramserver.spec.table import TableSpec
+from paramserver_kernels.codec import REFERENCE, CodecRunner
 from paramserver_kernels.engine.interface import OptimizerBackend
 from paramserver_kernels.errors import DeviceError, HostOutOfMemory, NotFinite
 from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 MAX_RUNNERS = 16
 """Maximum number of optimizers whose kernels and scratch memory are cached."""
@@ -73,6 +77,7 @@ class Applier:
     def __init__(self, open_device: Callable[[], OptimizerBackend]) -> None:
         self._open_device = open_device
         self._device: OptimizerBackend | None = None
+        self._codec_runner = REFERENCE
         self._numpy = open_optimizer_device("numpy")
         self._optimizers: dict[OptimizerSpec, OptimizerRunner] = {}  # device runners, LRU order
         self._inline_runners: dict[OptimizerSpec, OptimizerRunner] = {}  # bit-identical, in NumPy
@@ -86,6 +91,7 @@ class Applier:
         """Open the device. Optimizer kernels are compiled on first use."""
         loop = asyncio.get_running_loop()
         self._device = await loop.run_in_executor(self._thread, self._open_device)
+        self._codec_runner = CodecRunner(self._device.info)
 
     async def warm_up(self, name: str, spec: TableSpec, timeout: float) -> None:
         """Compile a table's optimizer kernels if necessary, waiting at most ``timeout`` seconds."""
@@ -118,6 +124,14 @@ class Applier:
         if not (is_next and self._run_inline(queued)):
             self._wake.set()
         return queued.done
+
+    def run_codec(self, function: Callable[[CodecRunner], T]) -> asyncio.Future[T]:
+        """Call a function that encodes or decodes on the thread, between two jobs."""
+        loop = asyncio.get_running_loop()
+        try:
+            return loop.run_in_executor(self._thread, function, self._codec_runner)
+        except RuntimeError:
+            raise ConnectionLost("this shard is shutting down") from None
 
     def inline_runner(self, table: ShardTable, size: int) -> OptimizerRunner | None:
         """Return a runner with which the caller may update ``size`` weights now, bypassing the queue.

@@ -4,10 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from paramserver.errors import (
-    BadMessage,
-    ViewLost,
-)
 from paramserver.shard.pushes import SequencedPush
 from paramserver.shard.slice import Slice, SliceSnapshot
 from paramserver.shard.table import ShardTable
@@ -17,7 +13,6 @@ from paramserver.transport.requests import (
 from paramserver.wire.messages.shard import (
     CapturedVersion,
     CaptureReply,
-    Pull,
     PullReply,
     PushReply,
     SliceVersion,
@@ -65,25 +60,6 @@ def pull_reply(slices: Sequence[Slice], step: int | None, *, uncommitted: bool) 
     """Build a reply with the slices' weights (see `Slice.pin`); without slices, "not ready"."""
     versions, body, unpin = pin_weights(slices, step, uncommitted=uncommitted)
     return Response(PullReply(bool(slices), versions, committed_step(slices)), body, on_sent=unpin)
-
-
-def compressed_reply(
-    table: ShardTable, slices: Sequence[Slice], message: Pull, *, uncommitted: bool
-) -> Response:
-    """Build a reply that advances a worker's views of the slices."""
-    views = [slice_.views for slice_ in slices if slice_.views is not None]
-    if len(views) != len(message.views):
-        raise BadMessage(f"a pull has {len(message.views)} views of {len(views)} compressed slices")
-    if not all(own.knows(name) for own, name in zip(views, message.views, strict=True)):
-        raise ViewLost(f"this shard lacks {message.worker}'s version of table {table.name!r}")
-    versions, names, body = [], [], []
-    for slice_, own, old in zip(slices, views, message.views, strict=True):
-        weights = slice_.version(message.step, uncommitted=uncommitted)
-        name, payload = own.pull(message.worker, old, weights.array, weights.n)
-        versions.append(SliceVersion(slice_.chain_version, weights.n, weights.step))
-        names.append(name)
-        body.append(payload)
-    return Response(PullReply(True, versions, committed_step(slices), tuple(names)), body)
 
 
 def pin_weights(

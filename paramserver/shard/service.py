@@ -16,6 +16,7 @@ from paramserver.base.waiting import precise_clock
 from paramserver.cluster.admission import table_bytes
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.positions import positions_of
+from paramserver.compression.views import view_bytes
 from paramserver.errors import (
     BadMessage,
     NonFinite,
@@ -23,7 +24,7 @@ from paramserver.errors import (
     ParamserverError,
     WrongAttempt,
 )
-from paramserver.shard import replies, snapshots
+from paramserver.shard import compressed, replies, snapshots
 from paramserver.shard.applier import Applier
 from paramserver.shard.pushes import SequencedPush, apply_directly
 from paramserver.shard.rounds import RoundWork, closes_at, join_rounds, require_rounds
@@ -72,9 +73,6 @@ from paramserver_kernels.optimizer import state_count
 
 MAX_INLINE_NORM_SIZE = 1 << 20
 """Largest array, in elements, whose norm is computed on the event loop (about 0.2 ms)."""
-
-MAX_DECODED_BYTES = 256 << 20
-"""The most to which a request's sums after the first may expand; top-k expands a thousandfold."""
 
 MAX_ROUND_POLL = 0.5
 """Seconds after which a worker polls its round again, with the current number of workers."""
@@ -137,11 +135,12 @@ class Shard:
             else:
                 self._store.drop(name)
         self._leases.retain({(name, entry.attempt) for name, entry in cluster_map.tables.items()})
-        if any(entry.spec.rows for entry in cluster_map.tables.values()):
+        if any(entry.spec.rows or entry.spec.compression for entry in cluster_map.tables.values()):
             self._store.memory.dense = sum(
                 table_bytes(entry.spec, entry.replicas)
                 * len(positions_of(cluster_map, name, self._me))
                 // entry.slices
+                + view_bytes(entry.spec) * len(assigned.get(name, ())) // entry.slices
                 for name, entry in cluster_map.tables.items()
             )
         self._applier.published.notify()
@@ -235,9 +234,12 @@ class Shard:
             message.uncommitted and table.serves_uncommitted and table.spec.combine != "solver"
         )
 
-        def read(ready: bool) -> Response:
+        def read(ready: bool) -> HandlerResult:
             if ready and message.views:
-                return replies.compressed_reply(table, slices, message, uncommitted=uncommitted)
+                spare = compressed.spare_copies(self._store)
+                return compressed.pull_reply(
+                    self._applier, table, slices, message, uncommitted=uncommitted, spare=spare
+                )
             return replies.pull_reply(
                 slices if ready else (), message.step, uncommitted=uncommitted
             )
@@ -265,7 +267,7 @@ class Shard:
         table: ShardTable,
         slices: Sequence[Slice],
         step: int | None,
-        read: Callable[[bool], Response],
+        read: Responder,
         *,
         uncommitted: bool,
     ) -> HandlerResult:
@@ -288,7 +290,7 @@ class Shard:
         table: ShardTable,
         replication: TableReplication,
         slices: Sequence[Slice],
-        read: Callable[[bool], Response],
+        read: Responder,
     ) -> Response:
         """Reply to a pull once all slices hold a read lease. Stopped tables serve pulls too.
 
@@ -299,7 +301,7 @@ class Shard:
         committed = replication.commit_condition(slices)
         ready = await self._wait_for(request, table, lambda: leased() or committed())
         ready = ready and await self._applier.published.until(leased, self._wait)
-        return read(ready)
+        return await await_response(read(ready))
 
     # Pushes
 
@@ -317,37 +319,37 @@ class Shard:
         table: ShardTable,
         slices: Sequence[Slice],
         counts: Sequence[Sequence[int]],
-        *,
-        encoded: bool,
+        decoded: Floats | None,
     ) -> tuple[Floats, list[list[Rows]]]:
         """Return the dense part of a push, and the rows of each of its gradients by slice."""
+        body, encoded = request.body, decoded is not None
         has_rows = bool(table.spec.rows) or any(counts)
         if not has_rows and not encoded:
             return self._body(request, slices, len(counts)), []
-        body, codec = request.body, table.codec if encoded else None
-        if encoded and codec is None:
-            raise BadMessage(f"table {table.name!r} has no compression")
-        size = len(counts) * sum([codec.sizes[s.index] if codec else 4 * s.size for s in slices])
+        size = len(counts) * (
+            compressed.encoded_size(table, slices) if encoded else sum([4 * s.size for s in slices])
+        )
         if len(body) < size or (len(body) > size and not has_rows):
             raise BadMessage(f"the body has {len(body)} bytes, expected {size}")
         rows = row_requests.parse_push(table, slices, counts, body[size:]) if has_rows else []
-        if codec is None:
-            return np.frombuffer(body[:size], np.float32), rows
-        if 4 * (len(counts) - 1) * sum([slice_.size for slice_ in slices]) > MAX_DECODED_BYTES:
-            raise BadMessage(f"{len(counts)} compressed sums are too many for one request")
-        indices = [slice_.index for slice_ in slices] * len(counts)
-        return codec.decode(indices, np.frombuffer(body[:size], np.uint8)), rows
+        return np.frombuffer(body[:size], np.float32) if decoded is None else decoded, rows
 
     @handles(Push)
     def _push(self, request: Request[Push]) -> HandlerResult:
         message = request.message
+        if not message.encoded or (message.poll and message.terms is not None):
+            return self._decoded_push(request, None)
+        table, slices = self._find(request, message.table, message.slices)
+        then = partial(self._decoded_push, request)
+        return compressed.after_decoding(self._applier, table, slices, 1, request.body, then)
+
+    def _decoded_push(self, request: Request[Push], decoded: Floats | None) -> HandlerResult:
+        message = request.message
         table = self._table(request, message.table)
         slices = self._store.find(table, message.slices)
         if message.terms is not None:
-            return self._push_to_round(request, table, slices, message.terms)
-        gradient, rows = self._pushed(
-            request, table, slices, [message.rows], encoded=message.encoded
-        )
+            return self._push_to_round(request, table, slices, message.terms, decoded)
+        gradient, rows = self._pushed(request, table, slices, [message.rows], decoded)
         if table.update_limit is not None:
             table.raise_if_paused(min(slice_.n for slice_ in slices))
         runner = self._applier.inline_runner(table, gradient.size) if len(slices) == 1 else None
@@ -373,12 +375,19 @@ class Shard:
             table,
             push.original_finished,
             lambda ended: (
-                self._push(request) if ended else replies.push_reply(push, committed=False)
+                self._decoded_push(request, decoded)
+                if ended
+                else replies.push_reply(push, committed=False)
             ),
         )
 
     def _push_to_round(
-        self, request: Request[Push], table: ShardTable, slices: Sequence[Slice], terms: RoundTerms
+        self,
+        request: Request[Push],
+        table: ShardTable,
+        slices: Sequence[Slice],
+        terms: RoundTerms,
+        decoded: Floats | None,
     ) -> HandlerResult:
         """Add a push to its slices' rounds, or wait for them. Polls are what closes a round in time."""
         message, now = request.message, asyncio.get_running_loop().time()
@@ -392,7 +401,7 @@ class Shard:
         if new and message.poll:
             raise NotReady(f"push {sequence} of {worker} was lost with its round: send it again")
         if new:
-            values, _ = self._pushed(request, table, slices, [()], encoded=message.encoded)
+            values, _ = self._pushed(request, table, slices, [()], decoded)
             if not is_finite(values):
                 table.rejected += 1
                 raise self._rejection(f"a push of {worker} contains NaN or infinity")
@@ -451,11 +460,18 @@ class Shard:
 
     @handles(PushSums)
     def _push_sums(self, request: Request[PushSums]) -> HandlerResult:
+        message = request.message
+        if not message.encoded:
+            return self._decoded_sums(request, None)
+        table, slices = self._find(request, message.table, message.slices)
+        count, then = len(message.subtrees), partial(self._decoded_sums, request)
+        return compressed.after_decoding(self._applier, table, slices, count, request.body, then)
+
+    def _decoded_sums(self, request: Request[PushSums], decoded: Floats | None) -> HandlerResult:
         message, arrived = request.message, precise_clock()()
         table, slices = self._find(request, message.table, message.slices)
-        values, rows = self._pushed(
-            request, table, slices, [s.rows for s in message.subtrees], encoded=message.encoded
-        )
+        counts = [subtree.rows for subtree in message.subtrees]
+        values, rows = self._pushed(request, table, slices, counts, decoded)
         if values.size > MAX_INLINE_NORM_SIZE:
             return self._push_large_sums(request, values, rows, arrived)
         return self._accept_sums(request, values, rows, euclidean_norm(values), arrived)

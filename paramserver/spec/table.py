@@ -32,10 +32,10 @@ from paramserver.spec.slicing import (
     even_bounds,
     slice_bounds,
 )
+from paramserver_kernels.codec import CodecName as CodecName
 from paramserver_kernels.optimizer import OptimizerName, OptimizerSpec
 
 Combine = Literal["update", "mean", "solver"]
-CodecName = Literal["bf16", "int8", "int4", "top_k"]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 

@@ -29,6 +29,7 @@ from paramserver.scheduler.evaluation import Split
 from paramserver.spec.groups import ParameterGroup
 from paramserver.spec.rows import Ids
 from paramserver.spec.run import RunSpec
+from paramserver_kernels.codec import CodecRunner
 
 if TYPE_CHECKING:  # slow to import, and models import this module
     from paramserver.checkpoint.files import Checkpoint
@@ -280,6 +281,14 @@ class SparseCompute(Compute, Protocol):
         are left out. In evaluation, ``epoch`` is 0 and ``info`` is `FULL_BATCH`. In BSP it is called
         during the previous step's push, and again for other examples if the plan then changes.
         """
+
+
+@runtime_checkable
+class DeviceCompute(Protocol):
+    """What a `Compute` with an OpenCL device adds; other workers compress with NumPy."""
+
+    def codec_runner(self) -> CodecRunner:
+        """Return a runner for the device; called on the event loop, so it must not block."""
 
 
 class BlobFetcher(Protocol):

@@ -20,6 +20,7 @@ from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites import (
     billion,
     checkpoint,
+    codecs,
     conv,
     data,
     durability,
@@ -51,6 +52,7 @@ SUITES: dict[str, Suite] = {
         conv.SUITE,
         step.SUITE,
         optimizers.SUITE,
+        codecs.SUITE,
         wire.SUITE,
         tls.SUITE,
         latency.SUITE,

@@ -19,7 +19,9 @@ from paramserver.errors import BadMessage, NonFinite
 from paramserver.spec.table import Compression, TableSpec
 from paramserver.wire.messages.cluster import CreateTable
 from paramserver.wire.messages.shard import PushSums, RoundTerms, SliceRef, Subtree
+from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.factory import open_engine
+from paramserver_kernels.opencl.operations import HostOperations
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, train, until
 from tests.harness.computes import Poisoned, StartTogether, Wrapped
 
@@ -48,6 +50,37 @@ async def test_compressed_run_learns_and_tests_its_exact_weights(
     compute = ModelCompute(open_engine("numpy"), task.model, task.dataset, seed=1, max_batch=16)
     exact = compute.evaluate(weights, 0, len(task.dataset.test))
     assert result.test_loss == pytest.approx(exact.sums["loss"] / exact.examples, rel=1e-6)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(
+    all(one.type != "cpu" for one in devices()), reason="no OpenCL CPU device on this host"
+)
+async def test_kernels_run_off_the_event_loop_and_change_no_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    recipe = recipe_of(train__compression="int4", train__microbatches=1)
+    launch, used = HostOperations.__call__, set()
+
+    def spy(self: HostOperations, operation: Any, *arguments: Any, **options: Any) -> None:
+        if arguments[2][0] <= 1024:  # not the self-test
+            used.add((operation.name, threading.current_thread().name.split("_")[0]))
+        launch(self, operation, *arguments, **options)
+
+    monkeypatch.setattr(HostOperations, "__call__", spy)
+    _, expected = await train(recipe, tmp_path / "numpy", shards=1, workers=1, device="cpu")
+    assert not used
+    monkeypatch.setattr("paramserver.compression.slices.MAX_INLINE_SIZE", 0)
+    monkeypatch.setattr("paramserver_kernels.codec.MIN_KERNEL_SIZE", 0)
+    _, weights = await train(recipe, tmp_path / "kernels", shards=1, workers=1, device="cpu")
+    assert weights.size
+    assert weights.tobytes() == expected.tobytes()
+    assert used == {
+        ("encode_int4", "compute"),
+        ("decode_int4", "applier"),
+        ("encode_int4", "applier"),
+        ("decode_int4", "asyncio"),
+    }
 
 
 async def test_round_at_rate_one_averages_by_examples_and_closes_at_its_quorum() -> None:

@@ -6,6 +6,7 @@ import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, source
 from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.operation import Operation
 
 WORK_ITEMS_PER_UNIT = 4
@@ -67,3 +68,37 @@ class Operations:
                     kernel((1,), group, *dummies, *scalars, 0, 1, work=0.0)
         self._kernels[operation.name] = kernel
         return kernel
+
+
+class HostOperations:
+    """Runs operations on host arrays, which a CPU device accesses in place. Not thread-safe."""
+
+    def __init__(self, info: DeviceInfo) -> None:
+        self._device = DeviceContext(info)
+        self._operations = Operations(self._device)
+
+    def __call__(
+        self,
+        operation: Operation,
+        inputs: Sequence[np.ndarray | None],
+        outputs: Sequence[np.ndarray | None],
+        scalars: Sequence[int],
+        *,
+        items: int,
+        work: float,
+    ) -> None:
+        """Run an operation on arrays of 4-byte elements, and wait until the host has the outputs."""
+        device, arrays = self._device, (*inputs, *outputs)
+        buffers = [
+            None
+            if array is None
+            else device.host_buffer(array, writable=at >= len(inputs), caller_owned=True)
+            for at, array in enumerate(arrays)
+        ]
+        try:
+            self._operations.run(operation, [(one, 0) for one in buffers], scalars, items, 1, work)
+            for buffer, array in zip(buffers[len(inputs) :], outputs, strict=True):
+                if array is not None:
+                    device.unmap(device.map_for_host(buffer, array.size, writable=False))
+        finally:
+            device.finish()

@@ -15,7 +15,7 @@ from paramserver.client.table import TableClient
 from paramserver.errors import Evicted, NonFinite, ParamserverError, ShardFull, TryAgain
 from paramserver.scheduler.evaluation import Split
 from paramserver.spec.run import RunSpec
-from paramserver.training.task import Compute
+from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp import BspTrainer
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.diloco import DilocoTrainer
@@ -34,6 +34,7 @@ from paramserver.wire.messages.scheduler import (
     StepPlan,
     TrainRange,
 )
+from paramserver_kernels.codec import REFERENCE
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +80,8 @@ class RunWorker:
         self._diloco = None
         if spec.diloco is not None:
             self._diloco = DilocoTrainer(spec, reporter, table, self._thread, self._stopwatch)
-        table.use_compression(spec.table)
+        runner = compute.codec_runner() if isinstance(compute, DeviceCompute) else REFERENCE
+        table.use_compression(spec.table, runner)
         self._group: asyncio.TaskGroup | None = None
         self._leaving = False
         self._eval_pass = 0

@@ -18,7 +18,8 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 BENCH = (sys.executable, "-m", "scripts.benchmarks")
 FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"}
 SUITES = (
-    "gemm, conv, step, optimizers, wire, tls, latency, scheduler, train, scaling, checkpoint, "
+    "gemm, conv, step, optimizers, codecs, wire, tls, latency, scheduler, train, scaling, "
+    "checkpoint, "
     "durability, replication, memory, sparse, billion, faults, start, tables, data, engines, "
     "serving, torch, slowlink"
 )

@@ -24,7 +24,7 @@ from paramserver.client.compressed import ViewClient
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
 from paramserver.compression.slices import Encoded, SliceCodec
-from paramserver.compression.views import NO_VIEW, SliceViews
+from paramserver.compression.views import NO_VIEW, SliceViews, view_bytes
 from paramserver.shard import rounds
 from paramserver.shard.jobs import Job, Merge
 from paramserver.shard.slice import Round
@@ -76,11 +76,13 @@ def generate_slow_network(seed: int) -> Scenario:
         at, target = rng.uniform(1.0, 2.0 + 10 * scenario.work), f"peer-{rng.choice(names)}"
         faults = (*faults, Fault(TERMINATE, at, rng.uniform(0.1, 3.0), target, "host"))
     views = ("paramserver.compression.views.MAX_VIEWS", rng.choice((1, 32, 32)))
+    inline = ("paramserver.compression.slices.MAX_INLINE_SIZE", rng.choice((0, 1 << 17)))
     scenario = replace(
         scenario,
         spec=spec,
         faults=tuple(sorted(faults, key=lambda fault: fault.at)),
-        limits=(*scenario.limits, views),
+        limits=(*scenario.limits, views, inline),
+        shard_memory=scenario.shard_memory and scenario.shard_memory + view_bytes(spec.table),
         speeds=tuple(rng.choice((1, 1, 3, 10)) for _ in names),
         bandwidth=rng.choice((None, None, None, 4 * spec.table.size / 0.1)),
     )
@@ -148,8 +150,8 @@ class ViewChecker:
             self._events["lost views"] += not (known := knows(views, name))
             return known
 
-        def on_pull(views: SliceViews, worker: str, old: int, weights: Floats, n: int) -> Any:
-            new, payload = pull(views, worker, old, weights, n)
+        def on_pull(views: SliceViews, worker: str, old: int, weights: Floats, *rest: Any) -> Any:
+            new, payload = pull(views, worker, old, weights, *rest)
             self._record(views, old, new, weights)
             return new, payload
 
@@ -168,8 +170,10 @@ class ViewChecker:
 
     def _record(self, views: SliceViews, old: int, new: int, weights: Floats) -> None:
         view, index = views._views[new], views._index
-        change = 0 if view.payload is None else views._codec.decode([index], view.payload)
-        self._recorded[index, new] = held = view.base + change
+        held = view.base
+        if view.payload is not None:
+            held = views._codec.advance(index, held, view.payload)
+        self._recorded[index, new] = held
         if old != NO_VIEW:
             before, after = (
                 np.linalg.norm(v - weights) for v in (self._recorded[index, old], held)
@@ -268,7 +272,7 @@ class Ledger:
         spec, unit = self._spec, RATE_UNIT / self._spec.batch_size
         sent = change = self._changes.pop((client, index))
         if isinstance(values, Encoded):
-            sent = SliceCodec(spec.table).decode([index], values.payloads[index])
+            sent = SliceCodec(spec.table).decode([index], np.asarray(values.of([index])))
         exact = (change / unit).round() * unit
         trained = np.floor(exact * spec.batch_size).sum() * spec.examples / len(exact)
         if abs(exact - change).max() > ROUNDING or exact.min() < 0 or trained != examples:

@@ -12,8 +12,8 @@ from paramserver.cluster.decisions import decide
 from paramserver.cluster.map import PAUSED, ClusterMap, Member, TableStorage, read_map
 from paramserver.cluster.recovery_timer import RecoveryTimer
 from paramserver.cluster.view import LeaderView, Registration
-from paramserver.spec.run import RunSpec, WorkerScope
-from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.spec.run import DilocoSpec, RunSpec, WorkerScope
+from paramserver.spec.table import Compression, Optimizer, TableSpec
 
 MIB = 1 << 20
 
@@ -114,6 +114,21 @@ def test_run_that_could_not_start_alone_holds_up_no_other() -> None:
     ]
     cluster.join("another", "shard", memory=10 * MIB)
     assert list(cluster.shares) == ["small", "huge"]
+
+
+def test_views_and_rounds_need_memory() -> None:
+    cluster, rounds = (
+        Cluster(1, memory=MIB),
+        {"diloco": DilocoSpec(), "local_optimizer": Optimizer()},
+    )
+    plain = TableSpec(size=MIB // 4)
+    compressed = TableSpec(size=MIB // 4, compression=Compression(codec="int8"))
+    for name, table, more in ("a", plain, {}), ("b", compressed, {}), ("c", plain, rounds):
+        cluster.runs[name] = RunSpec.model_validate(
+            {"name": name, "table": table, "examples": 1, **more}
+        )
+    cluster.settle()
+    assert [reason.split()[4] for _, reason, _ in cluster.queue] == ["3.0", "6.0", "5.0"]
 
 
 def test_run_waits_for_memory_that_runs_and_tables_hold() -> None:

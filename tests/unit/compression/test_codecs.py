@@ -9,8 +9,8 @@ import pytest
 
 from paramserver.compression import views
 from paramserver.compression.slices import ErrorFeedback, SliceCodec
-from paramserver.compression.views import NO_VIEW, SliceViews
-from paramserver.errors import BadMessage, NonFinite
+from paramserver.compression.views import NO_VIEW, RESERVED_COPIES, SliceViews
+from paramserver.errors import BadMessage, NonFinite, ViewLost
 from paramserver.spec.table import Compression, TableSpec
 
 CODECS = ["bf16", "int8", "int4", "top_k"]
@@ -27,17 +27,19 @@ def round_trip(codec: SliceCodec, values: Any) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("name", "ratio", "error"), [("bf16", 2, 1 / 256), ("int8", 3.9, 1 / 254), ("int4", 7, 1 / 14)]
+    ("name", "ratio", "error"),
+    [("bf16", 2, 1 / 256), ("int8", 3.95, 1 / 128), ("int4", 7.5, 1 / 8)],
 )
 def test_size_and_rounding_error(
     name: str, ratio: float, error: float, rng: np.random.Generator
 ) -> None:
     assert codec_of(name, 100_000).sizes[0] <= 400_000 / ratio
     for size in 1, 63, 257, 5001:
-        for scale in 0, 1e-30, 1, 3e38:
+        for scale in 0, 1e-20, 1, 3e38:
             values = (rng.uniform(-1, 1, size) * scale).astype(np.float32)
             errors = np.abs(round_trip(codec_of(name, size), values) - values.astype(float))
             assert errors.max() <= 1.001 * error * np.abs(values).max()
+            assert errors.mean() <= 0.3 * error * np.abs(values).max() or size < 5000
 
 
 def test_bfloat16_rounds_ties_to_even() -> None:
@@ -50,6 +52,8 @@ def test_top_k_keeps_the_largest_of_each_chunk(rng: np.random.Generator) -> None
     assert (
         round_trip(codec_of("top_k", 200), values) == np.where(abs(values) > 95, values, 0)
     ).all()
+    ties = round_trip(codec_of("top_k", 200), np.tile(np.array([0, -1, 1, 0], np.float32), 50))
+    assert np.flatnonzero(ties).tolist() == [1, 2, 5, 6, 9, 10, 13, 14, 17, 18]
     assert codec_of("top_k", 9001).sizes == [4 * 3 * 151]
 
 
@@ -85,8 +89,21 @@ def test_malformed_payloads_are_refused(name: str, rng: np.random.Generator) -> 
         codec.decode([0], np.zeros(codec.sizes[0] + 4, np.uint8))
     with pytest.raises((BadMessage, NonFinite)):
         codec.decode([0], np.full(codec.sizes[0], 255, np.uint8))
+    feedback = ErrorFeedback(codec)
     with pytest.raises(NonFinite):
-        ErrorFeedback(codec).encode(np.full(300, np.inf, np.float32))
+        feedback.encode(np.full(300, np.inf, np.float32))
+    feedback.encode(np.ones(300, np.float32))
+    with_state = codec_of(name, 300, state=1)
+    payload = with_state.encode(0, np.ones(300, np.float32))
+    payload[-4:] = 255
+    with pytest.raises(NonFinite):
+        with_state.decode([0], payload)
+
+
+@pytest.mark.parametrize("indices", [(3, 3), (4, 3), (3, 40)])
+def test_top_k_indices_must_ascend_within_their_block(indices: tuple[int, int]) -> None:
+    with pytest.raises(BadMessage, match="indices"):
+        codec_of("top_k", 40).decode([0], np.array(indices, np.uint32).view(np.uint8))
 
 
 class Holder:
@@ -96,14 +113,14 @@ class Holder:
         self.name, self.codec, self.shard = name, codec, shard
         self.view, self.weights = NO_VIEW, np.zeros(300, np.float32)
 
-    def pull(self, weights: Any, n: int, *, lost: bool = False) -> None:
-        view, payload = self.shard.pull(self.name, self.view, weights, n)
+    def pull(self, weights: Any, n: int, *, lost: bool = False, spare: float = 99) -> None:
+        view, payload = self.shard.pull(self.name, self.view, weights, n, spare=spare)
         if not lost and self.view == NO_VIEW:
             self.view, self.weights = view, np.frombuffer(payload, np.float32)
         elif not lost:
             self.view, self.weights = (
                 view,
-                self.weights + self.codec.decode([0], np.asarray(payload)),
+                self.codec.advance(0, self.weights, np.asarray(payload)),
             )
 
 
@@ -138,3 +155,40 @@ def test_workers_in_step_share_a_view_and_others_are_bounded(
     for n, holder in enumerate(holders[:5], 9):
         holder.pull(weights * n, n)
     assert [shard.knows(holder.view) for holder in holders[:5]] == [False, False, True, True, True]
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_reserved_memory_suffices_for_workers_in_step(name: str, rng: np.random.Generator) -> None:
+    codec = codec_of(name, 300)
+    shard = SliceViews(codec, 0)
+    holders = [Holder(str(at), codec, shard) for at in range(5)]
+    for n in range(6):
+        weights = rng.standard_normal(300, np.float32)
+        for holder in holders:
+            holder.pull(weights, n, spare=0)
+            assert all(shard.knows(other.view) for other in holders)
+
+
+@pytest.mark.parametrize(("spare", "kept"), [(0, 2), (4, 5)])
+def test_views_stay_within_their_memory(spare: int, kept: int, rng: np.random.Generator) -> None:
+    codec = codec_of("int8", 1024)
+    shard = SliceViews(codec, 0)
+    holders = [Holder(str(at), codec, shard) for at in range(9)]
+    for n in range(18):
+        holders[n // 2].pull(rng.standard_normal(1024, np.float32), n, spare=spare)
+        assert shard.nbytes <= (RESERVED_COPIES + spare) * 4096
+    assert [shard.knows(holder.view) for holder in holders] == [False] * (9 - kept) + [True] * kept
+    shard.release("7")
+    holders[8].pull(np.zeros(1024, np.float32), 18, spare=99)
+    assert not shard.knows(holders[7].view)
+
+
+def test_view_has_the_exact_state_and_is_lost_if_a_difference_overflows() -> None:
+    codec = codec_of("int4", 300, state=2)
+    holder = Holder("a", codec, SliceViews(codec, 0))
+    for n, value in enumerate([3e38, 1e-3]):
+        holder.pull(np.full(300, value, np.float32), n)
+    assert (holder.weights[-2:] == np.float32(1e-3)).all()
+    holder.pull(np.full(300, 3e38, np.float32), 2)
+    with pytest.raises(ViewLost):
+        holder.pull(np.full(300, -3e38, np.float32), 3)
