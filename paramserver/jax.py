@@ -1,5 +1,5 @@
 """Elastic training of JAX models. Needs the extra ``jax``; see `prepare`."""
 
-from nodes.frameworks.jax import JaxRun, prepare
+from nodes.frameworks.jax.run import JaxRun, prepare
 
 __all__ = ["JaxRun", "prepare"]

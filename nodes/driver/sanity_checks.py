@@ -171,12 +171,16 @@ def check_schedule(train: TrainConfig, examples: int) -> list[str]:
 
 def check_rounds(train: TrainConfig, examples: int) -> list[str]:
     """Return a warning if a DiLoCo run is too short for its outer optimizer, even on one worker."""
-    steps = train.epochs * -(-examples // train.batch_size)
-    if steps >= MIN_ROUNDS * train.local_steps or train.local_steps == 1:
+    return check_local_steps(train.epochs * -(-examples // train.batch_size), train.local_steps)
+
+
+def check_local_steps(steps: int, local_steps: int) -> list[str]:
+    """Like `check_rounds`, given the number of steps."""
+    if steps >= MIN_ROUNDS * local_steps or local_steps == 1:
         return []
     return [
         f"{pluralize(steps, 'step')} make at most "
-        f"{pluralize(-(-steps // train.local_steps), 'round')} of {train.local_steps:,}, but DiLoCo "
+        f"{pluralize(-(-steps // local_steps), 'round')} of {local_steps:,}, but DiLoCo "
         "needs dozens: lower train.local_steps, or train for more epochs"
     ]
 

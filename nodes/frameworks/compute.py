@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from queue import SimpleQueue
@@ -36,26 +36,36 @@ class Request:
     Attributes:
         kind: The method.
         seed: The run's seed.
-        weights: float32 [table size], or None if they are unchanged.
+        weights: float32 [table size] to compute with, or None if they are unchanged.
         epoch: The epoch, from 0.
-        span: Positions in the epoch's order.
-        out: Receives the gradient.
-        info: The microbatch's position within its step.
+        span: Positions in the epoch's order, or the elements to download or upload.
+        out: Receives the gradient; or the worker's copy of the weights, to download or upload.
+        info: The microbatch's position within its step, or the first local step.
+        batches: The minibatches of local steps.
         reply: Receives the method's result.
     """
 
-    kind: Literal["initial_weights", "gradient", "evaluate", "release_buffers"]
+    kind: Literal[
+        "initial_weights",
+        "gradient",
+        "evaluate",
+        "release_buffers",
+        "train_in_place",
+        "download",
+        "upload",
+    ]
     seed: int
     weights: Floats | None = None
     epoch: int = 0
     span: Span = field(default_factory=lambda: Span(0, 0))
     out: Floats | None = None
     info: MicrobatchInfo = FULL_BATCH
+    batches: Sequence[Span] = ()
     reply: Future[Any] = field(default_factory=Future)
 
 
 class ScriptBackend:
-    """Implements `paramserver.training.task.Backend` and `SparseCompute` by passing on each call.
+    """Implements `Backend`, `SparseCompute` and `InPlaceCompute` by passing on each call.
 
     Args:
         description: What this copy of the script trains.
@@ -182,9 +192,24 @@ class ScriptBackend:
         result: StepResult = self._call(request)
         return result
 
+    def train_in_place(self, epoch: int, batches: Sequence[Span], update: int) -> StepResult:
+        """Let the script's loop and optimizer run; see `InPlaceCompute.train_in_place`."""
+        info = MicrobatchInfo(update)
+        request = Request("train_in_place", self._seed, epoch=epoch, info=info, batches=batches)
+        result: StepResult = self._call(request)
+        return result
+
+    def download(self, weights: Floats, span: slice) -> None:
+        """Read a part of the script's model; see `InPlaceCompute.download`."""
+        self._call(Request("download", self._seed, span=Span(span.start, span.stop), out=weights))
+
+    def upload(self, weights: Floats, span: slice) -> None:
+        """Overwrite a part of the script's model; see `InPlaceCompute.upload`."""
+        self._call(Request("upload", self._seed, span=Span(span.start, span.stop), out=weights))
+
     def train_locally(self, weights: Floats | None, *_: object, **__: object) -> NoReturn:
-        """Raise `Unsupported`: a script computes one gradient at a time."""
-        raise Unsupported("a script takes no local steps")
+        """Raise `Unsupported`: a script's optimizer cannot start over for each push."""
+        raise Unsupported("a script takes local steps only in the mode diloco")
 
     accumulate = train_locally
 

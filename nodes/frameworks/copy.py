@@ -115,6 +115,7 @@ class Copy:
         output: The script's lines for the driver.
         backend: The script's backend, once it has reached its loop.
         dismissal: How the script must end, if the driver, a signal or a failure has decided that.
+        diloco: True if the run's mode is "diloco"; valid once `start` has returned.
     """
 
     def __init__(self, membership: Membership, *, owned: bool = True) -> None:
@@ -122,6 +123,7 @@ class Copy:
         self.output = Output()
         self.backend: ScriptBackend | None = None
         self.dismissal: ScriptEnd | None = None
+        self.diloco = False
         self._description: Description | None = None
         self._end: ScriptEnd | None = None
         self._ended = self._finishing = False
@@ -222,6 +224,7 @@ class Copy:
                     if run is None and members.own_info is not None:
                         await members.register(replace(members.own_info, run=directive.run))
                     self._role.start(directive.run)
+                    self.diloco = directive.diloco
                     self._connected.set_result(directive.run)
                     peer.view.changes.subscribe(self._wake.set)
                     await self._report(peer, link, group)

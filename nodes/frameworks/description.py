@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import zip_longest
 from typing import Annotated, Literal, NamedTuple, Self
@@ -26,6 +26,8 @@ ROW_SLICES = 8
 MAX_TABLE_SIZE = 1 << 40
 TOLERANCE = 0.02
 """The relative difference up to which two machines' floating-point examples count as equal."""
+USE_DILOCO = "let the workers run it, with `paramserver run --set mode=diloco`"
+"""The advice for an optimizer that the shards lack."""
 
 Name = Annotated[str, Field(max_length=500)]
 Role = Literal["parameter", "buffer", "counter", "constant"]
@@ -120,6 +122,11 @@ class Slot(NamedTuple):
         return slice(self.start, self.start + self.tensor.size)
 
 
+def overlapping(slots: Sequence[Slot], span: slice) -> list[int]:
+    """Return the indices of the slots that have elements in a span of the table."""
+    return [i for i, slot in enumerate(slots) if slot.start < span.stop and span.start < slot.stop]
+
+
 class Description(FrozenModel):
     """A script's model, optimizer and data.
 
@@ -130,6 +137,7 @@ class Description(FrozenModel):
         framework: "torch" or "jax".
         tensors: The model's tensors.
         optimizer: The table's optimizer. A worker's parameter groups override its hyperparameters.
+            None in DiLoCo, where the script's own takes the local steps.
         rows: The row tables by name. `row_tables` adds their seeds.
         row_slices: The number of the table's slices, if it has row tables.
         counts_steps: True if the table records how many steps each parameter has skipped.
@@ -138,7 +146,7 @@ class Description(FrozenModel):
         validation: The validation set, if any.
         epochs: The number of epochs.
         max_steps: The number of steps after which training ends early, if any.
-        microbatches: Microbatches per step; None means one per worker.
+        microbatches: Microbatches per step; None means one per worker, and in DiLoCo one.
         uses_batch_statistics: True if a step's result depends on how it is split.
         early_stopping: When to stop before the last epoch.
         seed: Seeds the shuffling and each microbatch's random numbers. The first copy decides it.
@@ -146,7 +154,7 @@ class Description(FrozenModel):
 
     framework: Name
     tensors: Annotated[tuple[TensorInfo, ...], Field(max_length=MAX_TENSORS)]
-    optimizer: Optimizer
+    optimizer: Optimizer | None
     rows: dict[RowTableName, RowsSpec] = Field(default_factory=dict, max_length=MAX_ROW_TABLES)
     row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = ROW_SLICES
     counts_steps: bool = False
@@ -169,6 +177,11 @@ class Description(FrozenModel):
         for name in (name for tensor in self.tensors for name in tensor.names if self.rows):
             if name.startswith(ROWS_PREFIX) and name.endswith((".keys", ".weights", ".checksums")):
                 raise ValueError(f"model files reserve the name {name} for a row table: rename it")
+        if self.rows and self.optimizer is None:
+            raise ValueError(
+                f"the mode diloco cannot train the row table {min(self.rows)}, because a worker does "
+                "not hold it: use torch.nn.Embedding, or train.compression alone"
+            )
         if not self.data.examples:
             raise ValueError("drop_last leaves no batch, because the dataset is smaller than one")
         if (self.microbatches or 1) > self.data.batch_size:
@@ -230,7 +243,7 @@ class Description(FrozenModel):
         Args:
             other: The run's description.
             resuming: True if ``other`` is from a checkpoint. The duration of training and the
-                optimizers' hyperparameters may then differ.
+                optimizers' hyperparameters may then differ, except for ``max_steps`` in DiLoCo.
         """
         return next(self._differences(other, resuming), None)
 
@@ -250,7 +263,10 @@ class Description(FrozenModel):
         yield from _data_differences("validation", self.validation, other.validation)
 
     def _plain_settings(self, resuming: bool) -> dict[str, object]:
-        fixed: dict[str, object] = {"optimizer": self.optimizer.name}
+        optimizer = self.optimizer
+        fixed: dict[str, object] = {
+            "optimizer": optimizer.name if optimizer else "the script's own"
+        }
         fixed["the list of row tables"] = sorted(self.rows)
         fixed["row_slices"] = self.row_slices if self.rows else None
         for name, rows in self.rows.items():
@@ -260,9 +276,12 @@ class Description(FrozenModel):
                 own |= rows.model_dump(exclude={"optimizer"}) | rows.optimizer.model_dump()
             fixed |= {f"{key} of {name}": value for key, value in own.items()}
         if resuming:
+            if optimizer is None:  # the epoch that it cuts short would count as complete
+                fixed["max_steps"] = self.max_steps
             return fixed | {"step counting": self.counts_steps}
         keys = {"counts_steps", "epochs", "max_steps", "microbatches", "early_stopping"}
-        return fixed | self.settings | self.optimizer.model_dump() | self.model_dump(include=keys)
+        hyperparameters = optimizer.model_dump() if optimizer else {}
+        return fixed | self.settings | hyperparameters | self.model_dump(include=keys)
 
 
 def _compare(mine: Mapping[str, object], theirs: Mapping[str, object]) -> Iterator[str]:

@@ -18,10 +18,12 @@ from nodes.frameworks.compute import Request, ScriptBackend
 from nodes.frameworks.description import Description
 from nodes.frameworks.sampling import Batch, Sampler
 from nodes.frameworks.step_counts import set_skipped_steps
-from nodes.frameworks.worker import exit_if_spare, join_run
+from nodes.frameworks.worker import exit_if_spare, join_run, uses_diloco
 from paramserver.base.arrays import Floats, aligned
+from paramserver.base.spans import Span
 from paramserver.checkpoint.rows import MappedRows
 from paramserver.errors import NotReady, UserError
+from paramserver.spec.rates import MAX_RATE
 from paramserver.spec.rows import Ids
 from paramserver.spec.run import MAX_EPOCHS, MAX_METRICS, Sums
 from paramserver.training.task import MicrobatchInfo, StepResult
@@ -37,13 +39,15 @@ class ScriptRun(ABC, Generic[T]):
 
     Attributes:
         step: The global step of the current microbatch, from 0. A step may come several times, and
-            after a failure an earlier one may come again.
+            after a failure an earlier one may come again. In DiLoCo it numbers the minibatches of all
+            workers, so one copy sees only some steps.
         epoch: Its epoch, from 0.
         microbatch: Its index within the step, from 0.
     """
 
     def __init__(self) -> None:
         self.step = self.epoch = self.microbatch = 0
+        self._local = uses_diloco()
         self._started = False
         self._examples = 0  # of the current microbatch; 0 outside the loop's body
         self._weight: float | None = None
@@ -59,7 +63,8 @@ class ScriptRun(ABC, Generic[T]):
 
         Args:
             epochs: The number of passes over the dataset.
-            max_steps: The number of optimizer steps after which to stop, even within an epoch.
+            max_steps: The number of optimizer steps after which to stop, even within an epoch. In
+                DiLoCo, the local steps of all workers together.
 
         Raises:
             UserError: The script does something that a run cannot reproduce, or does not match the
@@ -155,6 +160,22 @@ class ScriptRun(ABC, Generic[T]):
         """
 
     @abstractmethod
+    def _accumulate(self, sampler: Sampler, batch: Batch, info: MicrobatchInfo) -> Iterator[T]:
+        """In DiLoCo, like `_train`, but keep the gradient for `_step`. The batch is not empty."""
+
+    @abstractmethod
+    def _step(self) -> float | None:
+        """Take a local step with the accumulated gradient; return its learning rate, if known."""
+
+    @abstractmethod
+    def _download(self, weights: Floats, span: slice) -> None:
+        """Implement `paramserver.training.task.InPlaceCompute.download`."""
+
+    @abstractmethod
+    def _upload(self, weights: Floats, span: slice) -> None:
+        """Implement `paramserver.training.task.InPlaceCompute.upload`."""
+
+    @abstractmethod
     def _validate(self, sampler: Sampler, batches: list[Batch]) -> Iterator[Any]:
         """Yield what the script's validation function returns for each batch."""
 
@@ -183,6 +204,17 @@ class ScriptRun(ABC, Generic[T]):
                 if request.kind == "gradient":
                     result = yield from self._gradient(sampler(True, request.seed), request)
                     request.reply.set_result(result)
+                elif request.kind == "train_in_place":
+                    parts = description.microbatches or 1
+                    result = yield from self._local_steps(
+                        sampler(True, request.seed), request, parts
+                    )
+                    request.reply.set_result(result)
+                elif request.kind in ("download", "upload"):
+                    assert request.out is not None
+                    move = self._download if request.kind == "download" else self._upload
+                    move(request.out, slice(request.span.start, request.span.stop))
+                    request.reply.set_result(None)
                 elif request.kind == "evaluate":
                     request.reply.set_result(self._evaluate(sampler(False, request.seed), request))
                 elif request.kind == "initial_weights":
@@ -211,15 +243,43 @@ class ScriptRun(ABC, Generic[T]):
     def _gradient(self, sampler: Sampler, request: Request) -> Generator[T, None, StepResult]:
         span, info, out = request.span, request.info, request.out
         assert out is not None
-        self.step, self.epoch, self.microbatch = info.step, request.epoch, info.microbatch
-        self._examples, self._weight, self._means = len(span), None, {}
-        batch = sampler.microbatch(request.epoch, span.start, span.stop, info)
+        batch = self._begin_microbatch(sampler, request.epoch, span, info)
         result = yield from self._train(sampler, batch, info, out)
-        self._examples, weight = 0, self._weight or 0.0
-        sums = self._sums("run.log()", self._means, weight) if span else {"loss": 0.0}
-        finite = math.isfinite(sums["loss"]) and is_finite(out)
+        metrics = self._end_microbatch()
+        finite = metrics.finite and is_finite(out)
         finite = finite and all(np.isfinite(one.values).all() for one in result.rows.values())
-        return replace(result, examples=len(span), sums=sums, finite=finite, weight=weight)
+        return replace(
+            result, examples=len(span), sums=metrics.sums, finite=finite, weight=metrics.weight
+        )
+
+    def _local_steps(
+        self, sampler: Sampler, request: Request, parts: int
+    ) -> Generator[T, None, StepResult]:
+        """Take one step per minibatch, each in ``parts`` microbatches. Stop at a non-finite loss."""
+        total, rate = StepResult(0, {"loss": 0.0}), None
+        for step, minibatch in enumerate(request.batches, request.info.step):
+            for index, span in enumerate(minibatch.split(parts)):
+                if span:
+                    info = MicrobatchInfo(step, index, parts, len(minibatch), False, ((0, parts),))
+                    batch = self._begin_microbatch(sampler, request.epoch, span, info)
+                    yield from self._accumulate(sampler, batch, info)
+                    total += self._end_microbatch()
+            rate = self._step()
+            if not total.finite:
+                break
+        return replace(total, learning_rate=rate) if 0 <= (rate or 0) <= MAX_RATE else total
+
+    def _begin_microbatch(
+        self, sampler: Sampler, epoch: int, span: Span, info: MicrobatchInfo
+    ) -> Batch:
+        self.step, self.epoch, self.microbatch = info.step, epoch, info.microbatch
+        self._examples, self._weight, self._means = len(span), None, {}
+        return sampler.microbatch(epoch, span.start, span.stop, info)
+
+    def _end_microbatch(self) -> StepResult:
+        examples, self._examples, weight = self._examples, 0, self._weight or 0.0
+        sums = self._sums("run.log()", self._means, weight) if examples else {"loss": 0.0}
+        return StepResult(examples, sums, math.isfinite(sums["loss"]), weight=weight)
 
     def _evaluate(self, sampler: Sampler, request: Request) -> StepResult:
         batches = sampler.validation_batches(request.span.start, request.span.stop)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -21,8 +21,9 @@ from paramserver.config.sections import ClusterConfig
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, UserError
 from paramserver.spec.rows import DEFAULT_ROW_SLICES
-from paramserver.spec.run import SCRIPT_TASK, RunSpec
-from paramserver.spec.table import parse_table_spec
+from paramserver.spec.run import SCRIPT_TASK, DilocoSpec, RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
+from paramserver.spec.table import Compression, Optimizer, parse_table_spec
 
 if TYPE_CHECKING:
     from paramserver.checkpoint.files import Checkpoint
@@ -41,6 +42,14 @@ def description_of(spec: RunSpec) -> Description:
     return parse_strict(Description, spec.recipe.get("description"))
 
 
+class Rounds(NamedTuple):
+    """The settings of the mode "diloco": `RunSpec.diloco`, the outer optimizer and the local steps."""
+
+    spec: DilocoSpec
+    optimizer: Optimizer
+    local_steps: int
+
+
 class ScriptTask:
     """Trains what a script has described; implements `paramserver.training.task.Task`.
 
@@ -51,18 +60,37 @@ class ScriptTask:
         description: From the first copy of the script.
         cluster: Provides the timeouts and the slice size.
         microbatches: Fixes the number of microbatches per step, as the script itself can.
+        compression: Compresses the pushes and pulls.
+        rounds: If given, the script's own optimizer takes local steps (DiLoCo); otherwise BSP.
     """
 
     def __init__(
-        self, description: Description, cluster: ClusterConfig, microbatches: int | None = None
+        self,
+        description: Description,
+        cluster: ClusterConfig,
+        microbatches: int | None = None,
+        compression: Compression | None = None,
+        rounds: Rounds | None = None,
     ) -> None:
+        self._compression, self._rounds = compression, rounds
         self.description, self._cluster, self._microbatches = description, cluster, microbatches
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Translate the description into a run specification; see `Task.spec`."""
         script, cluster, data = self.description, self._cluster, self.description.data
-        microbatches = microbatches or self._microbatches
-        fixed = script.microbatches or self._microbatches or script.uses_batch_statistics
+        rounds, microbatches = self._rounds, microbatches or self._microbatches
+        if (rounds is None) == (script.optimizer is None):
+            raise UserError(f"the script was prepared for another mode than that of run {name}")
+        fixed = script.microbatches or self._microbatches or script.uses_batch_statistics or rounds
+        table: dict[str, object] = {
+            "optimizer": script.optimizer,
+            "consistency": "bsp",
+            "microbatches": microbatches or script.microbatches or min(workers, data.batch_size),
+            "min_slice_bytes": cluster.min_slice_bytes,
+        }
+        if rounds is not None:  # the script splits its own steps, and fragments consist of slices
+            slice_bytes, microbatches = cluster.min_slice_bytes or MIN_SLICE_BYTES, None
+            table = {"optimizer": rounds.optimizer, "min_slice_bytes": slice_bytes}
         if microbatches and microbatches > data.batch_size:
             raise UserError(
                 f"the script's batch of {data.batch_size} cannot be split into {microbatches} "
@@ -82,19 +110,17 @@ class ScriptTask:
                 "model",
                 {
                     "size": script.size,
-                    "optimizer": script.optimizer,
-                    "consistency": "bsp",
-                    "microbatches": microbatches
-                    or script.microbatches
-                    or min(workers, data.batch_size),
+                    **table,
                     "state": script.size - script.trainable_size,
-                    "min_slice_bytes": cluster.min_slice_bytes,
+                    "compression": self._compression,
                     "rows": script.row_tables(),
                     "row_slices": script.row_slices if script.rows else DEFAULT_ROW_SLICES,
                 },
             ),
             batch_size=data.batch_size,
             elastic_microbatches=not fixed,
+            local_steps=rounds.local_steps if rounds else 1,
+            diloco=rounds.spec if rounds else None,
             epochs=script.epochs,
             max_steps=script.max_steps,
             examples=data.examples,
@@ -109,7 +135,8 @@ class ScriptTask:
     def explain_worker_limit(self, workers: int) -> str | None:
         """Say why only the first ``workers`` can compute, if the user has not chosen that limit."""
         script = self.description
-        if not script.uses_batch_statistics or script.microbatches or self._microbatches:
+        chosen = script.microbatches or self._microbatches
+        if not script.uses_batch_statistics or chosen or self._rounds:
             return None
         count = pluralize(min(workers, script.data.batch_size), "microbatch", "microbatches")
         return (

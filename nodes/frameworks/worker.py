@@ -52,6 +52,11 @@ def join_run(description: Description, backend: ScriptBackend) -> None:
         _process.enter_loop(description, backend)
 
 
+def uses_diloco() -> bool:
+    """Return True if this process is a copy of a script in a run with the mode "diloco"."""
+    return _process is not None and _process.diloco
+
+
 def exit_if_spare() -> None:
     """Exit at once if the run is complete, and another copy has run the code after the loop.
 
@@ -109,6 +114,7 @@ class _Process:
 
     def __init__(self, copy: Copy, script: str) -> None:
         self._copy, self._script, self._pid = copy, script, os.getpid()
+        self.diloco = copy.diloco
         self._handlers: dict[signal.Signals, Any] = {}
         self._requests = SignalDebouncer()
         self._signal: signal.Signals | None = None

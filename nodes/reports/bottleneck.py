@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from paramserver.wire.messages.run_document import TimeBreakdownDocument, TimeDocument
@@ -61,12 +62,15 @@ def explain_speed(
     return f"{use}: try {', or '.join(options)}" if options else use
 
 
-def explain_script_speed(time: TimeBreakdownDocument, microbatches: int | None) -> str | None:
+def explain_script_speed(
+    time: TimeBreakdownDocument, microbatches: int | None, options: Sequence[str] = ()
+) -> str | None:
     """Like `explain_speed`, for a run whose script decides the batch size.
 
     Args:
         time: How the workers spent their time.
         microbatches: The fixed number per step, or None if it grows with the workers.
+        options: Ways to send less, besides a larger batch size.
     """
     if not _seconds(time["total"]):
         return None
@@ -74,7 +78,8 @@ def explain_script_speed(time: TimeBreakdownDocument, microbatches: int | None) 
     use = f"{_percent(compute)} of the time went to the script's loop"
     workers = len(time["workers"])
     if compute < COMPUTE_BOUND:
-        return f"{use}, the rest to the network and waiting: try a larger batch size"
+        advice = ", or ".join(["a larger batch size", *options])
+        return f"{use}, the rest to the network and waiting: try {advice}"
     also = ", with more microbatches" if microbatches and microbatches <= workers else ""
     return f"{use}: workers on more machines or GPUs should help{also}"
 

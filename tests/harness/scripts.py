@@ -9,13 +9,14 @@ import os
 import re
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from nodes.driver.scripts.config import load_script_config
 from nodes.frameworks.compute import ScriptBackend
 from nodes.frameworks.description import Description
 from nodes.frameworks.task import ScriptTask
@@ -86,6 +87,12 @@ def train_with_faults(directory: Path, script: Path, *arguments: str) -> dict[st
     return train(directory, "--peers", "1", "--resume", "disturbed", *command)
 
 
+def outer_momenta(sets: Sequence[str], rounds: int) -> list[float]:
+    """Return the momentum that DiLoCo's settings ask for in each of the first rounds."""
+    outer = load_script_config(sets, {}).diloco.build_optimizer()
+    return [outer.hyperparameters_at(index)[1] for index in range(rounds)]
+
+
 @dataclass
 class LocalRun:
     """What `in_process` records.
@@ -100,8 +107,13 @@ class LocalRun:
 
 
 @contextlib.contextmanager
-def in_process(output: Path) -> Iterator[LocalRun]:
-    """Let the calling thread be the only copy of a script, with real peers in another thread."""
+def in_process(output: Path, *sets: str) -> Iterator[LocalRun]:
+    """Let the calling thread be the only copy of a script, with real peers in another thread.
+
+    ``sets`` are the run's settings, as for ``--set``.
+    """
+    settings = load_script_config(sets, {})
+    compression, rounds = settings.train.build_compression(), settings.build_rounds()
     output.mkdir(exist_ok=True)
     record = LocalRun(Result("script", "script", output=str(output)))
     threads: list[threading.Thread] = []
@@ -116,7 +128,8 @@ def in_process(output: Path) -> Iterator[LocalRun]:
             worker = Peer(config, new_identity("worker"), b"", join=shard.address, role=role)
             peer = Peer(config, new_identity("driver"), b"", join=shard.address, candidate=False)
             async with worker.running(), peer.running():
-                plan = Plan(ScriptTask(description, config.cluster), "script", 600, 1)
+                task = ScriptTask(description, config.cluster, None, compression, rounds)
+                plan = Plan(task, "script", 600, 1)
                 spec = plan.spec(workers=1, min_workers=1, min_shards=1)
                 driver = Driver(plan, spec, peer, output, EventStream(record.events.append))
                 driving = asyncio.create_task(
@@ -144,7 +157,10 @@ def in_process(output: Path) -> Iterator[LocalRun]:
         threads[-1].start()
 
     try:
-        with mock.patch("nodes.frameworks.loop.join_run", join_run):
+        with (
+            mock.patch("nodes.frameworks.loop.join_run", join_run),
+            mock.patch("nodes.frameworks.loop.uses_diloco", return_value=rounds is not None),
+        ):
             yield record
     finally:
         left.set()

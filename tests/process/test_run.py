@@ -54,13 +54,13 @@ def passed(home: Path) -> list[int]:
     return list(map(int, path.read_text().split())) if path.exists() else []
 
 
-def assert_trained(home: Path, epochs: int = regression.EPOCHS) -> None:
+def assert_trained(home: Path, epochs: int = regression.EPOCHS, tolerance: float = 1e-5) -> None:
     """Compare the weights that the script has saved with those of plain gradient descent."""
     (x, y), weights = regression.make_data(3), np.zeros(3)
     for _ in range(epochs):
         for rows in np.arange(regression.EXAMPLES).reshape(STEPS_PER_EPOCH, -1):
             weights -= regression.RATE * (x[rows] @ weights - y[rows]) @ x[rows] / len(rows)
-    np.testing.assert_allclose(np.load(home / "weights.npy"), weights, rtol=1e-5)
+    np.testing.assert_allclose(np.load(home / "weights.npy"), weights, rtol=tolerance)
 
 
 def test_killed_copies_are_replaced_in_and_after_the_loop(home: Path) -> None:
@@ -88,6 +88,21 @@ def test_killed_copies_are_replaced_in_and_after_the_loop(home: Path) -> None:
     assert running.stderr.count("saved the weights\n") == 1
     assert "in step" not in running.stderr
     assert "in step 399\n" in "".join(log.read_text() for log in home.glob("out/worker-*.log"))
+
+
+def test_diloco_resumes_only_with_its_settings(home: Path) -> None:
+    sets = "mode=diloco", "train.compression=bf16", "diloco.learning_rate=1", "diloco.momentum=0"
+    options = [f"--set={text}" for text in sets]
+    done = complete(home, *SMALL, *options, "code/fit.py", "--epochs", "2")
+    assert done.returncode == 0, done.stderr
+    assert "DiLoCo is not bit-identical" in done.stdout
+    assert "but DiLoCo needs dozens" in done.stderr
+    refused = complete(home, "--resume", "out", options[0], "code/fit.py")
+    assert refused.returncode == 2
+    assert "cannot change when resuming: pass --set train.compression=bf16" in refused.stderr
+    done = complete(home, *SMALL[:4], "--resume", "out", *options, "code/fit.py", "--epochs", "4")
+    assert done.returncode == 0, done.stderr
+    assert_trained(home, 4, tolerance=0.01)
 
 
 def test_a_script_that_always_fails_is_given_up_and_resumes_once_fixed(home: Path) -> None:

@@ -60,6 +60,7 @@ class Roster:
         launched: The names of the copies that the driver starts.
         host: The name of the driver's machine.
         saved: The description in the checkpoint to resume from, if any.
+        diloco: True if the run's mode is "diloco".
 
     Attributes:
         copies: The latest process of each name.
@@ -72,8 +73,15 @@ class Roster:
     """
 
     def __init__(
-        self, run: str, launched: Collection[str], host: str, saved: Description | None = None
+        self,
+        run: str,
+        launched: Collection[str],
+        host: str,
+        saved: Description | None = None,
+        *,
+        diloco: bool = False,
     ) -> None:
+        self._diloco = diloco
         self._run, self._launched, self._host, self._saved = run, launched, host, saved
         self.copies: dict[str, CopyState] = {}
         self.description: Description | None = None
@@ -112,7 +120,9 @@ class Roster:
             return self._exit(dismissal)
         if copy is self.finisher:
             return CopyDirective(self._run, "finish")
-        return CopyDirective(self._run, "train" if copy.accepted_at is not None else "wait")
+        if copy.accepted_at is None:
+            return CopyDirective(self._run, "wait", diloco=self._diloco)
+        return CopyDirective(self._run, "train")
 
     def _exit(self, end: ScriptEnd) -> CopyDirective:
         return CopyDirective(self._run, "exit", end.exit_code, end.error)

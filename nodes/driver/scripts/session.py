@@ -15,6 +15,7 @@ from pathlib import Path
 
 from nodes.driver.joined import existing_cluster, join_options
 from nodes.driver.launched import LaunchedPeers, new_cluster
+from nodes.driver.sanity_checks import check_local_steps
 from nodes.driver.scripts.config import ScriptConfig
 from nodes.driver.scripts.peers import plan_copies
 from nodes.driver.scripts.roster import Roster
@@ -32,7 +33,7 @@ from paramserver.errors import BadCheckpoint, InvalidDocument, ParamserverError,
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.local_runs import LocalRun
 from paramserver.peer.peer import Peer
-from paramserver.spec.run import SCRIPT_TASK
+from paramserver.spec.run import SCRIPT_TASK, RunSpec
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.events.event_log import EVENTS_FILE
 from paramserver.training.events.run_page import RunPage
@@ -75,7 +76,12 @@ class ScriptSession(Session[ScriptTask]):
         if not elsewhere and not os.path.isfile(script[0]):
             raise UserError(f"{script[0]}: no such file: pass the path of a Python script")
         self._saved = self._saved_description()
-        self._track(config.tracking, {"script": shlex.join(script), **config.train.model_dump()})
+        parameters = {
+            "script": shlex.join(script),
+            "mode": config.mode,
+            **config.train.model_dump(),
+        }
+        self._track(config.tracking, parameters)
         self._joined = self._joins(config)
         if self._joined and "shards" in config.cluster.model_fields_set:
             raise UserError("--shards starts a new cluster: omit it, or --join and --zookeeper")
@@ -106,11 +112,12 @@ class ScriptSession(Session[ScriptTask]):
             raise UserError(
                 f"--microbatches cannot change when resuming: it is {spec.table.microbatches}"
             )
+        self._check_same_method(spec)
         try:
             saved = description_of(spec)
         except InvalidDocument as error:
             raise BadCheckpoint(f"{where}: {MANIFEST} is corrupt: {error}") from None
-        expected = ScriptTask(saved, self._config.cluster).spec(spec.name, 1, None)
+        expected = self._make_task(saved, None).spec(spec.name, 1, None)
         sizes = [
             (one.table.size, one.table.state, one.examples, one.validation_examples)
             for one in (spec, expected)
@@ -119,11 +126,34 @@ class ScriptSession(Session[ScriptTask]):
             raise BadCheckpoint(f"{where}: {MANIFEST} is corrupt: its sizes contradict each other")
         return saved
 
+    def _check_same_method(self, spec: RunSpec) -> None:
+        """Refuse to resume with another mode or codec, so that neither is on without its option."""
+        config, codec = self._config, spec.table.compression
+        rounds = config.build_rounds()
+        settings: dict[str, tuple[object, object]] = {
+            "mode": (config.mode, spec.mode),
+            "train.local_steps": (rounds.local_steps if rounds else 1, spec.local_steps),
+            "train.compression": (config.train.compression, codec and codec.codec),
+        }
+        if codec is not None:
+            settings["train.top_k_density"] = config.train.top_k_density, codec.density
+        for key, (given, saved) in settings.items():
+            if given != saved:
+                remedy = "omit it" if saved is None else f"pass --set {key}={saved}"
+                raise UserError(f"{key} cannot change when resuming: {remedy}")
+
+    def _make_task(self, description: Description, microbatches: int | None) -> ScriptTask:
+        config = self._config
+        compression, rounds = config.train.build_compression(), config.build_rounds()
+        return ScriptTask(description, config.cluster, microbatches, compression, rounds)
+
     async def _train(self, stream: EventStream, page: RunPage) -> None:
         config, result, launch = self._config, self.result, self._launched
         assert launch is not None
         launched = launch.peers.workers
-        roster = Roster(result.run, launched, socket.gethostname(), self._saved)
+        roster = Roster(
+            result.run, launched, socket.gethostname(), self._saved, diloco=config.mode == "diloco"
+        )
 
         def on_state(state: RunDocument) -> None:
             roster.observe(state)
@@ -174,11 +204,12 @@ class ScriptSession(Session[ScriptTask]):
         microbatches = config.train.microbatches
         if checkpoint is not None and not checkpoint.spec.elastic_microbatches:
             microbatches = checkpoint.spec.table.microbatches
-        task = ScriptTask(description, config.cluster, microbatches)
+        task = self._make_task(description, microbatches)
         assert self._launched is not None
         workers = len(self._launched.peers.workers)
         spec = task.spec(run, workers, None)  # raises for microbatches that do not fit the script
-        self._fixed_microbatches = None if spec.elastic_microbatches else spec.table.microbatches
+        if not spec.elastic_microbatches and spec.diloco is None:
+            self._fixed_microbatches = spec.table.microbatches
         plan = Plan(
             task,
             run,
@@ -192,13 +223,16 @@ class ScriptSession(Session[ScriptTask]):
             plan = replace(plan, resume=resume)
         plan = self._commit(plan, config.checkpoint)
         steps = description.epochs * description.data.steps
+        steps = min(steps, description.max_steps or steps)
         parameters = sum(slot.tensor.size for slot in description.parameters)
         rows = f" and {pluralize(len(description.rows), 'row table')}" if description.rows else ""
         echo(
             f"run {run}: {pluralize(parameters, 'trainable parameter')}{rows}, "
             f"{pluralize(description.data.examples, 'example')}, "
-            f"{pluralize(min(steps, description.max_steps or steps), 'step')}"
+            f"{pluralize(steps, 'step')}{', diloco' * (spec.diloco is not None)}"
         )
+        for warning in check_local_steps(steps, spec.local_steps):
+            echo(warning)
         if checkpoint is not None:
             done = pluralize(checkpoint.run["steps"], "step")
             echo(f"resuming from {checkpoint.directory}, after {done}")
@@ -285,4 +319,10 @@ class ScriptSession(Session[ScriptTask]):
             super().linger(seconds)
 
     def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
-        return explain_script_speed(time, self._fixed_microbatches)
+        config, options = self._config, []
+        if config.mode == "diloco":
+            options.append("more train.local_steps")
+        elif config.launch.on != "local" or self._joined or not is_loopback(config.cluster.host):
+            options += ["--set mode=diloco"] * (not self.result.rows)
+            options += ["--set train.compression=int8"] * (config.train.compression is None)
+        return explain_script_speed(time, self._fixed_microbatches, options)

@@ -6,6 +6,8 @@ Each microbatch starts from the step's buffers, and pushes a share of how it cha
   average is linear, so microbatch ``i`` of ``k`` has the share ``(1 - momentum) ** (k - 1 - i)``.
 - The changes of an integer counter add up.
 - Any other buffer gets the mean change, weighted by examples.
+
+In DiLoCo, a worker's buffers carry over from one microbatch to the next, and rounds average them.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ class Buffers:
         offset, self._sizes = self._elements.start, [slot.tensor.size for slot in slots]
         self._values = np.zeros(sum(self._sizes), np.float32)
         self._before = self._values.copy()
+        self._saved: list[Any] = []
         self._views = [
             torch.from_numpy(self._values[slot.start - offset : slot.stop - offset]).view(
                 slot.tensor.shape
@@ -82,6 +85,19 @@ class Buffers:
             torch._foreach_copy_(self._tensors(), self._views)
             # The rounding to a narrower type must not count as a change.
             self._before[:] = self._values if self._exact else self._gather()
+
+    def overlaps(self, span: slice) -> bool:
+        """Return True if a span of the table has buffers."""
+        return bool(self._elements.start < span.stop and span.start < self._elements.stop)
+
+    def save(self) -> None:
+        """Copy the buffers, on their device."""
+        self._saved = [tensor.clone() for tensor in self._tensors()]
+
+    def restore(self) -> None:
+        """Undo the changes since `save`."""
+        if self._refs:
+            torch._foreach_copy_(self._tensors(), self._saved)
 
     def write_changes(self, out: Floats, examples: int, info: MicrobatchInfo) -> None:
         """Write a microbatch's share of the changes since `load` into a push, float32 [size].

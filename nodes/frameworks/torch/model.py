@@ -113,6 +113,10 @@ class ModelTensors:
     def _read_versions(self) -> list[object]:
         return [(id(tensor), getattr(tensor, "_version", 0)) for tensor in self._tensors()]
 
+    def accept_changes(self) -> None:
+        """Allow for the run's own changes to the parameters."""
+        self._versions = self._read_versions()
+
     def checksums(self) -> list[object]:
         """Return the parameters' hashes, and the constants' initial ones.
 

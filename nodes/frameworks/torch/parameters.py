@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 import torch
 
-from nodes.frameworks.description import Slot
+from nodes.frameworks.description import Slot, overlapping
 from paramserver.base.arrays import Floats
 from paramserver.errors import UserError
 
@@ -22,9 +22,9 @@ class _HiddenGradient(torch.Tensor):
     @classmethod
     def __torch_function__(cls, *_: object, **__: object) -> NoReturn:
         raise UserError(
-            "parameter.grad is not available: a worker has only one microbatch of a step. To clip the "
-            "whole step's gradient, pass clip_norm= or clip_value= to prepare(). Use bfloat16 instead "
-            "of a GradScaler"
+            "parameter.grad is not available: the loop sees only one microbatch of a step. To clip "
+            "the whole step's gradient, pass clip_norm= or clip_value= to prepare(). Use bfloat16 "
+            "instead of a GradScaler"
         )
 
     def __repr__(self) -> str:
@@ -76,12 +76,22 @@ class Parameters:
 
     def _take_gradient(self, index: int, parameter: Any) -> None:
         """Move a new gradient into its slot. To accumulate there, autograd would need it zeroed."""
-        if self._gradients is None:
-            raise UserError("call run.backward(loss) instead of loss.backward()")
-        self.used[index], view = True, self._gradients[index]
+        self.used[index], view = True, self._require_backward()[index]
         if self._shared[index] and parameter.grad is not None and parameter.grad is not view:
             _copy_gradient(parameter.grad, view)
             parameter.grad = view
+
+    def _require_backward(self) -> list[Any]:
+        if self._gradients is None:
+            raise UserError("call run.backward(loss) instead of loss.backward()")
+        return self._gradients
+
+    def _backward(self, loss: Any, gradients: list[Any]) -> None:
+        self._gradients = gradients
+        try:
+            loss.backward()
+        finally:
+            self._gradients = None
 
     def _views_of(self, table: Floats) -> list[Any]:
         # The views keep an array alive, so its address cannot be reused while it is a key.
@@ -103,28 +113,25 @@ class Parameters:
         for parameter, slot in zip(self._parameters, self._slots, strict=True):
             torch.from_numpy(table[slot.elements]).view(parameter.shape).copy_(parameter.detach())
 
-    def use(self, weights: Floats) -> None:
-        """Make the parameters equal to ``weights``, which must stay unchanged while they are used."""
+    def use(self, weights: Floats, span: slice | None = None) -> None:
+        """Make the parameters, or those that overlap ``span``, views or copies of ``weights``."""
         views = self._views_of(weights)
-        for parameter, view, shared in zip(self._parameters, views, self._shared, strict=True):
-            if shared:
-                parameter.data = view
+        for index in range(len(views)) if span is None else overlapping(self._slots, span):
+            if self._shared[index]:
+                self._parameters[index].data = views[index]
             else:
-                parameter.data.copy_(view)
+                self._parameters[index].data.copy_(views[index])
         torch.clear_autocast_cache()  # in case the whole loop is inside one autocast block
 
-    def backward(self, loss: Any | None, out: Floats) -> None:
+    def backward(self, loss: Any | None, out: Floats | None) -> None:
         """Write the gradient of a scalar into the parameters' slots of ``out``; zeros for None."""
+        assert out is not None
         out[self._padding] = 0
         self.used = [False] * len(self.used)
         views = self._views_of(out)
         if loss is not None:
             self.clear_gradients()
-            self._gradients = views
-            try:
-                loss.backward()
-            finally:
-                self._gradients = None
+            self._backward(loss, views)
         for parameter, view, used, hidden in zip(
             self._parameters, views, self.used, self._hidden, strict=True
         ):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Generator, Iterator, Mapping
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import torch
 
@@ -16,14 +16,17 @@ from nodes.frameworks.step_counts import count_changes, skipped_steps
 from nodes.frameworks.torch.buffers import Buffers, is_normalization
 from nodes.frameworks.torch.hooks import check_hooks
 from nodes.frameworks.torch.loading import BatchLoader, seed_globally
+from nodes.frameworks.torch.local import InnerOptimizer, LocalParameters, check_inner_optimizer
 from nodes.frameworks.torch.model import ModelTensors
-from nodes.frameworks.torch.optimizer import Schedule, parameter_groups
+from nodes.frameworks.torch.optimizer import ShardSchedule, parameter_groups
 from nodes.frameworks.torch.parameters import Parameters
 from nodes.frameworks.torch.row_tables import RowTables
+from nodes.frameworks.torch.schedule import Schedule
 from nodes.frameworks.torch.surroundings import Surroundings
 from nodes.frameworks.torch.switches import Positions, Switches
 from paramserver.base.arrays import Floats
 from paramserver.errors import UserError
+from paramserver.spec.table import Optimizer
 from paramserver.training.task import MicrobatchInfo, StepResult
 
 EARLY_CHECKSUMS, CHECKSUM_PERIOD = (10, 100), 1000
@@ -53,15 +56,17 @@ def prepare(
 
     Args:
         model: The module with all trained parameters, on any device.
-        optimizer: SGD, Adam, AdamW, Adagrad or RMSprop of ``torch.optim``. The shards run it.
+        optimizer: SGD, Adam, AdamW, Adagrad or RMSprop of ``torch.optim``. The shards run it. In
+            the mode "diloco" it may be any ``torch.optim.Optimizer``, and each worker runs it.
         loader: A ``DataLoader`` of a map-style dataset. Its ``batch_size`` is that of a whole step,
-            over all workers.
+            over all workers; in DiLoCo, that of one worker's local step.
         scheduler: The optimizer's learning-rate scheduler. It follows the global step.
         scheduler_interval: Whether the scheduler advances after each "step" or each "epoch".
         clip_norm: Clips each step's gradient to this L2 norm, like ``clip_grad_norm_``.
         clip_value: Clips its elements to this magnitude first, like ``clip_grad_value_``.
         microbatches: The number of parts in which a step is computed; by default one per worker. A
-            fixed number makes the result bit-identical for any number of workers.
+            fixed number makes the result bit-identical for any number of workers. In DiLoCo, a
+            worker accumulates the gradients of that many parts; by default one.
         validation_loader: The data that is evaluated after each epoch.
         validation_step: Takes one of its batches, and returns the mean loss, or a dict with
             "loss", other means, and optionally their "weight". It runs in evaluation mode.
@@ -97,7 +102,7 @@ def prepare(
         (loader, validation_loader),
         validation_step,
         per_epoch=scheduler_interval == "epoch",
-        clipping=(clip_norm, clip_value),
+        clipping={"clip_norm": clip_norm, "clip_value": clip_value},
         options={
             "microbatches": microbatches,
             "early_stopping": early_stopping or {},
@@ -110,7 +115,8 @@ class TorchRun(ScriptRun[Any]):
     """A PyTorch script's view of its run. Create it with `prepare`.
 
     The loop's body computes one microbatch. Its ``optimizer.step()`` and ``scheduler.step()`` stay
-    in place but change nothing: the shards take one step when they have all microbatches.
+    in place but change nothing: the shards take one step when they have all microbatches. In
+    DiLoCo, the run calls the script's optimizer after the body of a step's last microbatch.
     """
 
     def __init__(
@@ -122,7 +128,7 @@ class TorchRun(ScriptRun[Any]):
         validation_step: Any,
         *,
         per_epoch: bool,
-        clipping: tuple[float | None, float | None],
+        clipping: Mapping[str, float | None],
         options: Mapping[str, Any],
     ) -> None:
         super().__init__()
@@ -154,9 +160,9 @@ class TorchRun(ScriptRun[Any]):
         self._weight = None  # the script may catch an error, such as running out of memory
         if weight and not getattr(loss, "requires_grad", False):
             raise UserError("run.backward(): the loss does not depend on any trainable parameter")
-        assert self._out is not None
         with self._rows.collecting():
-            self._parameters.backward(loss * weight if weight else None, self._out)
+            scaled = None if not weight else loss if self._local else loss * weight
+            self._parameters.backward(scaled, self._out)
         self._weight, self._positions = weight, self._switches.read()
 
     # The script's own calls of step()
@@ -213,7 +219,7 @@ class TorchRun(ScriptRun[Any]):
             self._loaders.append(BatchLoader(validation, "validation_loader", training=False))
         data = self._loaders[0].info
         interval = data.steps if self._per_epoch else 1
-        self._schedule = Schedule(self._optimizer, self._scheduler, max(interval, 1))
+        optimizer, settings = self._describe_optimizer(max(interval, 1))
         self._tensors = tensors = ModelTensors(self._model, self._optimizer)
         self._rows = RowTables(self._model, self._optimizer, tensors.names, self._pull_rows)
         if self._rows.specs and not any(parameter.numel() for parameter in tensors.parameters):
@@ -221,9 +227,9 @@ class TorchRun(ScriptRun[Any]):
         description = Description(
             framework="torch",
             tensors=tuple(tensors.infos),
-            optimizer=self._schedule.table_optimizer(*self._clipping),
+            optimizer=optimizer,
             rows=self._rows.specs,
-            counts_steps=self._schedule.name in ("adam", "adamw"),
+            counts_steps=optimizer is not None and optimizer.name in ("adam", "adamw"),
             data=data,
             validation=self._loaders[1].info if validation is not None else None,
             epochs=epochs,
@@ -232,7 +238,7 @@ class TorchRun(ScriptRun[Any]):
             seed=seed,
             **self._options,
         )
-        settings = self._schedule.settings(min(epochs * data.steps, max_steps or 1 << 62))
+        settings |= self._schedule.settings(min(epochs * data.steps, max_steps or 1 << 62))
         sizes = [tensors.groups.count(index) for index in sorted(set(tensors.groups))]
         settings["the number of parameters per group"] = str(sizes)[:500]
         self._description = description.model_copy(
@@ -243,7 +249,10 @@ class TorchRun(ScriptRun[Any]):
         self._surroundings = Surroundings(self._model, tensors.names)
         self._switches = Switches(self._model, tensors.parameters)
         aliased = self._surroundings.aliased
-        self._parameters = Parameters(tensors.parameters, description.parameters, aliased)
+        kind = LocalParameters if self._local else Parameters
+        self._parameters = kind(tensors.parameters, description.parameters, aliased)
+        if self._local:
+            self._inner = InnerOptimizer(self._optimizer, tensors.parameters, **self._clipping)
         self._buffers = Buffers(tensors.buffers, description.buffers)
         self._stops = [slot.stop for slot in description.parameters]
         self._accelerator = any(p.device.type != "cpu" for p in tensors.parameters)
@@ -252,8 +261,20 @@ class TorchRun(ScriptRun[Any]):
             self._replace_step(self._scheduler, self._step_scheduler)
         return self._description
 
+    def _describe_optimizer(self, interval: int) -> tuple[Optimizer | None, dict[str, str]]:
+        """Create the schedule. Return the table's optimizer, or the settings of the script's own."""
+        if not self._local:
+            schedule = ShardSchedule(self._optimizer, self._scheduler, interval)
+            self._schedule: Schedule = schedule
+            return schedule.table_optimizer(self._clipping), {}
+        check_inner_optimizer(self._optimizer)
+        Optimizer.model_validate(self._clipping)
+        self._schedule = Schedule(self._optimizer, self._scheduler, interval)
+        settings = {name: str(limit) for name, limit in self._clipping.items()}
+        return None, settings | {"the optimizer": type(self._optimizer).__name__[:500]}
+
     def _check_no_dense_options(self) -> None:
-        if self._scheduler is not None or self._clipping != (None, None):
+        if self._scheduler is not None or any(x is not None for x in self._clipping.values()):
             raise UserError(
                 "a scheduler and clipping do not apply to rows, and the model has nothing else to "
                 "train: remove them, and give the modules' SparseOptimizer a schedule"
@@ -286,7 +307,8 @@ class TorchRun(ScriptRun[Any]):
     ) -> Generator[Any, None, StepResult]:
         weights, parameters = self._weights, self._parameters
         assert weights is not None
-        values, examples = self._schedule.seek(info.step), batch.stop - batch.start
+        self._schedule.seek(info.step)
+        values, examples = cast(ShardSchedule, self._schedule).values(), batch.stop - batch.start
         self._rows.begin_batch()
         if examples:
             yield from self._compute(sampler, batch, info, out)
@@ -306,8 +328,30 @@ class TorchRun(ScriptRun[Any]):
         unused, rows = parameters.unused_ranges(), self._rows.gradients()
         return StepResult(examples, {}, unused=unused, groups=groups, rows=rows)
 
+    def _accumulate(self, sampler: Sampler, batch: Batch, info: MicrobatchInfo) -> Iterator[Any]:
+        self._schedule.seek(info.step)
+        self._buffers.save()
+        yield from self._compute(sampler, batch, info, None)
+        self._inner.add(cast(LocalParameters, self._parameters).gradients, self._weight or 0.0)
+
+    def _step(self) -> float | None:
+        self._inner.step()
+        self._tensors.accept_changes()
+        self._schedule.accept_changes()
+        return self._schedule.learning_rate
+
+    def _download(self, weights: Floats, span: slice) -> None:
+        cast(LocalParameters, self._parameters).download(weights, span)
+        if self._buffers.overlaps(span):
+            self._buffers.read(weights)
+
+    def _upload(self, weights: Floats, span: slice) -> None:
+        self._parameters.use(weights, span)
+        if self._buffers.overlaps(span):
+            self._buffers.load(weights)
+
     def _compute(
-        self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats
+        self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats | None
     ) -> Iterator[Any]:
         """Run the loop's body. Repeat it where that shows whether it depends on earlier iterations."""
         loader, switches = self._loaders[0], self._switches
@@ -334,11 +378,14 @@ class TorchRun(ScriptRun[Any]):
         self._computed, self._last_step = self._computed + 1, info.step
 
     def _iterate(
-        self, loaded: Any, batch: Batch, out: Floats, checksums: list[object] | None = None
+        self, loaded: Any, batch: Batch, out: Floats | None, checksums: list[object] | None = None
     ) -> Iterator[Any]:
         """Run the loop's body once."""
-        assert self._weights is not None
-        self._buffers.load(self._weights)
+        if self._local:
+            self._buffers.restore()
+        else:
+            assert self._weights is not None
+            self._buffers.load(self._weights)
         self._out, self._optimizer_steps, self._scheduler_steps = out, 0, 0
         self._weight, self._means = None, {}
         self._rows.begin_iteration()
@@ -380,7 +427,7 @@ class TorchRun(ScriptRun[Any]):
             self._buffers.load(weights)
             seed_globally(self._description.seed, accelerator=self._accelerator)
             self._surroundings.check_unchanged()
-            if self._schedule.name != "sgd":
+            if (shards := self._description.optimizer) is not None and shards.name != "sgd":
                 self._optimizer.register_state_dict_pre_hook(_warn_about_missing_state)
 
 

@@ -63,7 +63,7 @@ class Surroundings:
                     self._watched.append((name, weakref.ref(tensor)))
                 elif tensor.shape in shapes:
                     original = originals.get(_key(tensor))
-                    if original is not None and _is_copy(tensor, original):
+                    if original is not None and is_copy(tensor, original):
                         self._copies.append((f"a copy of {trained[original]}", weakref.ref(tensor)))
         for module in modules:
             self._watched += [
@@ -115,7 +115,7 @@ def _key(tensor: Any) -> object:
     return tensor.shape, tensor.detach()[(0,) * tensor.dim()].item()
 
 
-def _is_copy(tensor: Any, parameter: Any) -> bool:
+def is_copy(tensor: Any, parameter: Any) -> bool:
     """Return True if both are equal, unless that is a coincidence, as with zeros."""
     if tensor.requires_grad or not tensor.is_floating_point():
         return False

@@ -50,12 +50,14 @@ class CopyDirective:
             code after the loop), or "exit".
         exit_code: For "exit".
         reason: Why the copy must exit, unless ``exit_code`` is 0.
+        diloco: True if the script's own optimizer takes local steps. A copy first hears "wait".
     """
 
     run: str
     action: Literal["wait", "train", "finish", "exit"]
     exit_code: int = 0
     reason: str = ""
+    diloco: bool = False
 
 
 @message(244)

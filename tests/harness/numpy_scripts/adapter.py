@@ -1,4 +1,4 @@
-"""The smallest adapter: one NumPy vector of weights, trained with SGD and momentum."""
+"""The smallest adapter: one NumPy vector of weights, trained with SGD."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class NumpyRun(ScriptRun[list[int]]):
         return Description(
             framework="numpy",
             tensors=(TensorInfo(names=("weights",), shape=self._weights.shape),),
-            optimizer=self._optimizer,
+            optimizer=None if self._local else self._optimizer,
             data=self._data,
             epochs=epochs,
             max_steps=max_steps,
@@ -55,6 +55,22 @@ class NumpyRun(ScriptRun[list[int]]):
             yield indices
             out[: self._weights.size] = self._gradient_sum
         return StepResult(len(indices), {})
+
+    def _accumulate(
+        self, sampler: Sampler, batch: Batch, info: MicrobatchInfo
+    ) -> Iterator[list[int]]:
+        yield sampler.indices(batch)
+
+    def _step(self) -> float:
+        rate = self._optimizer.rate_at(self.step)
+        self._weights -= rate * self._gradient_sum / (self._weight or 1)
+        return rate
+
+    def _download(self, weights: Floats, span: slice) -> None:
+        self._read_weights(weights)
+
+    def _upload(self, weights: Floats, span: slice) -> None:
+        self._use_weights(weights)
 
     def _validate(self, sampler: Sampler, batches: list[Batch]) -> Iterator[Any]:
         return iter(())

@@ -5,34 +5,34 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from itertools import zip_longest
 from typing import Any
 
 import numpy as np
 
-from nodes.frameworks.description import DataInfo, Description, Role, Slot, TensorInfo
+from nodes.frameworks.description import USE_DILOCO, Description
+from nodes.frameworks.jax import jax
+from nodes.frameworks.jax.datasets import Dataset
+from nodes.frameworks.jax.local import (
+    BuiltinOptimizer,
+    OptaxOptimizer,
+    WeightedMean,
+    is_transformation,
+)
+from nodes.frameworks.jax.trees import Tree, view_of
 from nodes.frameworks.loop import ScriptRun
-from nodes.frameworks.probes import probe_dataset
 from nodes.frameworks.repetition import check_same_loss, duplicate
 from nodes.frameworks.sampling import Batch, Sampler, seed_python_and_numpy
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.extras import import_optional
-from paramserver.client.values import MAX_EXACT_INTEGER
+from paramserver.base.arrays import Floats
 from paramserver.errors import UserError
 from paramserver.spec.table import Optimizer
 from paramserver.training.task import MicrobatchInfo, StepResult
-
-jax = import_optional("jax", "paramserver.jax", "jax")
-
-FLOAT_TYPES = ("float32", "bfloat16", "float16")
-"""The types that float32 holds exactly."""
 
 
 def prepare(
     params: Any,
     dataset: Any,
     *,
-    optimizer: Optimizer,
+    optimizer: Optimizer | Any,
     batch_size: int,
     seed: int = 0,
     state: Any = None,
@@ -51,8 +51,10 @@ def prepare(
             keep float32 master weights.
         dataset: An array, or a tuple or dict of arrays, with one row per example; or a list or any
             other object with ``__len__`` and ``__getitem__``.
-        optimizer: What the shards apply once per step, with its schedule and clipping.
-        batch_size: The number of examples in a whole step, over all workers.
+        optimizer: What the shards apply once per step, with its schedule and clipping. In the mode
+            "diloco" each worker runs it, and it may also be any optax transformation.
+        batch_size: The number of examples in a whole step, over all workers; in DiLoCo, in one
+            worker's local step.
         seed: Seeds the shuffling and `JaxRun.key`.
         state: A pytree of floating-point arrays and integer scalars that the forward pass updates,
             such as batch statistics. After a step it is the mean of what the microbatches pushed,
@@ -61,7 +63,8 @@ def prepare(
         drop_last: True to leave out an epoch's incomplete last batch.
         collate_fn: Turns a list of examples into a batch. By default their leaves are stacked.
         microbatches: The number of parts in which a step is computed; by default one per worker. A
-            fixed number makes the result bit-identical for any number of workers.
+            fixed number makes the result bit-identical for any number of workers. In DiLoCo, a
+            worker accumulates the gradients of that many parts; by default one.
         validation_dataset: The data that is evaluated after each epoch.
         validation_step: Takes one of its batches, and returns the mean loss under `JaxRun.params`,
             or a dict with "loss", other means, and optionally their "weight".
@@ -84,20 +87,19 @@ def prepare(
         params = run.params
         ```
     """
-    _check_optimizer(optimizer)
     if (validation_dataset is None) != (validation_step is None):
         raise UserError("pass both validation_dataset and validation_step, or neither")
-    datasets = [_Dataset(dataset, "the dataset", collate_fn)]
+    datasets = [Dataset(dataset, "the dataset", collate_fn)]
     if validation_dataset is not None:
-        datasets.append(_Dataset(validation_dataset, "validation_dataset", collate_fn))
+        datasets.append(Dataset(validation_dataset, "validation_dataset", collate_fn))
     return JaxRun(
-        _Tree(params, "parameter"),
-        _Tree({"state": state}, "buffer"),
+        Tree(params, "parameter"),
+        Tree({"state": state}, "buffer"),
         datasets,
         validation_step,
+        optimizer,
         batching={"batch_size": batch_size, "shuffle": shuffle, "drop_last": drop_last},
         options={
-            "optimizer": optimizer,
             "seed": seed,
             "microbatches": microbatches,
             "early_stopping": early_stopping or {},
@@ -113,15 +115,20 @@ class JaxRun(ScriptRun[Any]):
 
     def __init__(
         self,
-        params: _Tree,
-        state: _Tree,
-        datasets: Sequence[_Dataset],
+        params: Tree,
+        state: Tree,
+        datasets: Sequence[Dataset],
         validation_step: Any,
+        optimizer: Any,
         *,
         batching: Mapping[str, Any],
         options: Mapping[str, Any],
     ) -> None:
         super().__init__()
+        _check_optimizer(optimizer, local=self._local)
+        self._optimizer = optimizer
+        self._pushed: tuple[list[Any], list[Any]] = [], []  # in DiLoCo, the gradient and the state
+        self._gradient_mean, self._state_mean = WeightedMean(), WeightedMean()
         self._params, self._state, self._datasets = params, state, datasets
         self._validation_step, self._batching, self._options = validation_step, batching, options
         self._batch: Batch | None = None
@@ -153,7 +160,7 @@ class JaxRun(ScriptRun[Any]):
         return random_key(self._batch)
 
     def push(self, loss: Any, grads: Any, *, weight: Any = None, state: Any = None) -> None:
-        """Hand over the current microbatch's gradient. Waits until JAX has computed it.
+        """Hand over the current microbatch's gradient. Waits until JAX has computed the loss.
 
         Args:
             loss: A scalar: the mean over the microbatch.
@@ -172,18 +179,22 @@ class JaxRun(ScriptRun[Any]):
             raise UserError(
                 "the loop must compute each gradient at run.params, read anew each time"
             )
-        gradients = self._params.host_leaves(grads, "the gradient")
-        states = self._state.host_leaves({"state": state}, "state=")
+        gradients = self._params.leaves_of(grads, "the gradient")
+        states = self._state.leaves_of({"state": state}, "state=")
         weight = self._record_loss("run.push()", loss, weight)
+        if self._local:
+            self._pushed = jax.tree.map(jax.numpy.asarray, (gradients, states))
+            return
+        gradients, states = jax.device_get((gradients, states))  # on the CPU, without a copy
         out, description = self._out, self._description
         assert out is not None
         with np.errstate(over="ignore", invalid="ignore"):  # the run reports non-finite values
             for slot, gradient in zip(description.parameters, gradients, strict=True):
-                np.multiply(gradient if weight else 0, weight, _view(out, slot), dtype=np.float32)
+                np.multiply(gradient if weight else 0, weight, view_of(out, slot), dtype=np.float32)
                 out[slot.elements.stop : slot.stop] = 0
             # The shards subtract the pushes, divided by the step's number of examples.
             for slot, old, new in zip(description.buffers, self._state.leaves, states, strict=True):
-                np.subtract(np.asarray(old), new, _view(out, slot), dtype=np.float32)
+                np.subtract(np.asarray(old), new, view_of(out, slot), dtype=np.float32)
             out[description.trainable_size :] *= self._examples
 
     # ScriptRun
@@ -191,8 +202,15 @@ class JaxRun(ScriptRun[Any]):
     def _describe(self, epochs: int, max_steps: int | None) -> Description:
         training, *validation = self._datasets
         size = self._batching["batch_size"]
+        settings = {}
+        if self._local:
+            kind = BuiltinOptimizer if isinstance(self._optimizer, Optimizer) else OptaxOptimizer
+            self._inner = kind(self._optimizer, self._params.value())
+            settings["the optimizer"] = self._inner.summary
         self._description = Description(
             framework="jax",
+            optimizer=None if self._local else self._optimizer,
+            settings=settings,
             tensors=(*self._params.infos, *self._state.infos),
             data=training.describe(**self._batching),
             validation=validation[0].describe(batch_size=size) if validation else None,
@@ -215,7 +233,7 @@ class JaxRun(ScriptRun[Any]):
     def _read_weights(self, out: Floats) -> None:
         slots = self._description.parameters + self._description.buffers
         for slot, leaf in zip(slots, self._params.leaves + self._state.leaves, strict=True):
-            _view(out, slot)[...] = leaf
+            view_of(out, slot)[...] = leaf
 
     def _use_weights(self, weights: Floats) -> None:
         self._params.load(weights, self._description.parameters)
@@ -230,6 +248,34 @@ class JaxRun(ScriptRun[Any]):
         if batch.start == batch.stop:
             out.fill(0)
             return StepResult(0, {})
+        yield from self._compute(sampler, batch, out)
+        return StepResult(batch.stop - batch.start, {})
+
+    def _accumulate(self, sampler: Sampler, batch: Batch, info: MicrobatchInfo) -> Iterator[Any]:
+        yield from self._compute(sampler, batch, None)
+        (gradients, states), self._pushed = self._pushed, ([], [])
+        self._gradient_mean.add(gradients, self._weight or 0.0)
+        self._state_mean.add(states, self._examples)
+
+    def _step(self) -> float | None:
+        params = self._params
+        self._state.assign(self._state_mean.pop())
+        if gradients := self._gradient_mean.pop():
+            pairs = zip(gradients, params.infos, strict=True)
+            grads = params.value([leaf.astype(info.dtype) for leaf, info in pairs])
+            params.leaves = jax.tree.leaves(self._inner.step(params.value(), grads, self.step))
+        return self._inner.rate_at(self.step)
+
+    def _download(self, weights: Floats, span: slice) -> None:
+        self._params.store(weights, self._description.parameters, span)
+        self._state.store(weights, self._description.buffers, span)
+
+    def _upload(self, weights: Floats, span: slice) -> None:
+        self._params.load(weights, self._description.parameters, span)
+        self._state.load(weights, self._description.buffers, span)
+
+    def _compute(self, sampler: Sampler, batch: Batch, out: Floats | None) -> Iterator[Any]:
+        """Run the loop's body; for this copy's first microbatch, twice."""
         loaded = self._datasets[0].load(sampler.indices(batch), batch.seed)
         spare, self._repeated = None if self._repeated else duplicate(loaded), True
         yield from self._iterate(loaded, batch, out)
@@ -243,9 +289,8 @@ class JaxRun(ScriptRun[Any]):
                     accelerator=jax.default_backend() != "cpu",
                     advice="run.key instead of your own key, and run.state for what carries over",
                 )
-        return StepResult(batch.stop - batch.start, {})
 
-    def _iterate(self, loaded: Any, batch: Batch, out: Floats) -> Iterator[Any]:
+    def _iterate(self, loaded: Any, batch: Batch, out: Floats | None) -> Iterator[Any]:
         """Run the loop's body once."""
         self._batch, self._out, self._params_read = batch, out, False
         self._weight, self._means = None, {}
@@ -281,150 +326,19 @@ def random_key(batch: Batch) -> Any:
 _key_of_words = jax.jit(lambda words: jax.random.fold_in(jax.random.key(words[0]), words[1]))
 
 
-class _Tree:
-    """The parameters or the state: a pytree whose leaves are in the table, named by their paths."""
-
-    def __init__(self, tree: Any, role: Role) -> None:
-        leaves, self._structure = jax.tree.flatten(tree)
-        self.infos = [
-            _describe_leaf(*pair, role) for pair in zip(_paths(tree), leaves, strict=True)
-        ]
-        self.leaves = [jax.numpy.asarray(leaf) for leaf in leaves]
-        self._shardings = [leaf.sharding if leaf.committed else None for leaf in self.leaves]
-
-    def value(self) -> Any:
-        return jax.tree.unflatten(self._structure, self.leaves)
-
-    def load(self, table: Floats, slots: Sequence[Slot]) -> None:
-        """Replace the leaves by copies of a table's slots.
-
-        JAX reads NumPy arrays asynchronously, and on the CPU it keeps using the memory of aligned
-        ones. The table will be overwritten, so each leaf gets one copy, which JAX then adopts.
-        """
-        self.leaves, copies = [], []  # frees the old ones first
-        for slot in slots:
-            dtype, size = jax.numpy.dtype(slot.tensor.dtype), slot.tensor.size
-            copy = aligned(-(-size * dtype.itemsize // 4)).view(dtype)[:size]
-            values = table[slot.elements]
-            copy[:] = np.rint(values) if slot.tensor.role == "counter" else values
-            copies.append(copy.reshape(slot.tensor.shape))
-        self.leaves = jax.device_put(copies, self._shardings)
-
-    def host_leaves(self, tree: Any, what: str) -> list[Any]:
-        """Return the leaves of a like tree as NumPy arrays; on the CPU, without a copy."""
-        leaves, structure = jax.tree.flatten(tree)
-        shapes = [np.shape(leaf) for leaf in leaves]
-        if structure == self._structure and shapes == [info.shape for info in self.infos]:
-            return list(jax.device_get(leaves))
-        found = (f"{path} {list(shape)}" for path, shape in zip(_paths(tree), shapes, strict=True))
-        expected = (f"{info.names[0]} {list(info.shape)}" for info in self.infos)
-        pairs = zip_longest(found, expected, fillvalue="nothing")
-        mine, theirs = next((p for p in pairs if p[0] != p[1]), (structure, self._structure))
-        raise UserError(f"run.push(): {what} has {mine!s:.200} where prepare() got {theirs!s:.200}")
-
-
-def _paths(tree: Any) -> list[str]:
-    paths = (path for path, _ in jax.tree_util.tree_leaves_with_path(tree))
-    return [jax.tree_util.keystr(path, simple=True, separator=".") or "params" for path in paths]
-
-
-def _describe_leaf(name: str, leaf: Any, role: Role) -> TensorInfo:
-    numeric = isinstance(leaf, jax.Array | np.ndarray | np.generic | float | int)
-    dtype = str(jax.numpy.result_type(leaf)) if numeric else type(leaf).__name__
-    is_integer = dtype in ("int32", "int64") and not np.ndim(leaf)
-    if role == "buffer" and is_integer and abs(leaf) < MAX_EXACT_INTEGER:
-        role = "counter"
-    elif dtype not in FLOAT_TYPES:
+def _check_optimizer(optimizer: object, *, local: bool) -> None:
+    if isinstance(optimizer, Optimizer) or (local and is_transformation(optimizer)):
+        return
+    kind = type(optimizer)
+    name = getattr(optimizer, "__name__", kind.__name__)
+    package = getattr(optimizer, "__module__", kind.__module__).partition(".")[0]
+    if local:
         raise UserError(
-            f"{name} is {dtype}, but the master weights are float32: convert it, or if it is "
-            "constant, pass it to the gradient function separately"
+            f"optimizer {package}.{name} is not supported: pass a transformation such as "
+            "optax.adamw(1e-3), or a paramserver.Optimizer"
         )
-    return TensorInfo(names=(name,), shape=np.shape(leaf), dtype=dtype, role=role)
-
-
-def _view(table: Floats, slot: Slot) -> Floats:
-    return table[slot.elements].reshape(slot.tensor.shape)
-
-
-class _Dataset:
-    """Loads batches of a pytree of arrays, or of a map-style dataset."""
-
-    def __init__(self, source: Any, what: str, collate: Any) -> None:
-        self._source, self._collate = source, collate
-        if isinstance(source, list):
-            self._columns = False
-            if collate is None and source and _is_array(source[0]):
-                raise UserError(
-                    f"{what} is a list of arrays: stack them if they are examples, or pass a tuple "
-                    "if each has one row per example"
-                )
-        else:
-            self._columns = _is_array(source) or not jax.tree_util.all_leaves([source])
-        if self._columns:
-            leaves = jax.tree.leaves(source, is_leaf=_is_list)
-            lengths = {len(leaf) if _is_array(leaf) and leaf.ndim else -1 for leaf in leaves}
-            if len(lengths) != 1 or -1 in lengths:
-                found = [getattr(leaf, "shape", type(leaf).__name__) for leaf in leaves[:5]]
-                raise UserError(f"{what} must have arrays with one row per example, not {found}")
-            self._source, self._length = jax.tree.map(np.asarray, source), lengths.pop()
-        elif hasattr(source, "__len__") and hasattr(source, "__getitem__"):
-            self._length = len(source)
-        else:
-            raise UserError(
-                f"{what} is a {type(source).__name__}: a run needs __len__ and __getitem__, or arrays"
-            )
-        if not self._length:
-            raise UserError(f"{what} is empty")
-
-    def _get(self, index: Any) -> Any:
-        if self._columns:
-            return jax.tree.map(lambda array: array[index], self._source)
-        return self._source[index]
-
-    def describe(self, **batching: Any) -> DataInfo:
-        def example(index: int) -> object:
-            seed_python_and_numpy(index)
-            return jax.tree.leaves(self._get(index), is_leaf=_is_list)
-
-        probes = probe_dataset(self._length, example, _to_array)
-        return DataInfo(length=self._length, probes=probes, **batching)
-
-    def load(self, indices: list[int], seed: int) -> Any:
-        seed_python_and_numpy(seed)
-        if self._columns and self._collate is None:
-            return self._get(np.array(indices))
-        examples = [self._get(index) for index in indices]
-        if self._collate is not None:
-            return self._collate(examples)
-        try:
-            return jax.tree.map(lambda *leaves: np.stack(leaves), *examples, is_leaf=_is_list)
-        except ValueError as error:
-            reason = str(error).partition("\n")[0]
-            raise UserError(f"cannot stack the examples ({reason:.200}): pass collate_fn") from None
-
-
-def _is_array(value: Any) -> bool:
-    return isinstance(value, np.ndarray | jax.Array)
-
-
-def _is_list(value: Any) -> bool:
-    """In an example, a list is one array, such as token IDs, and not a pytree of scalars."""
-    return isinstance(value, list)
-
-
-def _to_array(value: Any) -> Any:
-    if not _is_array(value):
-        return None
-    return np.asarray(value, np.float32 if value.dtype == jax.numpy.bfloat16 else None)
-
-
-def _check_optimizer(optimizer: object) -> None:
-    if not isinstance(optimizer, Optimizer):
-        kind = type(optimizer)
-        name = getattr(optimizer, "__name__", kind.__name__)
-        package = getattr(optimizer, "__module__", kind.__module__).partition(".")[0]
-        raise UserError(
-            f"optimizer {package}.{name} is not supported, because the shards run the optimizer: "
-            'write paramserver.Optimizer(name="adamw", learning_rate=1e-3, weight_decay=1e-4, '
-            "clip_norm=1.0) or the like"
-        )
+    raise UserError(
+        f"optimizer {package}.{name} is not supported, because the shards run the optimizer: "
+        'write paramserver.Optimizer(name="adamw", learning_rate=1e-3, weight_decay=1e-4, '
+        f"clip_norm=1.0) or the like, or {USE_DILOCO}"
+    )

@@ -1,0 +1,175 @@
+"""DiLoCo's local steps: an optax transformation or a `paramserver.Optimizer`, run by JAX."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import xxhash
+
+from nodes.frameworks.jax import jax
+from paramserver.errors import UserError
+from paramserver.spec.table import Optimizer, optimizer_spec
+from paramserver_kernels.engine.optimizer import Coefficients, coefficients, state_count
+
+SCHEDULE_STATES = {
+    *("ScaleByScheduleState", "WeightDecaySchedule", "WrappedScheduleState"),
+    *("InjectHyperparamsState", "InjectStatefulHyperparamsState"),
+}
+"""The states of optax whose ``count`` is the argument of a schedule."""
+SKIPPING_STATES = {"MultiStepsState", "ConditionallyTransformState"}
+"""The states of optax whose inner transformation does not count every step."""
+
+
+class WeightedMean:
+    """The mean of a step's microbatches, leaf by leaf. That of a single one is exact."""
+
+    def __init__(self) -> None:
+        self._leaves: list[Any] = []
+        self._weight = 0.0
+
+    def add(self, leaves: list[Any], weight: float) -> None:
+        """Include a microbatch, unless its weight is 0."""
+        if weight:
+            first, self._weight = not self._weight, self._weight + weight
+            self._leaves = leaves if first else _lerp(self._leaves, leaves, weight / self._weight)
+
+    def pop(self) -> list[Any]:
+        """Return the mean, and start over; no leaves if nothing was included."""
+        leaves, self._leaves, self._weight = self._leaves, [], 0.0
+        return leaves
+
+
+@jax.jit  # type: ignore[untyped-decorator]
+def _lerp(old: list[Any], new: list[Any], share: float) -> list[Any]:
+    wide = [leaf.astype(np.float32) for leaf in old]
+    return [mean + (leaf - mean) * share for mean, leaf in zip(wide, new, strict=True)]
+
+
+def is_transformation(optimizer: object) -> bool:
+    """Return True for an optax ``GradientTransformation``, or anything like one."""
+    return all(callable(getattr(optimizer, name, None)) for name in ("init", "update"))
+
+
+class OptaxOptimizer:
+    """An optax transformation and its state.
+
+    Its schedules follow the global step. Its other counts, such as that of Adam's bias correction,
+    belong to this worker's state, and so count its own steps.
+
+    Attributes:
+        summary: What the copies of a script must agree on.
+
+    Raises:
+        UserError: A schedule counts something other than steps.
+    """
+
+    def __init__(self, transformation: Any, params: Any) -> None:
+        self._state = transformation.init(params)
+        for skipping in _find(self._state, SKIPPING_STATES):
+            if _find(skipping, SCHEDULE_STATES):
+                raise UserError(
+                    f"a schedule inside optax's {type(skipping).__name__} cannot follow the run's "
+                    "step: to accumulate gradients, pass microbatches= to prepare()"
+                )
+        self.summary = f"optax with {len(jax.tree.leaves(self._state))} arrays of state"
+
+        def update(params: Any, grads: Any, state: Any, step: Any) -> tuple[Any, Any]:
+            updates, state = transformation.update(grads, _at_step(state, step), params)
+            return jax.tree.map(lambda p, u: (p + u).astype(p.dtype), params, updates), state
+
+        self._update = jax.jit(update)
+
+    def rate_at(self, step: int) -> None:
+        """Return None: optax does not show its rate."""
+
+    def step(self, params: Any, grads: Any, step: int) -> Any:
+        """Return the parameters after a local step, which is the run's step ``step``."""
+        params, self._state = self._update(params, grads, self._state, np.int32(step))
+        return params
+
+
+def _is_one_of(names: set[str]) -> Callable[[object], bool]:
+    return lambda node: any(kind.__name__ in names for kind in type(node).__mro__)
+
+
+def _find(state: Any, names: set[str]) -> list[Any]:
+    matches = _is_one_of(names)
+    return [node for node in jax.tree.leaves(state, is_leaf=matches) if matches(node)]
+
+
+def _at_step(state: Any, step: Any) -> Any:
+    is_schedule = _is_one_of(SCHEDULE_STATES)
+
+    def visit(node: Any) -> Any:
+        if not is_schedule(node):
+            return node
+        return node._make(_at_step(tuple(node), step))._replace(count=step)
+
+    return jax.tree.map(visit, state, is_leaf=is_schedule)
+
+
+class BuiltinOptimizer:
+    """A `paramserver.Optimizer` and its state, with the formulas of the shards.
+
+    Attributes:
+        summary: What the copies of a script must agree on.
+
+    Raises:
+        UserError: It resets its state.
+    """
+
+    def __init__(self, optimizer: Optimizer, params: Any) -> None:
+        if optimizer.reset_every is not None or optimizer.phases:
+            raise UserError("reset_every and phases cannot be combined with the mode diloco")
+        self._optimizer, self._spec, self._steps = optimizer, optimizer_spec(optimizer), 0
+        self._state = [
+            [jax.numpy.zeros_like(leaf, np.float32) for _ in range(state_count(optimizer.name))]
+            for leaf in jax.tree.leaves(params)
+        ]
+        checksum = xxhash.xxh3_64_hexdigest(optimizer.model_dump_json().encode())
+        self.summary = f"{optimizer.name} with checksum {checksum}"
+        self._compiled = jax.jit(self._update, donate_argnames="state")
+
+    def rate_at(self, step: int) -> float:
+        """Return the learning rate of the run's step ``step``."""
+        return self._optimizer.rate_at(step)
+
+    def step(self, params: Any, grads: Any, step: int) -> Any:
+        """Return the parameters after a local step, which is the run's step ``step``."""
+        rate, momentum, _ = self._optimizer.hyperparameters_at(step)
+        self._steps += 1
+        scalars = coefficients(self._spec, 1.0, rate, self._steps, momentum)
+        params, self._state = self._compiled(params, grads, self._state, scalars)
+        return params
+
+    def _update(self, params: Any, grads: Any, state: Any, c: Coefficients) -> tuple[Any, Any]:
+        optimizer, (leaves, structure) = self._optimizer, jax.tree.flatten(params)
+        grads = [leaf.astype(np.float32) for leaf in jax.tree.leaves(grads)]
+        if optimizer.clip_value is not None:
+            grads = [leaf.clip(-optimizer.clip_value, optimizer.clip_value) for leaf in grads]
+        if optimizer.clip_norm is not None:
+            norm = jax.numpy.sqrt(sum((leaf**2).sum() for leaf in grads))
+            scale = jax.numpy.minimum(optimizer.clip_norm / (norm + 1e-6), 1)
+            grads = [leaf * scale for leaf in grads]
+        new = [self._update_leaf(c, *one) for one in zip(leaves, grads, state, strict=True)]
+        return structure.unflatten([leaf for leaf, _ in new]), [own for _, own in new]
+
+    def _update_leaf(self, c: Coefficients, leaf: Any, g: Any, state: Any) -> tuple[Any, Any]:
+        """Mirror `paramserver_kernels.reference.optimizer`."""
+        name, w, sqrt = self._optimizer.name, leaf.astype(np.float32), jax.numpy.sqrt
+        w, g = (w * c.decay_factor, g) if name == "adamw" else (w, g + w * c.decay)
+        g += jax.numpy.sign(w) * c.l1
+        if name in ("momentum", "nesterov"):
+            state = [state[0] * c.beta1 + g]
+            g = state[0] if name == "momentum" else g + state[0] * c.beta1
+        elif name in ("adagrad", "rmsprop"):
+            old, new = (1, 1) if name == "adagrad" else (c.beta1, c.one_minus_beta1)
+            state = [state[0] * old + g * g * new]
+            g /= sqrt(state[0]) + c.epsilon
+        elif name in ("adam", "adamw"):
+            mean = state[0] * c.beta1 + g * c.one_minus_beta1
+            state = [mean, state[1] * c.beta2 + g * g * c.one_minus_beta2]
+            g = mean / (sqrt(state[1]) * c.correction + c.epsilon)
+        return (w - g * c.rate).astype(leaf.dtype), state
