@@ -72,6 +72,13 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
             dataset = load(config.model_copy(update=data))
         else:
             data["validation"] = VALIDATION
+    if choose and dataset.schema.ids is not None and recipe.mode != "gradient":
+        echo(
+            f'{config.path}: mode "{recipe.mode}" needs a dense model, which knows only the most '
+            'frequent ids and tokens; mode "gradient" trains a sparse one, with weights for all'
+        )
+        with mute_notes():
+            dataset = load(config.model_copy(update=data), choose_sparse=False)
     if dataset.schema.table is not None and dataset.schema.image_spans:
         document = image_recipe(dataset, given)
         return document | {"data": data | document["data"]}
@@ -102,12 +109,11 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
 
 
 def _may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
-    """Return True if the data may decide: nothing that the user set implies either kind of model."""
+    """Return True if the data may decide: no key but the mode implies either kind of model."""
     data = recipe.data
     return (
         data.kind in TABLE_SOURCES
         and not any(key == "data.sparse" or key.startswith("model.") for key in given)
-        and recipe.mode == "gradient"
         and not (recipe.train.solver or recipe.pretrain.method)
         and not (data.reconstruct or data.rescale_pixels or data.example_shape)
     )

@@ -287,15 +287,19 @@ class DilocoConfig(Section):
     Attributes:
         learning_rate: The rate of the outer optimizer, which applies the mean change of the workers'
             weights. At 1, without momentum, it averages their weights.
-        momentum: The outer optimizer's Nesterov momentum.
+        momentum: The outer optimizer's Nesterov momentum. 0.9 is better for a language model that is
+            far from convergence, and worse for a model that converges at a constant learning rate.
+        momentum_warmup: Whether round `n` limits the momentum to about `n / (n + 3)`, as in Nesterov's
+            method. The first rounds' changes are the largest, and full momentum overshoots them.
         fragments: The number of parts of the model that synchronize in turn.
         overlap: Whether workers train on while a fragment synchronizes.
         quorum: The fraction of the workers whose pushes let a round close.
         grace: The seconds for which a round then waits for the others. A later push joins the next.
     """
 
-    learning_rate: Annotated[float, Field(gt=0, le=100)] = 0.7
-    momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
+    learning_rate: Annotated[float, Field(gt=0, le=100)] = 1.0
+    momentum: Annotated[float, Field(ge=0, lt=1)] = 0.7
+    momentum_warmup: bool = True
     fragments: Annotated[int, Field(gt=0, le=MAX_SLICES)] = 4
     overlap: bool = True
     quorum: Annotated[float, Field(gt=0, le=1)] = 0.5
@@ -303,11 +307,16 @@ class DilocoConfig(Section):
 
     def build_optimizer(self) -> Optimizer:
         """Return the outer optimizer."""
-        return Optimizer(name="nesterov", learning_rate=self.learning_rate, momentum=self.momentum)
+        schedule, n = [], 0
+        while self.momentum_warmup and (limit := n / (n + 3)) < self.momentum:
+            schedule.append((n, round(limit, 3)))
+            n += 1 + n // 3  # a short list, because the cluster map contains it
+        momentum = (*schedule, (n, self.momentum)) if schedule else self.momentum
+        return Optimizer(name="nesterov", learning_rate=self.learning_rate, momentum=momentum)
 
     def build_spec(self) -> DilocoSpec:
         """Return how the workers synchronize."""
-        return DilocoSpec(**self.model_dump(exclude={"learning_rate", "momentum"}))
+        return DilocoSpec(**self.model_dump(include=set(DilocoSpec.model_fields)))
 
 
 def _check_mode(value: object) -> object:

@@ -432,8 +432,12 @@ class Run:
         stopping = self.early_stopping
         # Until the best model is saved, a resumed run must repeat the validation that found it.
         history = stopping.history if self.evaluations.pending_best is None else stopping.previous
+        totals = _totals(self.statistics)
+        if self.spec.diloco is not None:  # as if all workers were lost now
+            leases = [lease for worker in self.workers.active.values() for lease in worker.training]
+            totals["repeated_examples"] += sum(len(lease.remaining) for lease in leases)
         return Progress(
-            **_totals(self.statistics),
+            **totals,
             format=FORMAT,
             consistency=self.spec.table.consistency,
             examples_per_epoch=self.spec.examples,
@@ -477,7 +481,8 @@ class Run:
         stopping.history = stopping.previous = saved.early_stopping
         if self.spec.epochs <= saved.total_epochs:  # raising the epochs restarts a stopped run
             stopping.reason, self.solver_ended = stopping.check_patience(), saved.solver_ended
-        uncounted = 0 if self.in_bsp else (updates - saved.steps) * self.stride
+        counts_pushes = not self.in_bsp and self.spec.diloco is None
+        uncounted = (updates - saved.steps) * self.stride if counts_pushes else 0
         statistics.repeated_examples = max(saved.repeated_examples, uncounted)
         if self.spec.resumed:  # the user may change the batch size between attempts
             self.batch_size = self.spec.batch_size

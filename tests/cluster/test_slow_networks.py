@@ -11,6 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+import paramserver
+from nodes.driver.best_weights import restore_best_weights
 from nodes.worker.compute import ModelCompute
 from paramserver import Optimizer
 from paramserver.base.spans import Span
@@ -136,7 +138,8 @@ async def test_compressed_sums_may_not_expand_without_a_bound() -> None:
 async def test_diloco_matches_a_numpy_reference(tmp_path: Path) -> None:
     """One worker without overlap: Adam keeps its state, and two fragments take turns."""
     settings = {**TRAIN, "epochs": 1, "local_steps": 20}
-    recipe = recipe_of(mode="diloco", train=settings, diloco={"fragments": 2, "overlap": False})
+    outer = {"fragments": 2, "overlap": False, "learning_rate": 0.7, "momentum": 0.45}
+    recipe = recipe_of(mode="diloco", train=settings, diloco=outer)
     result, weights = await train(recipe, tmp_path, shards=2, workers=1)
     assert (result.status, result.examples, result.steps) == ("done", 1438, 90)
     task = plan_of(recipe).task
@@ -153,9 +156,31 @@ async def test_diloco_matches_a_numpy_reference(tmp_path: Path) -> None:
         local -= 0.01 * first / (1 - 0.9**step) / (np.sqrt(second / (1 - 0.999**step)) + 1e-8)
         for part in fragments if step == 90 else [fragments[step // 10 % 2]] * (step % 10 == 0):
             change = shared[part] - local[part]
-            velocity[part] = 0.9 * velocity[part] + change
-            local[part] = shared[part] = shared[part] - 0.7 * (change + 0.9 * velocity[part])
+            momentum = [0, 1 / 4, 2 / 5, 0.45, 0.45][(step - 1) // 20]
+            velocity[part] = momentum * velocity[part] + change
+            local[part] = shared[part] = shared[part] - 0.7 * (change + momentum * velocity[part])
     np.testing.assert_allclose(weights, shared, rtol=0, atol=1e-3)
+
+
+async def test_diloco_stops_early_and_restores_the_weights_that_it_validated(
+    tmp_path: Path,
+) -> None:
+    recipe = recipe_of(
+        mode="diloco",
+        train={**TRAIN, "batch_size": 64, "local_steps": 4, "compression": "int4"},
+        data={"source": "digits", "validation": 0.1},
+        early_stopping={"patience": 2, "min_delta": 100.0, "restore_best": True},
+    )
+    result, last = await train(recipe, tmp_path, both=2)
+    task = plan_of(recipe).task
+    await restore_best_weights(task, result, tmp_path)
+    assert (result.status, result.epochs, result.restored_epoch) == ("done", 3, 1)
+    assert result.examples == 3 * task.dataset.examples
+    compute = ModelCompute(open_engine("numpy"), task.model, task.dataset, seed=1, max_batch=16)
+    for weights, which in (paramserver.load(tmp_path).weights, "best"), (last, "last"):
+        exact = compute.evaluate(weights, 0, len(task.dataset.validation), "validation")
+        loss = exact.sums["loss"] / exact.examples
+        assert loss == pytest.approx(result.validation[which]["metrics"]["loss"], rel=1e-5)
 
 
 async def test_diloco_goes_on_without_a_worker_that_hangs(tmp_path: Path) -> None:

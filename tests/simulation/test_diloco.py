@@ -78,3 +78,13 @@ def test_leaving_worker_synchronizes_without_waiting_for_a_round(tmp_path: Path)
     )
     assert state["examples"] > 0
     assert state["repeated_examples"] == 0
+
+
+def test_round_with_more_leases_than_a_worker_may_hold_is_not_cut_short(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in "scheduler.leases", "training.worker.diloco":
+        monkeypatch.setattr(f"paramserver.{module}.MAX_RESERVED", 16)
+    settings = {**SETTINGS, "diloco": DilocoSpec(fragments=1), "local_steps": 64}
+    state = simulate_run(tmp_path, finish, TABLE, epochs=16, **settings)
+    assert (state["status"], state["pushes"]["applied"]) == ("done", 2)

@@ -44,7 +44,9 @@ def test_the_data_decides_unless_a_key_does(
     line = (
         "sparse model, with weights for each index (--set data.sparse=false trains a dense network)"
     )
-    assert (line in capsys.readouterr().err) == announced
+    printed = capsys.readouterr().err
+    assert (line in printed) == announced
+    assert ("needs a dense model" in printed) == ("mode" in flags)
     assert recipe.data.sparse == recipe.model.reads_ids == sparse
     assert bool(RecipeTask(recipe, load_dataset(recipe.data)).model.row_tables) == sparse
 

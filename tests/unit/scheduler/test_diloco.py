@@ -67,6 +67,14 @@ def test_all_leased_examples_count_as_repeated_unless_the_worker_left() -> None:
         assert run.statistics.repeated_examples == (0 if graceful else 48)
 
 
+def test_examples_that_were_leased_at_a_checkpoint_count_as_repeated_on_resume() -> None:
+    run, first = started()
+    sync(run, first.lease, 0)
+    resumed = Run(run.spec, 0.0)
+    resumed.restore(run.progress(0.0), 1000, 0.0)
+    assert (run.statistics.repeated_examples, resumed.statistics.repeated_examples) == (0, 48)
+
+
 def test_worker_is_evicted_only_if_a_step_takes_far_longer_than_its_last() -> None:
     run, first = started(examples=48, validation_examples=8)
     known = first.lease
