@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -112,6 +113,12 @@ def bench(
     device: Annotated[
         str, typer.Option(help="Device for our code: cpu, gpu, numpy, an index or a name.")
     ] = "cpu",
+    reuse: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="slowlink: reuse the runs in this file, and add new ones."
+        ),
+    ] = None,
 ) -> None:
     """Run the named suites in order."""
     if not suites:
@@ -122,7 +129,7 @@ def bench(
         if name not in SUITES:
             raise UserError(f"unknown suite {name!r}: use {', '.join(SUITES)} or {ALL}")
     cores = tuple(sorted(os.sched_getaffinity(0)))
-    settings = Settings(device, cores, quick, requested_rounds=rounds, torch_compile=not no_compile)
+    settings = Settings(device, cores, quick, rounds, torch_compile=not no_compile, reuse=reuse)
     reporter = Reporter(sys.stdout, as_json=json, patterns=case or ())
     run_loop(run_suites([SUITES[name] for name in selected], settings, reporter)).reraise()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -114,7 +114,7 @@ class Row:
         if len(self.ratios) < 2:
             return 0.0
         low, middle, high = statistics.quantiles(self.ratios, n=4, method="inclusive")
-        return (high - low) / middle
+        return (high - low) / middle if middle else 0.0
 
     def dump(self) -> dict[str, Any]:
         """Return the row for ``--json``, with numbers rounded to five significant digits."""
@@ -188,17 +188,22 @@ def geomean(rows: Sequence[Row]) -> Row:
         other=None,
         against=", ".join(dict.fromkeys(row.against for row in rows)),
         unit="ratio",
-        ratio=statistics.geometric_mean(row.ratio for row in rows),
+        ratio=_geometric_mean(row.ratio for row in rows),
         ratios=tuple(
-            statistics.geometric_mean(sample)
-            for sample in zip(*(row.ratios for row in rows), strict=False)
+            _geometric_mean(sample) for sample in zip(*(row.ratios for row in rows), strict=False)
         ),
         extra={
             "worst": worst.ratio,
             "worst_case": worst.case,
-            "kinds": {kind: statistics.geometric_mean(ratios) for kind, ratios in kinds.items()},
+            "kinds": {kind: _geometric_mean(ratios) for kind, ratios in kinds.items()},
         },
     )
+
+
+def _geometric_mean(ratios: Iterable[float]) -> float:
+    """Return the geometric mean; 0 if a case has the ratio 0, because it never finished."""
+    values = list(ratios)
+    return statistics.geometric_mean(values) if all(values) else 0.0
 
 
 def _round_floats(value: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 from scripts.benchmarks.harness.reporter import Reporter
 
@@ -17,6 +18,7 @@ class Settings:
     quick: bool = False
     requested_rounds: int | None = None
     torch_compile: bool = True
+    reuse: Path | None = None
 
     @property
     def rounds(self) -> int:

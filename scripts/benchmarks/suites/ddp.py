@@ -147,7 +147,7 @@ class Rank:
                 static_graph=True,
             )
             parameters = list(module.parameters())
-            optimizer = _fused_optimizer(torch, parameters, train)
+            optimizer = fused_optimizer(torch, parameters, train)
             starts = itertools.cycle(range(0, len(x) - batch + 1, batch))
 
             def step() -> None:
@@ -165,7 +165,7 @@ class Rank:
         return build
 
 
-def _fused_optimizer(torch: Any, parameters: list[Any], train: TrainConfig) -> Any:
+def fused_optimizer(torch: Any, parameters: list[Any], train: TrainConfig) -> Any:
     """Return PyTorch's single-pass implementation of a recipe's optimizer."""
     name = train.optimizer
     if name not in RATES:

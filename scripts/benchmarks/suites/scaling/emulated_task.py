@@ -17,6 +17,7 @@ from safetensors.numpy import load_file, save_file
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import new_identity
+from paramserver.base.spans import Span
 from paramserver.checkpoint.files import Checkpoint
 from paramserver.config.sections import PeerConfig
 from paramserver.peer.peer import Peer
@@ -102,7 +103,7 @@ class EmulatedTask:
 
 
 class EmulatedDevice:
-    """A `Backend` and its `Compute`, with only the methods that a plain BSP run calls.
+    """A `Backend` and its `Compute`, with only the methods that plain BSP and DiLoCo call.
 
     Attributes:
         step_starts: When the device first worked on each step, by the system's monotonic clock.
@@ -147,6 +148,25 @@ class EmulatedDevice:
             self.step_starts.setdefault(info.step, now)
         out[:] = examples
         time.sleep(max(now + examples * self._seconds_per_example - time.monotonic(), 0.0))
+        return StepResult(examples, {"loss": float(examples)})
+
+    def train_locally(
+        self,
+        weights: Floats | None,
+        epoch: int,
+        batches: Sequence[Span],
+        rate: float,
+        out: Floats,
+        momentum: float | None = None,
+    ) -> StepResult:
+        """Like `gradient`, for steps that this device numbers itself; write the new weights."""
+        assert weights is not None
+        end, examples = time.monotonic(), sum(map(len, batches))
+        for batch in batches:
+            self.step_starts[len(self.step_starts)] = end
+            end += len(batch) * self._seconds_per_example
+        np.subtract(weights, rate * len(batches), out=out)
+        time.sleep(max(end - time.monotonic(), 0.0))
         return StepResult(examples, {"loss": float(examples)})
 
 

@@ -1,25 +1,43 @@
-"""Benchmarks training between hosts with a slow link. Each part contributes some rows.
+"""Benchmarks training between hosts with a slow link.
 
-settings     the link, and the recipe keys of every case
-network      hosts as network namespaces, with shaped links
-cluster      real peers and a driver on those hosts
-link_check   the rate and round trip that a link achieves
+settings       the link, the recipe keys of every case, and the targets
+network        hosts as network namespaces, with shaped links
+cluster        real peers and a driver on those hosts
+runner         the runs that cases share; journal remembers them
+link_check     the rate and the round trip that a link achieves
+traffic        traffic against quality; plot draws it
+time_to_loss   two hosts against one, and against PyTorch: torch_ranks starts torch_rank
+straggler      one slow worker of four
+kills          the loss when workers are killed
 """
 
 from __future__ import annotations
 
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from paramserver.base.wording import pluralize
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.slowlink import link_check
+from scripts.benchmarks.suites.slowlink import kills, link_check, straggler, time_to_loss, traffic
+from scripts.benchmarks.suites.slowlink.runner import Runner
 
 PARTS = (link_check.run,)
 """Each part starts its processes only if `Reporter.selects` one of its cases."""
+TRAINING_PARTS = (traffic.run, time_to_loss.run, straggler.run, kills.run)
+"""The parts whose runs are in the journal."""
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure the cases of every part."""
-    for part in PARTS:
-        await part(settings, reporter)
+    with TemporaryDirectory(prefix="bench-") as directory:
+        runner = Runner(settings, reporter, Path(directory))
+        for part in PARTS:
+            await part(settings, reporter)
+        for training_part in TRAINING_PARTS:
+            await training_part(runner)
+    if reused := len(runner.journal.reused):
+        reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
 
 
 SUITE = Suite("slowlink", "compression and DiLoCo between hosts with a slow link", (), run)

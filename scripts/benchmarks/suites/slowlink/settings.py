@@ -1,4 +1,118 @@
-"""What `bench slowlink` measures."""
+"""What `bench slowlink` measures: the link, the recipe keys of every case, and the targets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+Keys = Mapping[str, Any]
+"""Overrides of a recipe, by dotted key. Runs have one replica unless they say otherwise."""
 
 RATE, RTT = 100e6, 0.05
 """The slow link: bits per second each way, and seconds per round trip."""
+SEEDS = 3
+RECIPES = {"mnist": "mnist", "charlm": "charlm-transformer"}
+
+DILOCO: dict[str, Keys] = {
+    "mnist": {"mode": "diloco", "train.local_steps": 50},
+    "charlm": {"mode": "diloco", "train.local_steps": 100},
+}
+BF16, INT8, INT4, TOP_K = (
+    {"train.compression": codec} for codec in ("bf16", "int8", "int4", "top_k")
+)
+ASP = {"consistency": "asp"}
+TWO_REPLICAS = {"cluster.replicas": 2}
+
+# traffic/MODEL/SETTING
+
+
+def _traffic(diloco: Keys) -> dict[str, Keys]:
+    return {
+        "none": {},
+        "bf16": BF16,
+        "int8": INT8,
+        "int4": INT4,
+        "top_k": TOP_K,
+        "diloco": diloco,
+        "diloco+int4": {**diloco, **INT4},
+        "diloco+top_k": {**diloco, **TOP_K},
+        "none-r2": TWO_REPLICAS,
+        "int8-r2": {**INT8, **TWO_REPLICAS},
+        "diloco+int4-r2": {**diloco, **INT4, **TWO_REPLICAS},
+    }
+
+
+TRAFFIC: dict[str, dict[str, Keys]] = {
+    "mnist": {**_traffic(DILOCO["mnist"]), "asp": ASP, "asp+int4": {**ASP, **INT4}},
+    "charlm": _traffic(DILOCO["charlm"]),
+}
+INT8_TARGET, BEST_TARGET = 3.5, 200.0
+ACCURACY_TOLERANCE, LOSS_TOLERANCE = 0.5, 0.03
+"""What a setting may lose: points of test accuracy, and a fraction of the validation loss."""
+
+# time-to-loss/*, all with charlm
+
+
+def schedule(steps: int, validations: int, batch_size: int = 12, rate: float = 0.001) -> Keys:
+    """Return the recipe's schedule for another number of minibatches, counted over all workers."""
+    cosine = {"kind": "cosine", "start": rate, "end": rate / 10, "steps": steps}
+    return {
+        "train.batch_size": batch_size,
+        "train.epochs": validations,
+        "data.windows_per_epoch": steps // validations * batch_size,
+        "train.learning_rate": cosine,
+        "train.warmup": steps // 20,
+    }
+
+
+ONE_HOST: Keys = {**schedule(2000, 20), "train.microbatches": 1}
+TWO_HOSTS: dict[str, Keys] = {
+    "r1": {**DILOCO["charlm"], **INT4, **schedule(2000, 5)},
+    "r2": {**DILOCO["charlm"], **INT4, **schedule(2000, 5), **TWO_REPLICAS},
+}
+SPEEDUP_TARGET, COMPUTE_TARGET, HOOK_TARGET = 1.25, 0.85, 3.0
+
+
+@dataclass(frozen=True)
+class TorchSetting:
+    """One way to train with PyTorch on two hosts.
+
+    Attributes:
+        method: "ddp", "fp16", "powersgd" or "local".
+        keys: The schedule; ``train.batch_size`` is that of both ranks together.
+        options: Keyword arguments of `PowerSGDState` or `PeriodicModelAverager`.
+    """
+
+    method: str
+    keys: Keys
+    options: Keys = field(default_factory=dict)
+
+
+POWERSGD = {"matrix_approximation_rank": 4, "start_powerSGD_iter": 2}
+LARGE_BATCH = schedule(700, 14, batch_size=48, rate=0.002)
+"""A step on the slow link is mostly round trips, so fewer and larger ones may be faster."""
+TORCH = {
+    "ddp": TorchSetting("ddp", schedule(2000, 20)),
+    "fp16": TorchSetting("fp16", schedule(2000, 20)),
+    "fp16-b48": TorchSetting("fp16", LARGE_BATCH),
+    "powersgd": TorchSetting("powersgd", schedule(2000, 20), POWERSGD),
+    "powersgd-b48": TorchSetting("powersgd", LARGE_BATCH, POWERSGD),
+    "local-sgd": TorchSetting("local", schedule(1400, 14, batch_size=24), {"period": 50}),
+}
+HOOKS = ("fp16", "powersgd")
+TORCH_SEEDS = 1
+
+# straggler and kills
+
+STRAGGLER_WORKERS, STRAGGLER_SPEED, STRAGGLER_TARGET = 4, 0.1, 0.9
+STRAGGLER_STEP_SECONDS, STRAGGLER_LOCAL_STEPS = 0.06, 100
+"""About those of charlm on one core."""
+KILLS: Keys = {**DILOCO["charlm"], **INT4}
+KILL_INTERVAL, KILL_TOLERANCE = 15.0, 0.02
+
+QUICK: dict[str, Keys] = {
+    "mnist": {"train.epochs": 1},
+    "charlm": {"train.epochs": 2, "data.windows_per_epoch": 240, "data.validation": 0.002},
+}
+QUICK_LOCAL_STEPS = 8
