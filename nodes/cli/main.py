@@ -20,6 +20,14 @@ COMMANDS = {
             "Describe a dataset before training on it.",
             "{0} analyze mine.csv --label price",
         ),
+        "plan": LazyCommand(
+            "nodes.cli.plan:plan",
+            "Predict a run's speed on a cluster, and choose its settings.",
+            """\
+{0} plan mnist --peers 4 --bandwidth 100Mbit --latency 50ms
+{0} plan mine.toml --workers 64 --shards 8 --bandwidth 10Gbit
+{0} plan mine.toml --join HOST:PORT""",
+        ),
         "train": LazyCommand(
             "nodes.cli.train:train",
             "Train a model, or resume a run.",

@@ -482,7 +482,8 @@ class TrainingSession(Session[RecipeTask]):
         assert self._plan is not None
         task = self._plan.task
         local = self._launched is not None and task.recipe.launch.on == "local"
-        return explain_speed(time, task.recipe, parameters=task.model.size, local=local)
+        size, examples = task.model.size, task.dataset.examples
+        return explain_speed(time, task.recipe, parameters=size, examples=examples, local=local)
 
 
 def _count_rows(model: Path) -> dict[str, int]:

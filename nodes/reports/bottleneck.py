@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from paramserver.planning.local_steps import allowed_local_steps
 from paramserver.wire.messages.run_document import TimeBreakdownDocument, TimeDocument
 
 if TYPE_CHECKING:  # slow to import, and `paramserver status` imports this module
@@ -18,11 +19,12 @@ MIN_PRESENCE = 0.25
 """A worker is compared only if it trained this fraction of the time of the longest-serving one."""
 LARGE_MODEL = 2_000_000
 """Parameters from which a table has enough slices to spread over more shards."""
-LOCAL_STEPS = 10
+LOCAL_STEPS, DILOCO_STEPS = 10, 50
+PLAN = "`paramserver plan` compares the modes on this cluster"
 
 
 def explain_speed(
-    time: TimeBreakdownDocument, recipe: Recipe, *, parameters: int, local: bool
+    time: TimeBreakdownDocument, recipe: Recipe, *, parameters: int, examples: int, local: bool
 ) -> str | None:
     """Name the main use of a run's time, with advice that is valid for its recipe.
 
@@ -30,6 +32,7 @@ def explain_speed(
         time: How the workers spent their time.
         recipe: The run's settings.
         parameters: The size of the model.
+        examples: The size of the training set.
         local: True if all peers share this machine, where more shards add no capacity.
 
     Returns:
@@ -49,9 +52,15 @@ def explain_speed(
         advice = f"workers on more machines or GPUs should help{also}"
         return f"{_percent(share['compute'])} of the time went to compute: {advice}"
     shards = ["more shards"] if parameters >= LARGE_MODEL and not local else []
-    if share["network"] >= share["waiting"]:
+    minibatches = recipe.train.epochs * -(-examples // recipe.train.batch_size)
+    steps = allowed_local_steps(minibatches, max(len(workers), 1))
+    if recipe.mode == "diloco":
+        # An exchange counts only while a worker has stopped for it, and includes the round's wait.
+        use = f"{_percent(1 - share['compute'])} of the time went to the network and waiting"
+        options = _for_diloco(recipe, steps, local=local)
+    elif share["network"] >= share["waiting"]:
         use = f"{_percent(share['network'])} of the time went to the network"
-        fewer = _local_steps(recipe) if local else _for_slow_links(recipe)
+        fewer = _local_steps(recipe) if local else _for_slow_links(recipe, steps)
         options = [*_larger_batch(recipe), *fewer, *shards]
     elif workers and _are_unequal(workers[0], workers[-1]):
         use = f"{_percent(share['waiting'])} of the time went to waiting, with unequal loads"
@@ -59,7 +68,9 @@ def explain_speed(
     else:
         use = f"{_percent(share['waiting'])} of the time went to waiting"
         options = [*_larger_batch(recipe), *_looser_consistency(recipe), *shards]
-    return f"{use}: try {', or '.join(options)}" if options else use
+    line = f"{use}: try {', or '.join(options)}" if options else use
+    # A worker also waits while a shard replicates, or receives the pushes of the others.
+    return f"{line}; {PLAN}" if not local and _can_be_planned(recipe) else line
 
 
 def explain_script_speed(
@@ -145,16 +156,41 @@ def _local_steps(recipe: Recipe) -> list[str]:
     return [f"--set mode={mode} --set train.local_steps={LOCAL_STEPS}"]
 
 
-def _for_slow_links(recipe: Recipe) -> list[str]:
-    """Suggest fewer bytes. On one machine, encoding them would take longer than sending them."""
+def _for_slow_links(recipe: Recipe, steps: list[int]) -> list[str]:
+    """Suggest fewer bytes; ``steps`` are the local steps that would give DiLoCo enough rounds.
+
+    On one machine, encoding the bytes would take longer than sending them.
+    """
     train = recipe.train
     options = _local_steps(recipe)
     if options and recipe.mode == "gradient" and recipe.pretrain.method is None:
         consistency = "--consistency asp " if recipe.consistency == "ssp" else ""
-        options = [] if recipe.model.reads_ids else [f"{consistency}--set mode=diloco"]
+        most = max((n for n in steps if n <= DILOCO_STEPS), default=None)
+        diloco = f"{consistency}--set mode=diloco --set train.local_steps={most}"
+        options = [diloco] if most else []
     if train.compression is None and train.solver is None and recipe.mode != "average":
         options.append("--set train.compression=int8")
     return options
+
+
+def _for_diloco(recipe: Recipe, steps: list[int], *, local: bool) -> list[str]:
+    """Suggest hiding the exchanges, but only with local ``steps`` that leave enough rounds."""
+    train = recipe.train
+    options = [] if recipe.diloco.overlap else ["--set diloco.overlap=true"]
+    if train.compression is None and not local:
+        options.append("--set train.compression=int8")
+    if more := [n for n in steps if n > train.local_steps]:
+        doubled = next((n for n in more if n >= 2 * train.local_steps), more[-1])
+        options.append(f"--set train.local_steps={doubled}")
+    if recipe.data.validation:
+        options.append("longer epochs, because each validation waits for all workers")
+    return options or ["fewer workers"]
+
+
+def _can_be_planned(recipe: Recipe) -> bool:
+    """Like `paramserver.planning.throughput.is_predictable`, for a recipe."""
+    has_model = recipe.mode in ("gradient", "diloco") or recipe.consistency == "bsp"
+    return has_model and recipe.train.solver is None and not recipe.model.reads_ids
 
 
 def _may_leave_bsp(recipe: Recipe) -> bool:

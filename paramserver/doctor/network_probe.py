@@ -11,10 +11,9 @@ import socket
 import sys
 
 from paramserver.base.loop import run_loop
-from paramserver.doctor.messages import LARGE, SMALL, BytesReply, BytesRequest, receive
+from paramserver.doctor.payloads import LARGE, SMALL, receive
 from paramserver.doctor.probe_process import MAX_LIFETIME, ProbeChannel
-from paramserver.errors import BadMessage
-from paramserver.transport.requests import Request, Response
+from paramserver.peer.measurement import send_bytes
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.handshake import Identity
 
@@ -22,17 +21,9 @@ IDENTITY = Identity("doctor", "server", 1)
 BODY = bytes(LARGE)
 
 
-def handle(request: Request[object]) -> Response:
-    """Reply with the requested number of bytes."""
-    message = request.message
-    if not isinstance(message, BytesRequest) or not 0 <= message.size <= LARGE:
-        raise BadMessage(f"expected a BytesRequest for at most {LARGE} bytes")
-    return Response(BytesReply(), [memoryview(BODY)[: message.size]])
-
-
 async def serve(channel: ProbeChannel) -> None:
     """Serve over the transport until this process is terminated."""
-    server = Server(IDENTITY, b"", handle)
+    server = Server(IDENTITY, b"", send_bytes)
     channel.send(address=await server.listen("127.0.0.1", 0))
     await asyncio.sleep(MAX_LIFETIME)
 

@@ -41,6 +41,7 @@ from paramserver.peer.drain import Drain
 from paramserver.peer.health import HealthMonitor
 from paramserver.peer.joining import WILDCARDS, announced_address, register, verify_membership
 from paramserver.peer.map_exchange import MapExchange
+from paramserver.peer.measurement import measurement_handlers
 from paramserver.peer.memory_limit import default_shard_memory
 from paramserver.peer.open_files import raise_open_file_limit
 from paramserver.peer.requests import RequestRouter
@@ -143,6 +144,7 @@ class Peer:
             has_storage=storage is not None,
         )
         self.requests.add(DialBackService(self._network).handlers)
+        self.requests.add(measurement_handlers(config.cluster.replicas))
         self.store = SliceStore(
             RowMemory(me.name, config.cluster.shard_memory or default_shard_memory())
         )

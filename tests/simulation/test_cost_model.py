@@ -1,14 +1,20 @@
-"""The cost model in the documentation describes what real peers send."""
+"""The cost model describes what real peers send, and the documentation has its formulas."""
 
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 
-from tests.harness.simulation.cost_model import PAGE, Setup, predict, total
+from paramserver.cluster.placement import place
+from paramserver.planning.traffic import total
+from paramserver_kernels.engine.optimizer import state_count
+from tests.harness.simulation.cost_model import ROUND_TRIP, Setup
 from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare
 
+PAGE = Path(__file__).resolve().parents[2] / "docs/concepts/scaling.md"
+TERM = re.compile(r"^\| ([^|`]+) \| (step|second) \| `(.+)` \| `(.+)` \|$", re.MULTILINE)
 EXAMPLE = re.compile(r"^\| [^|]+ \| ([\d.]+ MB \| .+) \|$", re.MULTILINE)
 LONG = (pytest.mark.long, pytest.mark.timeout(2400))  # starting 512 peers takes a million frames
 
@@ -30,6 +36,36 @@ def test_traffic_matches_the_cost_model(setup: Setup) -> None:
         assert measured == pytest.approx(result.predicted[term], rel=TOLERANCE), f"\n{result}"
 
 
+@pytest.mark.parametrize("setup", [*SMALL_SETUPS, *LARGE_SETUPS], ids=str)
+def test_documented_formulas_are_those_of_the_model(setup: Setup) -> None:
+    seconds, workers, slices = 0.25, setup.workers, setup.table.slices
+    chains = [chain for _, chain in place(slices, ["host"] * setup.shards, setup.replicas)]
+    reports = min(5 * workers, 250)
+    symbols = {
+        "W": workers,
+        "S": len({chain[0] for chain in chains}),
+        "R": len(chains[0]),
+        "M": setup.microbatches,
+        "N": workers + setup.shards + 1,
+        "n": slices,
+        "B": 4 * setup.size,
+        "K": state_count(setup.optimizer),
+        "T": setup.exchange.pushes,
+        "L": len({chain[: i + 1] for chain in chains for i in range(1, len(chain))}),
+        "r": reports,
+        "c": reports + 0.8 * workers + 4,
+        "v": 1 / seconds,
+        "t": ROUND_TRIP,
+    }
+    documented = {
+        term: pytest.approx(
+            tuple(eval(f, symbols) * (seconds if per == "second" else 1) for f in formulas)
+        )
+        for term, per, *formulas in TERM.findall(PAGE.read_text())
+    }
+    assert setup.predict(seconds) == documented
+
+
 def test_worked_examples_follow_from_the_formulas() -> None:
     rows = [row.split(" | ") for row in EXAMPLE.findall(PAGE.read_text())]
     assert rows
@@ -37,6 +73,6 @@ def test_worked_examples_follow_from_the_formulas() -> None:
     for size, optimizer, *counts, seconds, _, _ in rows:
         elements = round(float(size.removesuffix(" MB")) * 1e6 / 4)
         setup = Setup(*map(int, counts), elements, optimizer, min_slice_bytes=None)
-        cost = total(predict(setup, float(seconds.removesuffix(" s"))))
+        cost = total(setup.predict(float(seconds.removesuffix(" s"))))
         computed.append([f"{cost.frames:,.0f}", f"{cost.bytes / 1e6:,.1f} MB"])
     assert [row[-2:] for row in rows] == computed

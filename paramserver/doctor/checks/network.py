@@ -11,12 +11,13 @@ from dataclasses import dataclass, field
 
 from paramserver.doctor.checks.devices import format_number
 from paramserver.doctor.findings import Findings
-from paramserver.doctor.messages import LARGE, SMALL, BytesRequest, receive
+from paramserver.doctor.payloads import LARGE, SMALL, receive
 from paramserver.doctor.probe_process import ProbeProcess, start_probe
 from paramserver.errors import ConnectionLost, ParamserverError
 from paramserver.transport.tcp.connection import Connection
 from paramserver.transport.tcp.dial import connect
 from paramserver.wire.handshake import Identity
+from paramserver.wire.messages.measurement import BytesRequest
 
 PROBE_MODULE = "paramserver.doctor.network_probe"
 TIMEOUT = 10.0

@@ -13,7 +13,7 @@ from paramserver.base.arrays import aligned
 from paramserver.base.spans import Span
 from paramserver.client.connect import Client
 from paramserver.client.table import PartialSum, PulledTable, TableClient
-from paramserver.doctor.messages import receive
+from paramserver.doctor.payloads import receive
 from paramserver.errors import ConnectionLost
 from paramserver.spec.table import TableSpec
 from paramserver.transport.tcp.tls.credentials import load_credentials

@@ -11,10 +11,11 @@ from pathlib import Path
 
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import suppress_echo
+from paramserver.planning.traffic import Cost, total
 from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.shard import PushSums
 from tests.harness.simulation.cluster import Cluster
-from tests.harness.simulation.cost_model import Cost, Setup, predict, total
+from tests.harness.simulation.cost_model import Setup
 from tests.harness.simulation.loop import MAX_CALLBACKS, InvariantViolation, SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.runner import unwind
@@ -91,7 +92,7 @@ def compare(setup: Setup) -> Comparison:
             unwind(loop)
             logging.disable(logging.NOTSET)
             loop.close()
-    return Comparison(measured, predict(setup, seconds))
+    return Comparison(measured, setup.predict(seconds))
 
 
 async def _measure(

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodes.recipe.loading import load_recipe
-from nodes.reports.bottleneck import explain_script_speed, explain_speed
+from nodes.reports.bottleneck import PLAN, explain_script_speed, explain_speed
 from tests.harness.cluster import recipe_of
 
 USES = ("compute", "network", "waiting")
@@ -24,9 +24,17 @@ def breakdown(workers: list[tuple[int, int, int]]) -> Any:
     }
 
 
-def explain(workers: list[tuple[int, int, int]], sets: str = "", *, local: bool = True) -> Any:
+def explain(
+    workers: list[tuple[int, int, int]],
+    sets: str = "",
+    *,
+    local: bool = True,
+    examples: int = 10**6,
+) -> Any:
     recipe = load_recipe("digits", sets=sets.split(), environ={}).config
-    return explain_speed(breakdown(workers), recipe, parameters=10**7, local=local)
+    return explain_speed(
+        breakdown(workers), recipe, parameters=10**7, examples=examples, local=local
+    )
 
 
 def test_main_use_of_the_time_is_named() -> None:
@@ -68,7 +76,46 @@ def test_advice_fits_the_run(workers: list[tuple[int, int, int]], sets: str, end
 
 def test_fewer_bytes_and_more_shards_are_suggested_only_across_machines() -> None:
     assert explain(NETWORK, local=False).endswith(
-        "--batch-size, or --set mode=diloco, or --set train.compression=int8, or more shards"
+        "--batch-size, or --set mode=diloco --set train.local_steps=50, or --set "
+        f"train.compression=int8, or more shards; {PLAN}"
+    )
+
+
+def test_only_a_run_that_is_slow_across_machines_points_to_the_plan() -> None:
+    assert explain(WAITING, local=False).endswith(PLAN)
+    for line in (
+        explain(NETWORK),
+        explain(COMPUTE, local=False),
+        explain(NETWORK, SOLVER, local=False),
+    ):
+        assert PLAN not in line
+
+
+@pytest.mark.parametrize(
+    ("sets", "minibatches", "suggested"),
+    [
+        ("", 479, None),
+        ("", 480, 10),
+        ("", 1000, 20),
+        ("mode=diloco train.local_steps=20", 1000, None),
+        ("mode=diloco train.local_steps=20", 1500, 30),
+        ("mode=diloco train.local_steps=20", 10**6, 50),
+    ],
+)
+def test_suggested_local_steps_leave_two_workers_enough_rounds(
+    sets: str, minibatches: int, suggested: int | None
+) -> None:
+    sets += " train.epochs=1 train.batch_size=10"
+    line = explain(NETWORK, sets, local=False, examples=10 * minibatches)
+    assert re.findall(r"local_steps=(\d+)", line) == ([str(suggested)] if suggested else [])
+
+
+@pytest.mark.parametrize("workers", [NETWORK, WAITING, UNEQUAL])
+def test_diloco_is_advised_to_hide_its_exchanges(workers: Any) -> None:
+    line = explain(workers, "mode=diloco diloco.overlap=false", local=False, examples=1)
+    assert line.endswith(
+        "of the time went to the network and waiting: try --set diloco.overlap=true, "
+        f"or --set train.compression=int8; {PLAN}"
     )
 
 
@@ -100,7 +147,7 @@ def test_suggested_settings_are_accepted(sets: str) -> None:
         for option in f"{explain(workers, sets)}, or {explain(workers, sets, local=False)}".split(
             ", or "
         ):
-            suggested = re.findall(r"--set (\S+)", option)
+            suggested = re.findall(r"--set ([^\s;]+)", option)
             suggested += [f"consistency={x}" for x in re.findall(r"--consistency (\w+)", option)]
             load_recipe("digits", sets=[*sets.split(), *suggested], environ={})
 
@@ -120,5 +167,5 @@ def test_advice_for_a_script(workers: Any, microbatches: int | None, advice: str
 
 def test_local_steps_are_not_suggested_for_sparse_layers() -> None:
     recipe = recipe_of(model__layers=[{"type": "sparse_linear"}])
-    advice = explain_speed(breakdown(NETWORK), recipe, parameters=1, local=True)
-    assert str(advice).endswith("try a larger --batch-size")
+    advice = explain_speed(breakdown(NETWORK), recipe, parameters=1, examples=10**6, local=False)
+    assert str(advice).endswith("--batch-size, or --set train.compression=int8"), "nor can it plan"

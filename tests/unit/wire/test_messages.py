@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 import paramserver.coordination.store.messages
-import paramserver.doctor.messages
 import paramserver.wire.messages
 from paramserver.errors import BadMessage
 from paramserver.transport.tcp.connection import TRANSPORT_KINDS

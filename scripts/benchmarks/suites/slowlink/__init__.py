@@ -9,6 +9,7 @@ traffic        traffic against quality; plot draws it
 time_to_loss   two hosts against one, and against PyTorch: torch_ranks starts torch_rank
 straggler      one slow worker of four
 kills          the loss when workers are killed
+prediction     what `paramserver plan` predicts, against real runs
 """
 
 from __future__ import annotations
@@ -19,10 +20,17 @@ from tempfile import TemporaryDirectory
 from paramserver.base.wording import pluralize
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.slowlink import kills, link_check, straggler, time_to_loss, traffic
+from scripts.benchmarks.suites.slowlink import (
+    kills,
+    link_check,
+    prediction,
+    straggler,
+    time_to_loss,
+    traffic,
+)
 from scripts.benchmarks.suites.slowlink.runner import Runner
 
-PARTS = (link_check.run,)
+PARTS = (link_check.run, prediction.run)
 """Each part starts its processes only if `Reporter.selects` one of its cases."""
 TRAINING_PARTS = (traffic.run, time_to_loss.run, straggler.run, kills.run)
 """The parts whose runs are in the journal."""

@@ -1,26 +1,14 @@
-"""Messages and payload sizes of the network benchmark in ``paramserver doctor``."""
+"""The payloads of the network benchmark in ``paramserver doctor``."""
 
 from __future__ import annotations
 
 import socket
 
-from paramserver.wire.registry import RequestMessage, message
+from paramserver.wire.messages.measurement import MAX_REPLY_BYTES
 
 SMALL = 1024
-LARGE = 16 << 20
+LARGE = MAX_REPLY_BYTES
 """Payload sizes in bytes for the latency and throughput measurements."""
-
-
-@message(161)
-class BytesReply:
-    """Reply to `BytesRequest`; the body carries the payload."""
-
-
-@message(160)
-class BytesRequest(RequestMessage[BytesReply]):
-    """Request a reply body of ``size`` bytes."""
-
-    size: int
 
 
 def receive(source: socket.socket, view: memoryview) -> bool:

@@ -1,0 +1,1 @@
+"""The cost model: a run's traffic and throughput on a given cluster. No I/O."""

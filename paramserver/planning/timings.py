@@ -1,0 +1,73 @@
+"""What the cost model needs to know about a machine and its link."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import NamedTuple
+
+PAYLOAD_FRACTION = 1448 / 1514
+"""The part of a link's nominal bandwidth that is left after Ethernet, IP and TCP headers."""
+
+
+class Link(NamedTuple):
+    """A machine's link: ``rate`` bytes of payload per second each way, ``round_trip`` in seconds."""
+
+    rate: float
+    round_trip: float
+
+    @classmethod
+    def nominal(cls, bandwidth: float, round_trip: float) -> Link:
+        """Return the link of ``bandwidth`` bits per second, including headers."""
+        return cls(bandwidth / 8 * PAYLOAD_FRACTION, round_trip)
+
+    @property
+    def bandwidth(self) -> float:
+        """Bits per second, including headers."""
+        return self.rate * 8 / PAYLOAD_FRACTION
+
+
+class CodecTimings(NamedTuple):
+    """Seconds to ``encode`` the whole table with error feedback, and to ``decode`` it."""
+
+    encode: float = 0.0
+    decode: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Timings:
+    """The seconds that one machine needs for each part of a step.
+
+    Attributes:
+        gradients: (examples, seconds) of a gradient, for ascending numbers of examples.
+        local_overhead: What a step of a worker's own optimizer takes beyond its gradient; negative
+            if it saves more, by leaving the weights on the device.
+        update: A shard's update of the whole table, with the recipe's optimizer.
+        add: Adding one array of the table's size to another.
+        codecs: By the name of the codec.
+        contention: The fraction of the peer's other work that delays its computation: 1 on a
+            single core, and 0 on a GPU.
+    """
+
+    gradients: tuple[tuple[int, float], ...]
+    local_overhead: float
+    update: float
+    add: float
+    codecs: Mapping[str, CodecTimings]
+    contention: float
+
+    def gradient(self, examples: float) -> float:
+        """Return the seconds of a gradient: interpolated, and proportional above the largest size."""
+        for (low, at_low), (high, at_high) in pairwise(
+            [(0, self.gradients[0][1]), *self.gradients]
+        ):
+            if examples <= high:
+                return at_low + (at_high - at_low) * (examples - low) / (high - low)
+        largest, seconds = self.gradients[-1]
+        return seconds * examples / largest
+
+    def local_step(self, examples: float) -> float:
+        """Return the seconds of a step of a worker's own optimizer."""
+        gradient = self.gradient(examples)
+        return max(gradient + self.local_overhead, gradient / 10)
