@@ -135,6 +135,13 @@ NEW_LEADER_HEALTH_DELAY = 8.0
 DIAL_BACK_TIMEOUT = 3.0
 """Seconds for each connection that ``paramserver doctor --join`` tests."""
 
+# Links between shards
+
+LINK_MEASUREMENT_TIMEOUT = 5.0
+"""Seconds that the measurement of one link may take."""
+MAX_SURVEY_WAIT = 5.0
+"""Seconds for which a new run waits for the links of new hosts to be measured."""
+
 # Graceful shutdown
 
 LEAVE_TIMEOUT = 3.0

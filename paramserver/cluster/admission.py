@@ -1,13 +1,15 @@
 """Decides which submitted runs start, why the others wait, and who works for which. No I/O.
 
 Runs start in the order of their submission. A run may only overtake one that does not compete with
-it, or that could not start even if it had the cluster to itself, so none starves.
+it, or that could not start even if it had the cluster to itself, so none starves. Whether a
+table can stay on the well-connected hosts depends on memory too, and so is decided here.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 from paramserver.base.wording import describe_shortfall
 from paramserver.cluster.allocation import Demand, allocate
@@ -26,6 +28,8 @@ BSP_VERSIONS = 3
 """Versions of a replicated BSP slice's weights: the current one, and those of the retained steps."""
 ROUND_COPIES = 2
 """Copies of a slice for DiLoCo: the open round, and the one that is being applied."""
+MAX_IMBALANCE = 2
+"""Slices that a shard may hold beyond its share of a balanced table."""
 
 
 def schedule_runs(view: LeaderView) -> ClusterMap:
@@ -88,6 +92,57 @@ def checkpoint_bytes(spec: TableSpec) -> int:
     return spec.size * ITEMSIZE * (1 + state_count(spec.optimizer.name))
 
 
+def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, frozenset[Member]]:
+    """Return the available shards that each table of a map should not use, by table name.
+
+    These are the shards on ``view.avoided_hosts``, unless the others lack hosts for the table's
+    replicas, or memory. A table with rows uses all shards, because it may grow to any size. The
+    result does not depend on where the slices are now, so a move never changes it.
+    """
+    shards, tables = available_shards(view), cluster_map.tables
+    avoided = frozenset(shard for shard in shards if shard.host in view.avoided_hosts)
+    others = [view.present[shard.name] for shard in shards if shard not in avoided]
+    hosts = len({peer.member.host for peer in others})
+    if not avoided or not hosts:
+        return {}
+    needed = sum(_most_bytes(view, cluster_map, name, hosts) for name in tables)
+    if any(peer.memory is not None and needed > peer.memory for peer in others):
+        return {}
+    return {name: avoided for name, e in tables.items() if e.replicas <= hosts and not e.spec.rows}
+
+
+def _most_bytes(view: LeaderView, cluster_map: ClusterMap, name: str, hosts: int) -> float:
+    """Return a bound of the memory that a table takes on one shard, if it is spread over ``hosts``."""
+    entry = cluster_map.tables[name]
+    share = min(entry.replicas / hosts + MAX_IMBALANCE / entry.slices, 1)
+    return share * (
+        table_bytes(entry.spec, entry.replicas) + _primary_bytes(view, cluster_map, name)
+    )
+
+
+def _primary_bytes(view: LeaderView, cluster_map: ClusterMap, name: str) -> int:
+    """Estimate the memory that a whole table takes on its primaries, beyond `table_bytes`."""
+    entry = cluster_map.tables[name]
+    is_saved = entry.storage is not None or cluster_map.run_of(name) is not None
+    size = view_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
+    if any(run.table_name == name and run.diloco is not None for run in view.runs.values()):
+        size += ROUND_COPIES * ITEMSIZE * entry.spec.size
+    return size
+
+
+def place_table(
+    view: LeaderView,
+    name: str,
+    shards: Sequence[Member],
+    place: Callable[[Sequence[Member]], ClusterMap],
+) -> ClusterMap:
+    """Return the map that ``place`` returns for those ``shards`` that a new table does not avoid."""
+    spread = place(shards)
+    avoided = avoided_shards(view, spread).get(name, ())
+    others = [shard for shard in shards if shard not in avoided]
+    return place(others) if avoided and others else spread
+
+
 def _is_paused(view: LeaderView, spec: RunSpec) -> bool:
     """Return True if an active run must wait for a driver, which saves what it trains."""
     if spec.pause_timeout is None or (run := view.map.runs.get(spec.name)) is None:
@@ -128,6 +183,8 @@ def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
     }
     if (shortfall := describe_shortfall(peers)) is not None:
         return shortfall
+    if view.awaits_links:
+        return "the links between the shards to be measured"
     alone = view.map
     for run in view.map.runs:
         alone = alone.without_run(run)
@@ -137,18 +194,15 @@ def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
 
 
 def _place(view: LeaderView, cluster_map: ClusterMap, spec: RunSpec) -> ClusterMap:
-    return cluster_map.with_run(spec, available_shards(view), replicas=view.replicas)
+    place = partial(cluster_map.with_run, spec, replicas=view.replicas)
+    return place_table(view, spec.table_name, available_shards(view), place)
 
 
 def _missing_memory(view: LeaderView, placed: ClusterMap, spec: RunSpec) -> str | None:
     """Describe the first shard of a run that ``placed`` gives more than its memory, if any."""
     total, own = Counter[Member](), Counter[Member]()
-    with_rounds = {run.table_name for run in view.runs.values() if run.diloco is not None}
     for name, entry in placed.tables.items():
-        is_saved = entry.storage is not None or placed.run_of(name) is not None
-        on_primaries = view_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
-        if name in with_rounds:
-            on_primaries += ROUND_COPIES * ITEMSIZE * entry.spec.size
+        on_primaries = _primary_bytes(view, placed, name)
         for chain in placed.chains_of(name):
             size = table_bytes(entry.spec, len(chain.members)) * chain.slices // entry.slices
             sizes = Counter(dict.fromkeys(chain.all_members, size))

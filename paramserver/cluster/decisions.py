@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
+from functools import partial
 
-from paramserver.cluster.admission import schedule_runs
+from paramserver.cluster.admission import place_table, schedule_runs
 from paramserver.cluster.failover import lost_chains, repair_chains
 from paramserver.cluster.map import ClusterMap, RunEntry
 from paramserver.cluster.moves import rebalance
@@ -120,7 +121,8 @@ def add_table(
     shards = available_shards(view)
     if not shards:
         raise NotReady("the cluster has no shard to store a table: run `paramserver serve`")
-    cluster_map = view.map.with_table(name, spec, shards, replicas=view.replicas, creation=creation)
+    place = partial(view.map.with_table, name, spec, replicas=view.replicas, creation=creation)
+    cluster_map = place_table(view, name, shards, place)
     size = len(json.dumps(cluster_map.dump()))
     if size > max_bytes:
         raise Rejected(

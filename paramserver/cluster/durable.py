@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 
 from paramserver.base.identity import PeerId
+from paramserver.cluster.admission import place_table
 from paramserver.cluster.map import ClusterMap, Member, TableStorage
 from paramserver.cluster.view import LeaderView, available_shards
 from paramserver.errors import NotReady
@@ -109,7 +111,8 @@ def restore_tables(
         epoch = max(table.epoch, entry.storage.epoch if entry and entry.storage else 0) + 1
         spec = parse_table_spec(name, table.spec)
         cluster_map = cluster_map.without_table(name)
-        cluster_map = cluster_map.with_table(name, spec, shards, replicas=view.replicas)
+        place = partial(cluster_map.with_table, name, spec, replicas=view.replicas)
+        cluster_map = place_table(view, name, shards, place)
         storage = TableStorage(
             folder=table.folder, epoch=epoch, checkpointed=table.time, restoring=table.manifest
         )

@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 from itertools import pairwise
 
 from paramserver.base.identity import ChainOwner, PeerId
+from paramserver.cluster.admission import avoided_shards
 from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.view import LeaderView, available_shards, is_registered
 
@@ -23,6 +24,7 @@ def repair_chains(view: LeaderView) -> ClusterMap:
       data.
     - A draining replica stays until the chain has as many other replicas as the cluster allows.
     - A chain that could span more hosts gains a joining replica, and later loses a colocated one.
+    - A replica on one of its table's `avoided_shards` is replaced in the same way, one at a time.
     - A move is canceled if one of its replicas fails or drains.
 
     Returns ``view.map`` itself if nothing changes.
@@ -30,6 +32,7 @@ def repair_chains(view: LeaderView) -> ClusterMap:
     shards, load = available_shards(view), _slice_counts(view.map)
     leaving = {peer.member for peer in view.present.values() if peer.leaving}
     hosts = {peer.host for peer in shards}
+    avoided_by = _avoided_by_owner(view)
 
     def repair(chain: Chain) -> Chain:
         members = tuple(peer for peer in chain.members if not _is_unavailable(view, peer))
@@ -43,11 +46,16 @@ def repair_chains(view: LeaderView) -> ClusterMap:
             return chain
         target = min(chain.replicas, len(shards))
         enough = len(staying) >= target > 0
-        if enough and not all(peer.id in view.unconfirmed for peer in staying):
-            members = _trim_members(staying, chain.replicas)
+        avoided = avoided_by.get(chain.owner, ())
+        kept = _trim_members(staying, chain.replicas, avoided)
+        if enough and not all(peer.id in view.unconfirmed for peer in kept):
+            members = kept
         spread = len({peer.host for peer in staying}) >= min(target, len(hosts))
-        if not (enough and spread) and joining is None:
-            joining = _pick_joining(staying, shards, load)
+        if joining is None:
+            if not (enough and spread):
+                joining = _pick_joining(staying, shards, load, _last_resorts(view, kept, avoided))
+            elif members == kept and any(peer in avoided for peer in kept):
+                joining = _pick_joining(kept, _replacements(view, kept, avoided), load)
             load.update({joining: chain.slices} if joining is not None else {})
         return chain.repaired(members, joining)
 
@@ -79,7 +87,7 @@ def remove_unreachable(
             eligible.
     """
     shards = [peer for peer in available_shards(view) if peer.id != successor]
-    load = _slice_counts(view.map)
+    load, avoided_by = _slice_counts(view.map), _avoided_by_owner(view)
 
     def remove(chain: Chain) -> Chain:
         order, joining = [peer.id for peer in chain.all_members], chain.joining
@@ -88,18 +96,21 @@ def remove_unreachable(
         if (sender, successor) not in pairwise(order):
             return chain
         is_joining = joining is not None and joining.id == successor
-        if chain.target and is_joining:  # nothing is missing, so no other shard needs to join
+        avoided = avoided_by.get(chain.owner, ())
+        hosts = {peer.host for peer in chain.members if peer in shards}
+        is_optional = chain.target or (avoided and len(hosts) >= chain.replicas)
+        if is_optional and is_joining:  # nothing is missing, so no other shard needs to join
             return chain if rejected is not None else chain.repaired(chain.members, None)
         if rejected is not None:
             eligible = [peer for peer in shards if (peer.id, chain.owner) not in rejected]
             if len(chain.members) >= chain.replicas:  # only host diversity is missing
                 used_hosts = {peer.host for peer in chain.members}
                 eligible = [peer for peer in eligible if peer.host not in used_hosts]
-            other = _pick_joining(chain.members, eligible, load) if is_joining else None
+            other = _pick_joining(chain.members, eligible, load, avoided) if is_joining else None
             return chain._replace(joining=other or joining)
         members = tuple(peer for peer in chain.members if peer.id != successor)
         if is_joining or (joining is None and len(members) < chain.replicas):
-            joining = _pick_joining(members, shards, load)
+            joining = _pick_joining(members, shards, load, _last_resorts(view, members, avoided))
         return chain.repaired(members, joining)
 
     return view.map.with_chains(remove) if sender not in view.unreachable else view.map
@@ -171,21 +182,59 @@ def _slice_counts(cluster_map: ClusterMap) -> Counter[Member]:
     return load
 
 
+def _avoided_by_owner(view: LeaderView) -> dict[ChainOwner, frozenset[Member]]:
+    """Return the `avoided_shards` of each table; a run's scheduler follows its first table."""
+    tables = avoided_shards(view, view.map)
+    return {ChainOwner("table", name): shards for name, shards in tables.items()} | {
+        ChainOwner("run", name): tables.get(run.tables[0], frozenset())
+        for name, run in view.map.runs.items()
+    }
+
+
+def _last_resorts(
+    view: LeaderView, members: Sequence[Member], avoided: Collection[Member]
+) -> set[Member]:
+    """Return ``avoided`` and, if there are any, the shards with a broken link to one of ``members``.
+
+    Otherwise a chain would try its unreachable neighbors forever, while a distant shard works.
+    """
+    if not avoided:
+        return set()
+    ids = {peer.id for peer in members}
+    cut_off = {end for link in view.broken_links if not ids.isdisjoint(link) for end in link}
+    return {*avoided, *(p.member for p in view.present.values() if p.member.id in cut_off)}
+
+
+def _replacements(
+    view: LeaderView, members: Sequence[Member], avoided: Collection[Member]
+) -> list[Member]:
+    """Return the shards that can take an avoided member's place without the loss of a host."""
+    used_hosts, unfit = {peer.host for peer in members}, _last_resorts(view, members, avoided)
+    return [s for s in available_shards(view) if s not in unfit and s.host not in used_hosts]
+
+
 def _pick_joining(
-    members: Sequence[Member], shards: Sequence[Member], load: Counter[Member]
+    members: Sequence[Member],
+    shards: Sequence[Member],
+    load: Counter[Member],
+    avoided: Collection[Member] = (),
 ) -> Member | None:
-    """Return the least loaded shard outside the chain, if any, preferring unused hosts."""
+    """Return the least loaded shard outside the chain, if any, preferring unused hosts above all."""
     used_hosts = {peer.host for peer in members}
     free = [peer for peer in shards if peer not in members]
-    return min(free, key=lambda peer: (peer.host in used_hosts, load[peer]), default=None)
+    return min(
+        free, key=lambda peer: (peer.host in used_hosts, peer in avoided, load[peer]), default=None
+    )
 
 
-def _trim_members(members: Sequence[Member], limit: int) -> tuple[Member, ...]:
-    """Trim a chain to ``limit`` members, removing colocated ones first and keeping the primary."""
+def _trim_members(
+    members: Sequence[Member], limit: int, avoided: Collection[Member]
+) -> tuple[Member, ...]:
+    """Trim a chain to ``limit`` members: colocated ones go first, then avoided ones, then the tail."""
     kept = list(members)
     while len(kept) > limit:
         colocated = [peer for i, peer in enumerate(kept) if peer.host in {o.host for o in kept[:i]}]
-        kept.remove((colocated or kept)[-1])
+        kept.remove((colocated or [peer for peer in kept if peer in avoided] or kept)[-1])
     return tuple(kept)
 
 

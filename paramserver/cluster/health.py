@@ -12,6 +12,7 @@ from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import PROBLEM_GRACE
 from paramserver.base.wording import format_bytes, pluralize
 from paramserver.cluster.map import Chain, Member
+from paramserver.cluster.topology.survey import Verdict
 from paramserver.cluster.view import LeaderView, is_registered
 from paramserver.wire.messages.health import (
     PROBLEM_KINDS,
@@ -38,11 +39,13 @@ class HealthReport(BaseModel):
         problems: The cluster's problems, the most serious first.
         checkpoints: The checkpoint of each active run, by name.
         rows: What each shard with row tables holds, by name.
+        verdict: The hosts that chains avoid.
     """
 
     problems: list[Problem] = Field(default_factory=list, max_length=256)
     checkpoints: dict[str, RunCheckpoint] = Field(default_factory=dict)
     rows: dict[str, ShardRows] = Field(default_factory=dict)
+    verdict: Verdict = Field(default_factory=Verdict)
 
 
 @dataclass(frozen=True, slots=True)

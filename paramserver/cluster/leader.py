@@ -33,6 +33,7 @@ from paramserver.cluster.moves import BrokenLinks
 from paramserver.cluster.recovery_timer import RecoveryTimer
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
+from paramserver.cluster.topology.surveyor import Surveyor
 from paramserver.cluster.view import LeaderView, Registration, is_registered
 from paramserver.coordination.coordinator import ABSENT, Coordinator
 from paramserver.coordination.election import Term
@@ -69,6 +70,7 @@ class Leader:
         view: The newest cluster map known to this peer.
         stored: Reads and serializes the coordinator's map.
         detector: Reports unreachable members.
+        surveyor: Reports the hosts that chains should avoid.
         adopt: Applies a map to ``view`` and to this peer's components, if it is newer.
         replicas: Replication factor of new tables.
         recovery_timeout: Seconds to wait for a driver to resubmit a run that the coordinator lost.
@@ -87,6 +89,7 @@ class Leader:
         view: MapView,
         stored: StoredMap,
         detector: FailureDetector,
+        surveyor: Surveyor,
         adopt: Callable[[ClusterMap], None],
         *,
         replicas: int,
@@ -107,6 +110,7 @@ class Leader:
         self._rejoin_deadline = clock() + rejoin_grace
         self._stored = stored
         self._detector = detector
+        self.surveyor = surveyor
         self._coordinator = coordinator
         self._pool = pool
         self._changes = Notifier()
@@ -372,6 +376,7 @@ class Leader:
                 info.declined,
                 info.memory,
                 storage=info.storage,
+                zone=info.zone,
             )
             for info in self._coordinator.members.current.values()
         }
@@ -410,7 +415,7 @@ class Leader:
         view = replace(view, awaited=awaited, abandoned=self._timer.abandoned_runs(view, now))
         preemptible = [run for run in view.map.runs if self._may_preempt(view, run)]
         finished = [run for run in preemptible if await self._has_finished(view.map, run)]
-        view = replace(view, finished=frozenset(finished))
+        view = self.surveyor.observe(replace(view, finished=frozenset(finished)))
         return view, document.version if document is not None else ABSENT
 
     async def _fetch_newer_maps(self) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from itertools import groupby
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.admission import BSP_VERSIONS
+from paramserver.cluster.admission import BSP_VERSIONS, avoided_shards
 from paramserver.cluster.balance import merge, next_move
 from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.view import LeaderView, available_shards
@@ -58,23 +58,27 @@ class BrokenLinks:
 def rebalance(view: LeaderView) -> ClusterMap:
     """Return the cluster map with one more move started; ``view.map`` itself if none is due.
 
-    Nothing starts while a shard's health is in doubt or a chain is being repaired, and a table
-    waits if its next move would need a broken link.
+    Nothing starts while a shard's health or link is in doubt or a chain is being repaired, and a
+    table waits if its next move would need a broken link. No move involves a table's
+    `avoided_shards`, which `paramserver.cluster.failover.repair_chains` takes it off first.
     """
     shards = available_shards(view)
-    if not view.quiesced or view.suspects or any(s.id in view.unconfirmed for s in shards):
+    in_doubt = not view.quiesced or view.suspects or view.measuring_links
+    if in_doubt or any(s.id in view.unconfirmed for s in shards):
         return view.map
     available = set(shards)
     chains = view.map.chains
     busy = [c for c in chains if c.in_transition and not available.isdisjoint(c.all_members)]
     if len(busy) >= MAX_MOVES or not all(chain.target for chain in busy):
         return view.map
+    avoided_by = avoided_shards(view, view.map)
     for (kind, name), same in groupby(chains, key=lambda chain: chain.owner):
-        own = [*same]
+        own, usable = [*same], available - avoided_by[name] if name in avoided_by else available
         if kind == "table" and all(
-            not chain.in_transition and available.issuperset(chain.members) for chain in own
+            not chain.in_transition and usable.issuperset(chain.members) for chain in own
         ):
-            changed = _advance(own, view.map.tables[name].spec, shards, view.map.revision + 1)
+            receivers = [s for s in shards if s in usable] if name in avoided_by else shards
+            changed = _advance(own, view.map.tables[name].spec, receivers, view.map.revision + 1)
             if changed is not None and not any(_needs_broken_link(view, c) for c in changed):
                 cluster_map = view.map.with_table_chains(name, changed)
                 fits = len(json.dumps(cluster_map.dump())) <= view.max_map_bytes

@@ -36,6 +36,7 @@ Seconds = Annotated[float, Field(gt=0)]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Port = Annotated[int, Field(ge=0, le=65535)]
 Text = Annotated[str, Field(min_length=1)]
+Label = Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
 
 MAX_MICROBATCHES = 65536
 DEFAULT_TIMEOUT = 10.0
@@ -201,6 +202,9 @@ class ClusterConfig(Section):
         shards: The number of dedicated local shards. Requires ``workers``, and then defaults to 1.
         workers: The number of dedicated local workers.
         replicas: The number of replicas of each slice, each on a different peer.
+        zone: A label for shards that are well connected with each other. If any shard has one, no
+            links are measured, and slices stay in the zone with the most hosts; shards without a
+            label are a zone too. Give all shards the same to spread slices over all of them.
         min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
             by default 500 kB or more. Smaller slices spread a small model over more shards.
         min_workers: The number of workers that a run waits for before it starts.
@@ -237,11 +241,12 @@ class ClusterConfig(Section):
         generation: Increase this after wiping the coordinator, so that leader terms keep increasing.
     """
 
-    name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")] = "local"
+    name: Label = "local"
     peers: Annotated[int, Field(gt=0, le=1024)] | None = None
     shards: Annotated[int, Field(gt=0, le=1024)] | None = None
     workers: Annotated[int, Field(gt=0, le=1024)] | None = None
     replicas: PositiveInt = 2
+    zone: Label | None = None
     min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
     min_workers: PositiveInt = 1
     max_workers: PositiveInt | None = None

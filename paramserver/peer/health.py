@@ -27,6 +27,7 @@ from paramserver.cluster.health import Evidence, HealthReport, HealthTracker, me
 from paramserver.cluster.leader import Leader
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.row_usage import have_same_slices, limit_reports
+from paramserver.cluster.topology.survey import Verdict
 from paramserver.config.untrusted import parse_strict
 from paramserver.coordination.coordinator import Coordinator
 from paramserver.errors import InvalidDocument, ParamserverError
@@ -99,7 +100,11 @@ class HealthMonitor:
 
     @handles(GetHealth)
     def _get_health(self, request: Request[GetHealth]) -> Response:
-        return Response(GetHealthReply(self.problems(), self.rows()))
+        return Response(GetHealthReply(self.problems(), self.rows(), self.verdict().avoided))
+
+    def verdict(self) -> Verdict:
+        """Return the hosts that chains avoid, as the leader last published them."""
+        return self._published.verdict
 
     def rows(self) -> dict[str, ShardRows]:
         """Return what each shard with row tables held when the leader last published it, by name."""
@@ -255,7 +260,12 @@ class HealthMonitor:
                 rows = self._published.rows
             elif rows != self._published.rows:
                 rows_due = now + ROW_REPORT_INTERVAL
-            assessed = HealthReport(problems=problems, checkpoints=checkpoints, rows=rows)
+            assessed = HealthReport(
+                problems=problems,
+                checkpoints=checkpoints,
+                rows=rows,
+                verdict=leader.surveyor.verdict,
+            )
             try:
                 if assessed != self._published:
                     await coordinator.records.put_health(assessed.model_dump())

@@ -130,6 +130,7 @@ class PeerStatus:
                 name: {"used": report["used"], "limit": report["limit"]}
                 for name, report in self._health.rows().items()
             },
+            "avoided_hosts": self._health.verdict().avoided,
             "run": run_document(),
             "last_run": self._runs.last_document() if between_runs else None,
             "runs": list_active(cluster_map, members.values()),

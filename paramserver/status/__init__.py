@@ -32,7 +32,7 @@ any other key being missing or null.
   errors of invalid documents in the coordinator, by path.
 - ``members``: by name, ``incarnation roles address device driver``; ``status``, the host:port
   of the member's status server; and a worker's ``task`` and the only ``run`` it works for, or null,
-  and the runs that it ``declined``; a shard's ``memory`` for slices, in bytes.
+  and the runs that it ``declined``; a shard's ``memory`` for slices, in bytes, and its ``zone``.
 - ``map``: the cluster map's ``revision``, and ``tables`` by name: ``size`` in dense float32 values,
   ``slices``, ``replicas`` (the minimum over slices), ``target_replicas``, and ``local_slices``,
   the number for which this peer is the primary. If it has any, also ``step applied duplicate
@@ -42,6 +42,7 @@ any other key being missing or null.
   name, each a `paramserver.cluster.row_usage.RowTableDocument`.
 - ``shard_memory``: by name, the bytes that each shard with row tables has ``used``, and its ``limit``.
   Like the sizes of row tables, they are the same on all peers, and some seconds old.
+- ``avoided_hosts``: the reason for each host whose shards get slices only if the others do not suffice.
 - ``run``: null without a run. On the scheduler's peer and on the driver it is a
   `paramserver.wire.messages.run_document.RunDocument`; other peers have only ``run`` (the name)
   and ``at`` (the scheduler's peer). The driver adds ``output``, the run directory, and has only

@@ -106,10 +106,12 @@ class GetHealthReply:
     Attributes:
         problems: The most serious first; none if the cluster is healthy.
         rows: What each shard with row tables held a few seconds ago, by name.
+        avoided_hosts: The hosts that chains avoid, each with the reason.
     """
 
     problems: list[Problem]
     rows: dict[str, ShardRows]
+    avoided_hosts: dict[str, str]
 
 
 @message(150)

@@ -78,6 +78,8 @@ class End:
             return
         size = sum(len(arg) for arg in args if isinstance(arg, bytes))
         sent = fabric.sent(self.process, size if self.link.bulk else 0)
+        for uplink in fabric.uplinks:
+            sent = uplink.carry(self.process.name, self.other.process.name, size, sent)
         self._arrives = max(self._arrives, sent + fabric.delay())
         if sent > self._loop.time():
             self.body_arrives = self._arrives
@@ -150,7 +152,7 @@ class End:
 
     def _is_transferring(self) -> bool:
         """Return True if a body is in transit, which counts as activity on a real connection."""
-        limited = self.link.fabric.bandwidth is not None
+        limited = self.link.fabric.bandwidth is not None or bool(self.link.fabric.uplinks)
         return limited and max(self._arrives, self.other._arrives) > self._loop.time()
 
     def pong(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from paramserver.errors import AddressInUse, ConnectionLost, Unreachable
 from paramserver.transport.network import Traffic
@@ -25,6 +25,30 @@ SMALL_MESSAGE_BYTES = 1000
 """Messages smaller than this many bytes use no bandwidth."""
 
 
+@dataclass(slots=True)
+class Uplink:
+    """The link that connects some processes to all others. Each direction is one queue.
+
+    Attributes:
+        names: The processes behind it.
+        delay: Seconds that it adds to each message.
+        rate: Bytes per second in each direction.
+    """
+
+    names: set[str]
+    delay: float
+    rate: float
+    _idle_at: dict[bool, float] = field(default_factory=dict)
+
+    def carry(self, sender: str, receiver: str, size: int, now: float) -> float:
+        """Return when a message that arrives at ``now`` has passed, if it has to."""
+        outbound = sender in self.names
+        if outbound == (receiver in self.names):
+            return now
+        self._idle_at[outbound] = max(self._idle_at.get(outbound, now), now) + size / self.rate
+        return self._idle_at[outbound] + self.delay
+
+
 class Fabric:
     """The network that connects simulated processes.
 
@@ -32,6 +56,7 @@ class Fabric:
         slow: Fraction of messages that are delayed.
         lossy: Fraction of messages that are lost; each loss breaks its connection.
         bandwidth: Bytes per second that a process can send, or None for no limit.
+        uplinks: The slow links between groups of processes.
         silent: Partitioned (sender, receiver) pairs; their messages are held until `heal`.
         traffic: The frames sent, by the name of their request: a reply counts with its request.
         request_hooks: Called with every request before it is handled.
@@ -43,6 +68,7 @@ class Fabric:
         self.trace = trace
         self.slow = self.lossy = 0.0
         self.bandwidth: float | None = None
+        self.uplinks: list[Uplink] = []
         self.dead: set[Process] = set()
         self.silent: set[tuple[str, str]] = set()
         self.request_hooks: list[Callable[[object], None]] = []

@@ -7,7 +7,13 @@ from typing import Any
 from nodes.cli.status import _lines
 from tests.harness.run_states import notice, state
 
-LAB: dict[str, Any] = {"cluster": "lab", "problems": [], "tables": {}, "shard_memory": {}}
+LAB: dict[str, Any] = {
+    "cluster": "lab",
+    "problems": [],
+    "tables": {},
+    "shard_memory": {},
+    "avoided_hosts": {},
+}
 
 
 def peer(name: str, *roles: str, **more: Any) -> dict[str, Any]:
@@ -143,3 +149,13 @@ def test_each_active_and_queued_run_is_shown() -> None:
         "run t: queued (1 of 2), waiting for 2 workers, has 1",
         "run u: queued (2 of 2), waiting for memory",
     ]
+
+
+def test_avoided_shards_are_listed_with_the_reason() -> None:
+    peers = [
+        peer("s", "shard"),
+        peer("laptop", "shard", address="b:1"),
+        peer("w", "worker", address="b:2"),
+    ]
+    document = {**LAB, "peers": peers, "avoided_hosts": {"b": "slow link to a"}, **only(None)}
+    assert _lines(document)[4:-1] == ["shard laptop is used only if needed: slow link to a"]

@@ -1,0 +1,1 @@
+"""Finds the well-connected hosts, to which the leader confines chains."""
