@@ -15,8 +15,13 @@ SEEDS = 3
 RECIPES = {"mnist": "mnist", "charlm": "charlm-transformer"}
 
 DILOCO: dict[str, Keys] = {
-    "mnist": {"mode": "diloco", "train.local_steps": 50},
-    "charlm": {"mode": "diloco", "train.local_steps": 100},
+    "mnist": {"mode": "diloco", "train.local_steps": 120},
+    "charlm": {
+        "mode": "diloco",
+        "train.local_steps": 28,
+        "train.beta1": 0.5,
+        "diloco.momentum": 0.9,
+    },
 }
 BF16, INT8, INT4, TOP_K = (
     {"train.compression": codec} for codec in ("bf16", "int8", "int4", "top_k")
@@ -67,10 +72,8 @@ def schedule(steps: int, validations: int, batch_size: int = 12, rate: float = 0
 
 
 ONE_HOST: Keys = {**schedule(2000, 20), "train.microbatches": 1}
-TWO_HOSTS: dict[str, Keys] = {
-    "r1": {**DILOCO["charlm"], **INT4, **schedule(2000, 5)},
-    "r2": {**DILOCO["charlm"], **INT4, **schedule(2000, 5), **TWO_REPLICAS},
-}
+_TWO_HOSTS = {**DILOCO["charlm"], **INT4, **schedule(2000, 5), "train.local_steps": 20}
+TWO_HOSTS: dict[str, Keys] = {"r1": _TWO_HOSTS, "r2": {**_TWO_HOSTS, **TWO_REPLICAS}}
 SPEEDUP_TARGET, COMPUTE_TARGET, HOOK_TARGET = 1.25, 0.85, 3.0
 
 
