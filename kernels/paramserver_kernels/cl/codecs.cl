@@ -19,6 +19,8 @@ typedef short16 unaligned_short16 __attribute__((aligned(4)));
 /* Adding 1.5 * 2^23 rounds to an integer, which ends up in the low mantissa bits. */
 #define ROUNDER 12582912.0f
 #define TOP_K_BLOCK 4096
+/* The sign bits of four shorts. */
+#define SIGNS 0x8000800080008000ul
 
 #define LARGER(a, b) ((a) > (b) ? (a) : (b))
 /* How many of the 16 values from `x` are before `end`. */
@@ -118,12 +120,15 @@ static inline void quantize(
   __global uint *payload, ulong length, ulong item, ulong items, int block, int bits)
 {
   const ulong start = item * block;
-  uint16 peaks = 0;
+  /* As integers, the largest positive and the largest negative value of each lane. */
+  int16 positive = 0;
+  uint16 negative = 0x80000000u;
   for (ulong x = start; x < start + block; x += 16) {
-    const uint16 total = as_uint16(load_total(values, base, residual, x, COUNT(x, length)));
-    const uint16 rotated = total << 1 | total >> 31;
-    peaks = LARGER(peaks, rotated);
+    const float16 total = load_total(values, base, residual, x, COUNT(x, length));
+    positive = LARGER(positive, as_int16(total));
+    negative = LARGER(negative, as_uint16(total));
   }
+  const uint16 peaks = LARGER(as_uint16(positive) << 1, negative << 1 | 1u);
   const uint8 eight = LARGER(peaks.lo, peaks.hi);
   const uint4 four = LARGER(eight.lo, eight.hi);
   const uint2 two = LARGER(four.lo, four.hi);
@@ -191,11 +196,12 @@ DEFINE_QUANTIZER(4, 64)
 
 static inline int count_at_least(const __global unaligned_short16 *halves, int vectors, short least)
 {
-  short16 counts = 0;
-  for (int at = 0; at < vectors; at++) counts -= (halves[at] & (short)0x7fff) >= least;
-  const short8 eight = counts.lo + counts.hi;
+  /* Sums the signs of differences, because Oclgrind miscounts the results of comparisons. */
+  short16 smaller = 0;
+  for (int at = 0; at < vectors; at++) smaller -= ((halves[at] & (short)0x7fff) - least) >> 15;
+  const short8 eight = smaller.lo + smaller.hi;
   const short4 four = eight.lo + eight.hi;
-  return four.x + four.y + four.z + four.w;
+  return 16 * vectors - (four.x + four.y + four.z + four.w);
 }
 
 /* A work-item rounds its block into its own part of `workspace`, which would take too much private
@@ -230,8 +236,8 @@ ENCODER(encode_top_k)
     int taken = 0;
     for (int at = 0; at < vectors && taken < kept; at++) {
       const short16 vector = halves[at];
-      const ulong4 hits = as_ulong4((vector & (short)0x7fff) >= least);
-      if (!(hits.x | hits.y | hits.z | hits.w)) continue;
+      const ulong4 margins = as_ulong4((vector & (short)0x7fff) - least);
+      if (!(~(margins.x & margins.y & margins.z & margins.w) & SIGNS)) continue;
       /* Without branches, which would be mispredicted: the next word overwrites a rejected one. */
       for (int lane = 0; lane < 16 && taken < kept; lane++) {
         const uint value = (ushort)((const short *)&vector)[lane];
