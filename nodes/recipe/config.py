@@ -54,6 +54,8 @@ DEFAULT_BATCH_SIZE = 128
 MAX_CLASS_WEIGHT = 1e9
 DEFAULT_ROW_SLICES = 4
 DEFAULT_DILOCO_STEPS = 100
+TOP_K_IN_DILOCO = '"top_k" trains badly in mode "diloco": use "int4", and more train.local_steps'
+"""Workers repeat the progress that top-k has withheld, and the outer momentum amplifies that."""
 DEFAULT_SOLVER_EPOCHS, DEFAULT_SOLVER_LOCAL_STEPS = 500, 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
 MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
@@ -466,6 +468,8 @@ class Recipe(Section):
         for key in self.diloco.model_dump(exclude_defaults=True) if self.mode != "diloco" else ():
             raise field_error(f"diloco.{key}", f'requires mode "diloco", not "{self.mode}"')
         if self.mode == "diloco":
+            if self.train.compression == "top_k":
+                raise field_error("train.compression", TOP_K_IN_DILOCO)
             unsupported = {
                 "pretrain.method": self.pretrain.method,
                 "train.reset_every": self.train.reset_every,

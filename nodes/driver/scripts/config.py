@@ -8,7 +8,13 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from nodes.frameworks.task import Rounds
-from nodes.recipe.config import DEFAULT_DILOCO_STEPS, CheckpointConfig, DilocoConfig, TrackingConfig
+from nodes.recipe.config import (
+    DEFAULT_DILOCO_STEPS,
+    TOP_K_IN_DILOCO,
+    CheckpointConfig,
+    DilocoConfig,
+    TrackingConfig,
+)
 from paramserver.config.launch import LaunchConfig
 from paramserver.config.loading import load
 from paramserver.config.sections import (
@@ -97,6 +103,8 @@ class ScriptConfig(Section):
             keys = [f"diloco.{key}" for key in self.diloco.model_dump(exclude_defaults=True)]
             for key in keys + ["train.local_steps"] * (train.local_steps is not None):
                 raise field_error(key, f'requires mode "diloco", not "{self.mode}"')
+        elif train.compression == "top_k":
+            raise field_error("train.compression", TOP_K_IN_DILOCO)
         elif train.microbatches is not None:
             raise field_error(
                 "train.microbatches",

@@ -227,6 +227,11 @@ def test_solver_deerrors_to_full_batch() -> None:
             '--set train.compression: cannot be combined with mode "average": use "delta" or "diloco"',
         ),
         (
+            ["mode=diloco", "train.compression=top_k"],
+            '--set train.compression: "top_k" trains badly in mode "diloco": use "int4", and more '
+            "train.local_steps",
+        ),
+        (
             ["train.top_k_density=0.1"],
             '--set train.top_k_density: requires train.compression = "top_k"',
         ),

@@ -18,7 +18,7 @@ DILOCO: dict[str, Keys] = {
     "mnist": {"mode": "diloco", "train.local_steps": 120},
     "charlm": {
         "mode": "diloco",
-        "train.local_steps": 28,
+        "train.local_steps": 36,
         "train.beta1": 0.5,
         "diloco.momentum": 0.9,
     },
@@ -41,7 +41,6 @@ def _traffic(diloco: Keys) -> dict[str, Keys]:
         "top_k": TOP_K,
         "diloco": diloco,
         "diloco+int4": {**diloco, **INT4},
-        "diloco+top_k": {**diloco, **TOP_K},
         "none-r2": TWO_REPLICAS,
         "int8-r2": {**INT8, **TWO_REPLICAS},
         "diloco+int4-r2": {**diloco, **INT4, **TWO_REPLICAS},
