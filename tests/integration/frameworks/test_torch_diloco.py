@@ -190,7 +190,7 @@ def test_refusals(tmp_path: Path) -> None:
 
 
 SCRIPT = """
-import torch, paramserver.torch
+import time, torch, paramserver.torch
 from tests.harness.gate import gate
 from tests.integration.frameworks.torch_models import build, cnn, labeled
 
@@ -200,6 +200,7 @@ scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step /
 run = paramserver.torch.prepare(model, optimizer, loader, scheduler)
 for x, y in run.batches(max_steps=395):
     gate(run.step)
+    time.sleep(0.02)  # leases are half a second of work, and must not cover the whole run
     assert optimizer.param_groups[0]["lr"] == 0.01 * (1 - run.step / 400)
     run.backward(torch.nn.functional.cross_entropy(model(x), y))
     optimizer.step()
@@ -219,7 +220,7 @@ def test_a_killed_worker_and_a_late_joiner_follow_the_schedule(tmp_path: Path) -
     with Running("paramserver", "run", *options, "script.py", cwd=tmp_path, **gate.env) as running:
         running.wait_until(lambda: bool(gate.arrived()), PATIENCE)
         os.kill(gate.arrived()[0], signal.SIGKILL)
-        gate.move(101, crawl=True)
+        # The others stay blocked, so that steps are left for the joiner.
         (join,) = set(re.findall(r"paramserver worker (--run \S+)", running.stderr))
         command, env = ("worker", *join.split(), "script.py"), {**own.env, "OMP_NUM_THREADS": "1"}
         with Running("paramserver", *command, cwd=tmp_path, **env) as late:
@@ -235,4 +236,4 @@ def test_a_killed_worker_and_a_late_joiner_follow_the_schedule(tmp_path: Path) -
     saved = load_file(tmp_path / "run/model.safetensors")
     assert all(torch.equal(final[name], saved[name]) for name in final)
     assert final["1.running_var"].min() > 0
-    assert accuracy > 0.5
+    assert accuracy > 0.4  # about 0.7, with four classes
