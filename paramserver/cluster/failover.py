@@ -99,10 +99,13 @@ def remove_unreachable(
         avoided = avoided_by.get(chain.owner, ())
         hosts = {peer.host for peer in chain.members if peer in shards}
         is_optional = chain.target or (avoided and len(hosts) >= chain.replicas)
-        if is_optional and is_joining:  # nothing is missing, so no other shard needs to join
-            return chain if rejected is not None else chain.repaired(chain.members, None)
+        if is_optional and is_joining and rejected is None:  # no other shard needs to join
+            return chain.repaired(chain.members, None)
         if rejected is not None:
-            eligible = [peer for peer in shards if (peer.id, chain.owner) not in rejected]
+            if chain.target and is_joining:
+                return chain
+            candidates = _replacements(view, chain.members, avoided) if is_optional else shards
+            eligible = [peer for peer in candidates if (peer.id, chain.owner) not in rejected]
             if len(chain.members) >= chain.replicas:  # only host diversity is missing
                 used_hosts = {peer.host for peer in chain.members}
                 eligible = [peer for peer in eligible if peer.host not in used_hosts]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from itertools import product
 from pathlib import Path
@@ -19,7 +20,7 @@ from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Consistency, Optimizer, TableSpec
 from paramserver.wire.messages.cluster import CreateTable
-from paramserver.wire.messages.links import LinkProbe, MeasureLink
+from paramserver.wire.messages.links import LinkProbe, LinkSample, MeasureLink
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.invariants import InvariantChecker, check_final_state
 from tests.harness.simulation.loop import SimulatedLoop
@@ -218,6 +219,23 @@ def test_a_shard_dials_only_members() -> None:
             await shard.pool.request(shard.address, MeasureLink(lab.cluster.address), timeout=10.0)
 
     simulate(1, scenario)
+
+
+def test_a_flood_of_requests_makes_a_shard_measure_only_one_link() -> None:
+    async def scenario(lab: Lab) -> None:
+        lab.connect(WIFI, 1)
+        await lab.start()
+        await lab.create_table()
+        host, shard = await lab.cluster.host.running(), await lab.members[0].running()
+
+        async def measure() -> object:
+            return await host.pool.request(shard.address, MeasureLink("peer-1"), timeout=10.0)
+
+        replies = await asyncio.gather(*[measure() for _ in range(20)], return_exceptions=True)
+        assert Counter(map(type, replies)) == {LinkSample: 1, NotReady: 19}
+        assert isinstance(await measure(), LinkSample)
+
+    simulate(2, scenario)
 
 
 @pytest.mark.parametrize("busy", [0, 2])

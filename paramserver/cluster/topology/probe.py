@@ -56,7 +56,7 @@ class StallMeter:
 
 
 class LinkProber:
-    """Serves both ends of a measurement.
+    """Serves both ends of a measurement. It makes one at a time, because each opens a connection.
 
     Args:
         network: Opens a connection for each measurement, so that it queues behind no other data.
@@ -67,6 +67,7 @@ class LinkProber:
         self._network = network
         self._address_of = address_of
         self._meter = StallMeter()
+        self._busy = False
 
     @property
     def handlers(self) -> dict[type, Handler]:
@@ -83,6 +84,9 @@ class LinkProber:
         name = request.message.peer
         if (address := self._address_of(name)) is None:
             raise NotReady(f"cannot measure the link to {name}: its address is unknown here")
+        if self._busy:
+            raise NotReady(f"cannot measure the link to {name} during another measurement")
+        self._busy = True
         try:
             async with asyncio.timeout(LINK_MEASUREMENT_TIMEOUT):
                 channel = await self._network.connect(address, LINK_MEASUREMENT_TIMEOUT)
@@ -94,6 +98,8 @@ class LinkProber:
             raise DeadlineExceeded(
                 f"cannot measure the link to {name} within {LINK_MEASUREMENT_TIMEOUT:g} s"
             ) from None
+        finally:
+            self._busy = False
 
 
 async def measure_link(channel: Channel) -> LinkSample:

@@ -248,7 +248,7 @@ class Survey:
             return self.verdict
         outside = {host: self._link(host, center) for host in self._zones if host not in group}
         times = [links[link].seconds for link in outside.values() if links[link].best is not None]
-        if times and len(self._zones) / median(times) > len(group) / links[fastest].seconds:
+        if times and len(self._zones) * links[fastest].seconds > len(group) * median(times):
             return Verdict()  # many slow links together carry more than a few fast ones
         reasons = {}
         for host, link in outside.items():

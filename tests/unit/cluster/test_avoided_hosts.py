@@ -114,3 +114,13 @@ def test_a_failed_replacement_is_not_followed_by_a_copy_to_another_avoided_host(
     assert remove_unreachable(*report, rejected={(B.id, chain.owner)}).chains[0].joining == B
     view = replace(view, map=remove_unreachable(*report), broken_links=frozenset({(C.id, B.id)}))
     assert (used(view), decide(view).map) == ({"a", "c"}, None)
+
+
+def test_a_replacement_that_accepts_no_snapshot_gives_way_to_another() -> None:
+    cluster_map = ClusterMap().with_table("t", TableSpec(size=8), [A, C], replicas=2)
+    view = LeaderView(registered(A, B, C, D), cluster_map, {}, avoided_hosts=frozenset("c"))
+    view = replace(view, map=decide(view).map or cluster_map)
+    (chain,) = view.map.chains
+    assert chain.joining == B
+    report = view, C.id, B.id, view.map.revision, {chain.owner}
+    assert remove_unreachable(*report, rejected={(B.id, chain.owner)}).chains[0].joining == D

@@ -119,3 +119,9 @@ def test_chains_leave_a_zone_only_for_a_larger_one() -> None:
     ):
         survey.set_hosts({host: host[0] for host in hosts.split()})
         assert (sorted(survey.verdict.avoided), survey.next_check()) == (avoided.split(), None)
+
+
+def test_a_peer_that_reports_a_time_of_zero_does_not_end_the_leader() -> None:
+    survey = survey_of(["a1", "a2", "b"])
+    measure(survey, sites(0.0, SLOW))
+    assert [*survey.verdict.avoided] == ["b"]
