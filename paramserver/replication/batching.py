@@ -121,7 +121,7 @@ class BuildBatchesWork(Work):
         """
         if not isinstance(earlier, SequencedPush):
             return False
-        updated = {slice_ for slice_, _ in earlier.new}
+        updated = set(earlier.new)
         return not any(local.primary in updated for local in self._slices)
 
     def prepare(self) -> Job:

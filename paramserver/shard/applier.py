@@ -8,6 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TypeVar
+from weakref import WeakKeyDictionary
 
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import Notifier
@@ -84,6 +85,7 @@ class Applier:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="applier")
         self._queue: list[_QueuedWork] = []
         self._out_of_memory: set[ShardTable] = set()  # tables waiting for a retry
+        self._decoding = WeakKeyDictionary[ShardTable, asyncio.Lock]()
         self._wake = asyncio.Event()
         self.published = Notifier()
 
@@ -132,6 +134,17 @@ class Applier:
             return loop.run_in_executor(self._thread, function, self._codec_runner)
         except RuntimeError:
             raise ConnectionLost("this shard is shutting down") from None
+
+    async def decode_push(self, table: ShardTable, decode: Callable[[CodecRunner], T]) -> T:
+        """Like `run_codec`, but after the table's earlier pushes are decoded and their work is done.
+
+        Only encoded bytes count toward the receive budget, and top-k expands a thousandfold. So a
+        burst of pushes has to wait in encoded form. Submit the result's work without awaiting.
+        """
+        async with self._decoding.setdefault(table, asyncio.Lock()):
+            if earlier := [queued.done for queued in self._queue if queued.work.table is table]:
+                await asyncio.wait(earlier)
+            return await self.run_codec(decode)
 
     def inline_runner(self, table: ShardTable, size: int) -> OptimizerRunner | None:
         """Return a runner with which the caller may update ``size`` weights now, bypassing the queue.

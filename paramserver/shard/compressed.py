@@ -61,7 +61,7 @@ def after_decoding(
             raise OutOfMemory(f"no memory to decode a push to table {table.name!r}") from None
 
     async def later() -> Response:
-        return await await_response(then(await applier.run_codec(decode)))
+        return await await_response(then(await applier.decode_push(table, decode)))
 
     return then(decode(REFERENCE)) if fits_event_loop(count * size) else later()
 

@@ -80,7 +80,7 @@ class SequencedPush(Work):
     """A push to several slices of a table, applied atomically to those that have not seen it.
 
     Attributes:
-        new: (slice, gradient range) for each slice to which the push is new.
+        new: The slices to which the push is new.
         duplicates: The number of slices that already have the push.
         in_flight_mask: Bitmask of the slices still processing an earlier attempt of the push.
         has_job: True if there is something to compute, so the work must be submitted.
@@ -112,7 +112,8 @@ class SequencedPush(Work):
         super().__init__(table, slices)
         self.worker = PeerId(message.worker, message.incarnation)
         self._message = message
-        self.new: list[tuple[Slice, Floats]] = []
+        self.new: list[Slice] = []
+        self._gradients: list[Floats] = []
         self._new_mask = 0
         self.duplicates = self.in_flight_mask = start = 0
         self.staleness: list[int] = []
@@ -130,7 +131,8 @@ class SequencedPush(Work):
             elif seen.in_flight & bit:
                 self.in_flight_mask |= bit
             else:
-                self.new.append((slice_, gradient[start:stop]))
+                self.new.append(slice_)
+                self._gradients.append(gradient[start:stop])
                 self._new_mask |= bit
             start = stop
         self.has_job = bool(self.new)
@@ -149,10 +151,10 @@ class SequencedPush(Work):
     def prepare(self) -> Job:
         """Return the job that updates the weights."""
         if self._rows:
-            gradients = [(s, self._rows[s], self._message.scale) for s, _ in self.new]
+            gradients = [(s, self._rows[s], self._message.scale) for s in self.new]
             rate = self._message.learning_rate
             self._row_update = plan_rows(self.table, gradients, rate, may_refuse=True)
-        outputs = self.table.buffers.acquire([slice_.size for slice_, _ in self.new])
+        outputs = self.table.buffers.acquire([slice_.size for slice_ in self.new])
         self._changes = [
             Change(
                 slice_,
@@ -162,7 +164,7 @@ class SequencedPush(Work):
                 out,
                 learning_rate=self._message.learning_rate,
             )
-            for (slice_, gradient), out in zip(self.new, outputs, strict=True)
+            for slice_, gradient, out in zip(self.new, self._gradients, outputs, strict=True)
         ]
         return Job(update_ops(self.table, self._changes))
 
@@ -170,7 +172,7 @@ class SequencedPush(Work):
         """Publish the new weights, and record the push as applied along with its staleness."""
         table = self.table
         pulled = {ref.slice: ref.n for ref in self._message.slices}
-        self.staleness = [max(slice_.n - pulled[slice_.index], 0) for slice_, _ in self.new]
+        self.staleness = [max(slice_.n - pulled[slice_.index], 0) for slice_ in self.new]
         for staleness in self.staleness:
             table.staleness.add(staleness)
         table.applied += 1
@@ -182,7 +184,7 @@ class SequencedPush(Work):
             push = self._message
             entry = DedupEntry(*self.worker, push.sequence, push.acknowledged_below)
             table.replication.record([change.slice for change in self._changes], entry)
-        self._end([slice_ for slice_, _ in self.new if table.holds(slice_)])
+        self._end([slice_ for slice_ in self.new if table.holds(slice_)])
 
     def fail(self, error: Exception) -> ParamserverError:
         """Roll the push back, so that a retry is treated as new."""
@@ -200,6 +202,7 @@ class SequencedPush(Work):
     def _end(self, applied: Iterable[Slice]) -> None:
         sequence = self._message.sequence
         self.table.dedup.end(self.worker, sequence, self._new_mask, _bitmask(applied))
+        self._gradients, self._changes = [], []  # the reply may wait long for the commit
 
 
 def _bitmask(slices: Iterable[Slice]) -> int:

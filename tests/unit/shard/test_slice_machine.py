@@ -203,7 +203,7 @@ class Sequenced(Slices):
         assert worker not in self.evicted
         applied = {index for index in indices if (worker, sequence, index) in self.done}
         assert push.duplicates == len(applied), "only applied pushes count as duplicates"
-        assert applied.isdisjoint(slice_.index for slice_, _ in push.new)
+        assert applied.isdisjoint(slice_.index for slice_ in push.new)
         if push.has_job:
             self.in_flight_pushes[id(push)] = (worker, sequence, value)
             self.queue.append(push)
@@ -213,7 +213,7 @@ class Sequenced(Slices):
         if error is not None:
             assert isinstance(error, OutOfMemory) or math.isinf(value)
             return
-        for slice_, _ in push.new:
+        for slice_ in push.new:
             assert (worker, sequence, slice_.index) not in self.done
             self.done.add((worker, sequence, slice_.index))
             self.sums[slice_.index] += value
