@@ -112,7 +112,7 @@ def test_direct_update_equals_a_planned_one(name: Any, rng: np.random.Generator)
         gradient = rng.standard_normal(slice_.size, np.float32)
         planned.finish(planned.push(A, sequence, gradient, 0, 0.5, planned.slices[1:2]))
         message = Push("t", *A, sequence, 0, 0.5, [PushedSlice(1, 7, 0)])
-        assert apply_directly(direct.table, message, slice_, gradient * np.inf, runner) is None
+        assert apply_directly(direct.table, message, slice_, gradient + np.inf, runner) is None
         staleness = apply_directly(direct.table, message, slice_, gradient, runner)
         if staleness is None:
             direct.finish(direct.push(A, sequence, gradient, 0, 0.5, [slice_]))
