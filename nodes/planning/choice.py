@@ -17,7 +17,7 @@ from paramserver.spec.run import RunSpec
 
 MIN_GAIN = 1.2
 """A less exact mode must be this much faster, and so must a cluster: the model is no more accurate."""
-MIN_GAIN_OF_SIZE, MIN_GAIN_OF_LOCAL_STEPS = 1.1, 1.03
+MIN_GAIN_OF_SIZE, MIN_GAIN_OF_LOCAL_STEPS = 1.1, 1.05
 PREFERRED_LOCAL_STEPS = 20
 """Fewer are suggested only for a run that is too short for these."""
 ONE_MACHINE = Cluster(workers=1, shards=1, replicas=1, colocated=True)
