@@ -23,6 +23,11 @@ BYTE_SECONDS = 1e-9
 """The CPU time to send or to receive a byte over TLS."""
 REPORT_SECONDS = 0.0005
 """The scheduler's CPU time for a report, with its replication."""
+BURST_EFFICIENCY, RESTART_TRIPS = 0.92, 1
+"""Transfers that start and stop reach this part of a link's rate, and a BSP step loses this many
+round trips until TCP is up to speed again. Fitted to `scripts/bench slowlink`."""
+NEGLIGIBLE_COMPUTE = 0.1
+"""Below this ratio of a microbatch to its transfers, noise makes equal workers seem unequal."""
 OUTER_STEP_PASSES = 6
 """DiLoCo's outer step and its checksum take about as long as this many additions."""
 
@@ -114,7 +119,9 @@ def predict(spec: RunSpec, cluster: Cluster, link: Link, timings: Timings) -> Pr
         workers = min(cluster.workers, spec.table.microbatches)
         # The scheduler leaves out workers that would delay the step, first those without a primary.
         local = min(workers, cluster.shards, spec.table.slices) if cluster.colocated else workers
-        sizes = {workers, local, *(1 << power for power in range(workers.bit_length()))}
+        sizes = {workers, local}
+        if _Costs(spec, cluster, workers, link, timings).has_negligible_compute():
+            sizes |= {1 << power for power in range(workers.bit_length())}
         paces = [_Costs(spec, cluster, n, link, timings).bsp() for n in sorted(sizes, reverse=True)]
         pace = min(paces, key=lambda pace: pace.time.seconds)
     else:
@@ -144,6 +151,7 @@ class _Costs:
     def __init__(
         self, spec: RunSpec, cluster: Cluster, workers: int, link: Link, timings: Timings
     ) -> None:
+        link = link._replace(rate=BURST_EFFICIENCY * link.rate)
         self._spec, self._timings, self._link, self._workers = spec, timings, link, workers
         table = spec.table
         exchange = exchange_of(table, cluster, workers, rounds=spec.diloco is not None)
@@ -164,13 +172,22 @@ class _Costs:
         self._hop = exchange.share * exchange.replicated / link.rate
         self._replication = forwarded * self._hop
 
+    def has_negligible_compute(self) -> bool:
+        """Return True if a BSP microbatch takes far less time than a worker's push and pull."""
+        return self._microbatch() < NEGLIGIBLE_COMPUTE * 2 * self._transfer().seconds
+
+    def _microbatch(self) -> float:
+        spec, timings = self._spec, self._timings
+        examples = spec.batch_size / self._exchange.microbatches
+        if spec.local_optimizer is None:
+            return timings.gradient(examples)
+        return spec.local_steps * timings.local_step(examples)
+
     def bsp(self) -> _Pace:
         """A step computes, pushes, updates and pulls in turn; its replication overlaps the next."""
         spec, timings, exchange = self._spec, self._timings, self._exchange
         count, pushes = exchange.microbatches, exchange.pushes / self._workers
-        microbatch = timings.gradient(spec.batch_size / count)
-        if spec.local_optimizer is not None:
-            microbatch = spec.local_steps * timings.local_step(spec.batch_size / count)
+        microbatch = self._microbatch()
         own = math.ceil(count / self._workers)
         compute = own * microbatch + (own - pushes) * timings.add
         trips = 1 + (spec.table.compression is not None)
@@ -187,9 +204,9 @@ class _Costs:
             _Time(compute=compute + self._overhead(trips, pushes), codec=coding, replication=shared)
             + _Time({"shard CPU": update})
             + transfer
-            + self._trip * trips
+            + self._trip * (trips + RESTART_TRIPS)
         )
-        replication = self._shard_link(pushes) + self._chain(1)
+        replication = self._shard_link(pushes) + self._chain(1) + self._trip * RESTART_TRIPS
         examples = spec.examples / math.ceil(spec.examples / (spec.batch_size * spec.local_steps))
         return _Pace(exchange, _longest(path, replication), count * microbatch, examples)
 

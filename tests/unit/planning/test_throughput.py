@@ -25,9 +25,11 @@ BF16 = Compression(codec="bf16")
 
 
 @pytest.fixture(autouse=True)
-def free_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+def ideal_transport(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(throughput, "REQUEST_SECONDS", 0.0)
     monkeypatch.setattr(throughput, "BYTE_SECONDS", 0.0)
+    monkeypatch.setattr(throughput, "BURST_EFFICIENCY", 1.0)
+    monkeypatch.setattr(throughput, "RESTART_TRIPS", 0)
 
 
 def run(table: dict[str, Any], **fields: Any) -> RunSpec:

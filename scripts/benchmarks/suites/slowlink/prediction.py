@@ -31,6 +31,8 @@ from scripts.benchmarks.suites.training_run import (
 PERIODS = Periods(warmup=Period(3.0, 2), window=Period(9.0, 4))
 EPOCHS = 1000
 """More than any measurement needs; the run is killed when its window is complete."""
+LEARNING_RATE = 1e-3
+"""No mode diverges with it."""
 TARGET = 0.8
 """Of the ratio, which is 1 minus the relative error."""
 
@@ -76,11 +78,14 @@ SETUPS = {
         Setup("mnist", _peers(2), 100, 20, 1, {**_diloco(100), CODEC: "int8"}),
         Setup("mnist", _peers(3), 100, 10, 2, ASP),
         Setup("mnist", _workers(2), 50, 40, 1, {**ASP, CODEC: "int8"}),
-    ),
-    "held-out": (
         Setup("lenet", _peers(2), 200, 10, 2, {CODEC: "int8"}),
         Setup("mnist", _peers(3), 50, 20, 1, {CODEC: "bf16"}),
         Setup("charlm-lstm", _workers(2), 300, 2, 1),
+    ),
+    "held-out": (
+        Setup("lenet", _peers(2), 60, 30, 2, {CODEC: "bf16"}),
+        Setup("mnist", _peers(3), 80, 16, 3, {CODEC: "int8"}),
+        Setup("charlm-lstm", _workers(2), 100, 20, 1, {CODEC: "bf16"}),
         Setup("lenet", _workers(3), 40, 30, 1, {**ASP, CODEC: "int4"}),
         Setup("charlm-transformer", _peers(2), 100, 50, 2, {**_diloco(20), CODEC: "int4"}),
         Setup("lenet", _peers(2), 20, 80, 2, {**_diloco(10), CODEC: "bf16"}),
@@ -104,6 +109,7 @@ async def _compare(case: Case, setup: Setup, settings: Settings) -> Row:
         directory, is_text = Path(name), setup.recipe.startswith("charlm")
         data, _ = prepare_text(directory) if is_text else prepare_data(directory, quick=False)
         keys = {**data_keys(data), **setup.keys, "train.epochs": EPOCHS}
+        keys["train.learning_rate"] = LEARNING_RATE
         replicas = {"cluster.replicas": setup.replicas}
         async with (
             open_network(links, settings.cores) as network,
