@@ -251,11 +251,11 @@ class _Costs:
         delays = self._trip * 2 + _Time(latency=self._hops * self._link.round_trip) + shard * part
         if spec.diloco.overlap:
             # Workers fall out of step if they stop for the network, or hear of a synchronization
-            # only after the next has begun. A round then waits about one more exchange.
-            lag = (sent + delays) * float(workers > 1 and fragments > 1)
+            # only after the next has begun. Rounds then wait for the last of them.
+            drifts = float(workers > 1 and fragments > 1)
             late = min(report_interval(workers) * fragments / compute, 1.0)
-            queued = _queued(sent, delays + lag, self._shard_link(1), fragments)
-            path = _longest(busy + lag * late, queued)
+            queued = _queued(sent, delays * (1 + drifts), self._shard_link(1), fragments)
+            path = _longest(busy + (sent + delays) * (drifts * late), queued)
         else:
             path = busy + (sent + delays) * fragments
         time = _longest(path, shard)
