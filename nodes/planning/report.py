@@ -20,6 +20,8 @@ WIDTH = 80
 MAX_SIZES = 8
 """The columns of the table of speedups."""
 MAX_SIMULATED_WORKERS = 512
+STALLED = 0.7
+"""The share of compute below which DiLoCo's workers fall out of step."""
 HEADER = ("mode", "examples/s", "speedup", "compute", "bytes/step", "run", "bottleneck")
 
 
@@ -161,6 +163,8 @@ class Report:
         plan, variants, best = self.plan, self.planner.variants, self.plan.best
         if any(option.too_short for option in (plan.configured, *plan.options)):
             yield f"* Fewer than {ENOUGH_ROUNDS} rounds: the run is too short for DiLoCo to learn well."
+        if any(one and one.rounds and one.prediction.compute_share < STALLED for one in (best, plan.configured)):
+            yield "DiLoCo that waits for the network may be only half as fast as predicted."
         if best is None and variants.own.spec.table.compression is not None:
             yield "On one machine, remove train.compression."
         for change, option in plan.alternatives:
@@ -171,7 +175,7 @@ class Report:
         for mode, reason in variants.unusable.items():
             yield f"This recipe cannot use {mode}: {reason}."
         if self.planner.cluster.workers > MAX_SIMULATED_WORKERS:
-            yield f"The model is not tested above {MAX_SIMULATED_WORKERS} workers."
+            yield f"No run above {MAX_SIMULATED_WORKERS} workers has been tested, even in simulation."
         yield (
             "Throughput is not time to accuracy. Only plain bsp is bit-identical; the other modes may "
             "need more epochs. asp, top_k and int4 without diloco are never advised: try them yourself."

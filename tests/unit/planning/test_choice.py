@@ -93,6 +93,12 @@ def test_printed_command_trains_what_was_predicted(sets: str, mbit: float) -> No
     assert again.plan.configured.prediction == best.prediction
 
 
+def test_only_diloco_that_waits_for_the_network_is_called_uncertain() -> None:
+    sets = f"{WIDE} train.epochs=100 mode=diloco train.local_steps=20"
+    assert "half as fast" in report(sets, 0.5).text()
+    assert "half as fast" not in report(sets, 1000).text()
+
+
 def test_modes_that_a_recipe_cannot_use_are_named_with_the_reason() -> None:
     made = report(BATCH_NORM, 100, Cluster(64, 1, 1))
     assert "This recipe cannot use asp: model.layers: batch_norm needs" in made.text()
@@ -128,4 +134,4 @@ def test_changes_of_the_cluster_are_suggested_if_they_help() -> None:
 def test_ten_thousand_workers_fit_the_terminal(cluster: Cluster) -> None:
     text = report(f"{WIDE} train.epochs=1000000", 1000, cluster).text()
     assert max(map(len, text.splitlines())) <= WIDTH
-    assert "not tested above 512 workers" in text
+    assert "No run above 512 workers" in text
