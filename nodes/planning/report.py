@@ -163,7 +163,10 @@ class Report:
         plan, variants, best = self.plan, self.planner.variants, self.plan.best
         if any(option.too_short for option in (plan.configured, *plan.options)):
             yield f"* Fewer than {ENOUGH_ROUNDS} rounds: the run is too short for DiLoCo to learn well."
-        if any(one and one.rounds and one.prediction.compute_share < STALLED for one in (best, plan.configured)):
+        if any(
+            one and one.rounds and one.prediction.compute_share < STALLED
+            for one in (best, plan.configured)
+        ):
             yield "DiLoCo that waits for the network may be only half as fast as predicted."
         if best is None and variants.own.spec.table.compression is not None:
             yield "On one machine, remove train.compression."

@@ -34,6 +34,7 @@ OUTER_STEP_PASSES = 6
 Bottleneck = Literal[
     "compute",
     "codec",
+    "requests",
     "worker link",
     "shard link",
     "latency",
@@ -201,7 +202,12 @@ class _Costs:
         flows = max(exchange.links / exchange.primaries, 1) / max(self._workers - 1, 1)
         shared = min(self._replication, flows * self._shard_arrays * self._array)
         path = (
-            _Time(compute=compute + self._overhead(trips, pushes), codec=coding, replication=shared)
+            _Time(
+                compute=compute,
+                requests=self._overhead(trips, pushes),
+                codec=coding,
+                replication=shared,
+            )
             + _Time({"shard CPU": update})
             + transfer
             + self._trip * (trips + RESTART_TRIPS)
@@ -216,7 +222,7 @@ class _Costs:
         gradient = timings.gradient(spec.batch_size)
         shard = self._shard_work(2 * workers, workers, views=workers)
         shard += _Time({"shard CPU": exchange.share * workers * timings.update})
-        busy = _Time(compute=gradient + self._overhead(3, 1), codec=self._codec.encode)
+        busy = _Time(compute=gradient, requests=self._overhead(3, 1), codec=self._codec.encode)
         busy += self._background(shard)
         array = _Time({"worker link": self._worker_arrays * self._array})
         # A push is acknowledged once it is replicated, and so is its report.
@@ -241,8 +247,10 @@ class _Costs:
         shard = self._shard_work(2 * workers * fragments, workers, views=1)
         passes = exchange.replicas * (OUTER_STEP_PASSES + 2 * workers)  # backups repeat the step
         shard += _Time({"shard CPU": exchange.share * passes * timings.add})
-        own = compute + 4 * timings.add + self._overhead(2 * fragments, 1)
-        busy = _Time(compute=own, codec=self._codec.encode) + self._background(shard)
+        own = 4 * timings.add + self._overhead(2 * fragments, 1)
+        busy = _Time(compute=compute, requests=own, codec=self._codec.encode) + self._background(
+            shard
+        )
         # A fragment is a run of adjacent slices, so only some of the primaries serve it.
         part = min(1 / (fragments * exchange.share), 1.0)
         worker = _Time({"worker link": min(self._worker_arrays * fragments, 1) / fragments})
