@@ -376,7 +376,7 @@ class Leader:
                 info.declined,
                 info.memory,
                 storage=info.storage,
-                zone=info.zone,
+                placement_group=info.placement_group,
             )
             for info in self._coordinator.members.current.values()
         }

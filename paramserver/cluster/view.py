@@ -22,7 +22,7 @@ class Registration:
     declined: tuple[tuple[str, int], ...] = ()
     memory: int | None = None
     storage: bool = False
-    zone: str | None = None
+    placement_group: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

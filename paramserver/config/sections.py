@@ -202,9 +202,10 @@ class ClusterConfig(Section):
         shards: The number of dedicated local shards. Requires ``workers``, and then defaults to 1.
         workers: The number of dedicated local workers.
         replicas: The number of replicas of each slice, each on a different peer.
-        zone: A label for shards that are well connected with each other. If any shard has one, no
-            links are measured, and slices stay in the zone with the most hosts; shards without a
-            label are a zone too. Give all shards the same to spread slices over all of them.
+        placement_group: A label for shards that are well connected with each other; not a failure
+            domain. If any shard has one, no links are measured, and all replicas stay in the group with
+            the most hosts; shards without a label are a group too. Give all shards the same to spread
+            slices over all of them.
         min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
             by default 500 kB or more. Smaller slices spread a small model over more shards.
         min_workers: The number of workers that a run waits for before it starts.
@@ -246,7 +247,7 @@ class ClusterConfig(Section):
     shards: Annotated[int, Field(gt=0, le=1024)] | None = None
     workers: Annotated[int, Field(gt=0, le=1024)] | None = None
     replicas: PositiveInt = 2
-    zone: Label | None = None
+    placement_group: Label | None = None
     min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
     min_workers: PositiveInt = 1
     max_workers: PositiveInt | None = None

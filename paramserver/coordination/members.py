@@ -60,7 +60,7 @@ class MemberInfo:
         declined: The (name, attempt) of the active runs that a worker failed at or was banned from.
         memory: The bytes that a shard offers for slices; None for no limit.
         storage: True for a shard with ``cluster.storage``.
-        zone: A shard's ``cluster.zone``.
+        placement_group: A shard's ``cluster.placement_group``.
     """
 
     name: str
@@ -76,7 +76,7 @@ class MemberInfo:
     declined: tuple[tuple[str, int], ...] = ()
     memory: int | None = None
     storage: bool = False
-    zone: str | None = None
+    placement_group: str | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "roles", tuple(self.roles))
@@ -131,7 +131,7 @@ class _MemberSchema(BaseModel):
     declined: tuple[tuple[str, int], ...] = ()
     memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
     storage: bool = False
-    zone: Annotated[str, Field(max_length=64)] | None = None
+    placement_group: Annotated[str, Field(max_length=64)] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -434,7 +434,7 @@ class Peer:
             run=scope.run,
             memory=memory if self._shard is not None else None,
             storage=self._durable is not None,
-            zone=self.config.cluster.zone,
+            placement_group=self.config.cluster.placement_group,
         )
         await register(info, members)
 

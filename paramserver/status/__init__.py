@@ -32,7 +32,8 @@ any other key being missing or null.
   errors of invalid documents in the coordinator, by path.
 - ``members``: by name, ``incarnation roles address device driver``; ``status``, the host:port
   of the member's status server; and a worker's ``task`` and the only ``run`` it works for, or null,
-  and the runs that it ``declined``; a shard's ``memory`` for slices, in bytes, and its ``zone``.
+  and the runs that it ``declined``; a shard's ``memory`` for slices, in bytes, and its
+  ``placement_group``.
 - ``map``: the cluster map's ``revision``, and ``tables`` by name: ``size`` in dense float32 values,
   ``slices``, ``replicas`` (the minimum over slices), ``target_replicas``, and ``local_slices``,
   the number for which this peer is the primary. If it has any, also ``step applied duplicate

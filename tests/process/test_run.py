@@ -99,7 +99,7 @@ def test_diloco_resumes_only_with_its_settings(home: Path) -> None:
     assert "but DiLoCo needs dozens" in done.stderr
     refused = complete(home, "--resume", "out", options[0], "code/fit.py")
     assert refused.returncode == 2
-    assert "cannot change when resuming: pass --set train.compression=bf16" in refused.stderr
+    assert "pass --set train.compression=bf16, pass --set diloco.momentum=0.0\n" in refused.stderr
     done = complete(home, *SMALL[:4], "--resume", "out", *options, "code/fit.py", "--epochs", "4")
     assert done.returncode == 0, done.stderr
     assert_trained(home, 4, tolerance=0.01)

@@ -29,13 +29,13 @@ def link_bytes(near: Sequence[str]) -> int:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("zone", [None, "everywhere"])
-def test_chains_avoid_a_slow_link_unless_all_shards_share_a_zone(
-    tmp_path: Path, zone: str | None
+@pytest.mark.parametrize("label", [None, "everywhere"])
+def test_chains_avoid_a_slow_link_unless_all_shards_share_a_placement_group(
+    tmp_path: Path, label: str | None
 ) -> None:
     (tmp_path / "hidden").mkdir()
     env = {"HOME": str(tmp_path), "PARAMSERVER_DEVICE__SELECT": "numpy"}
-    env |= {"PARAMSERVER_CLUSTER__ZONE": zone} if zone else {}
+    env |= {"PARAMSERVER_CLUSTER__PLACEMENT_GROUP": label} if label else {}
     tc = shutil.which("tc", path=f"{os.environ['PATH']}:/usr/sbin")
     with two_machines(tmp_path / "hidden") as (near, far), ExitStack() as stack:
         for prefix, script in (
@@ -57,7 +57,7 @@ def test_chains_avoid_a_slow_link_unless_all_shards_share_a_zone(
             start(near, "worker", "--join", JOIN),
         ]
         first.wait_until(lambda: all("listening on" in peer.stderr for peer in others), 120)
-        if zone is None:  # on a loaded machine, that takes longer than a run waits
+        if label is None:  # on a loaded machine, that takes longer than a run waits
             first.wait_until(lambda: f"keeping slices off {FAR_ADDRESS}" in first.stderr, 600)
         probes = link_bytes(near)
         train = ("train", "digits", f"--epochs={EPOCHS}", "--set=cluster.min_slice_bytes=4096")
@@ -67,7 +67,7 @@ def test_chains_avoid_a_slow_link_unless_all_shards_share_a_zone(
         training = link_bytes(near) - probes
         print(f"bytes on the slow link: {probes:,} before the run, {training:,} during it")
         code, status = start(near, "status", "--json", "--join", JOIN).finish()
-        if zone is None:
+        if label is None:
             assert [*status["avoided_hosts"]] == [FAR_ADDRESS]
             assert training < ONE_MODEL_PER_STEP / 2
         else:

@@ -291,18 +291,18 @@ def test_the_slow_host_stands_in_while_the_others_cannot_reach_each_other(tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("zones", "used"),
+    ("labels", "used"),
     [({"peer-0": "home"}, {1, 2}), ({f"peer-{i}": "all" for i in range(3)}, {0, 1, 2})],
 )
-def test_zones_replace_measurements(zones: dict[str, str], used: set[int]) -> None:
+def test_placement_groups_replace_measurements(labels: dict[str, str], used: set[int]) -> None:
     async def scenario(lab: Lab) -> None:
         lab.connect(WIFI, 2)
-        lab.cluster.zones = zones
+        lab.cluster.placement_groups = labels
         await lab.start()
         await lab.create_table()
         await lab.settles_on(*used)
         assert lab.avoided == (
-            {} if 0 in used else {"host-0": "in zone home, not the default zone"}
+            {} if 0 in used else {"host-0": "in placement group home, not the default group"}
         )
         assert "MeasureLink" not in lab.fabric.traffic
 

@@ -33,6 +33,7 @@ from paramserver.errors import BadCheckpoint, InvalidDocument, ParamserverError,
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.local_runs import LocalRun
 from paramserver.peer.peer import Peer
+from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import SCRIPT_TASK, RunSpec
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.events.event_log import EVENTS_FILE
@@ -137,10 +138,18 @@ class ScriptSession(Session[ScriptTask]):
         }
         if codec is not None:
             settings["train.top_k_density"] = config.train.top_k_density, codec.density
-        for key, (given, saved) in settings.items():
-            if given != saved:
-                remedy = "omit it" if saved is None else f"pass --set {key}={saved}"
-                raise UserError(f"{key} cannot change when resuming: {remedy}")
+        if spec.diloco is not None:  # these may change, but not by being forgotten
+            final = spec.table.optimizer.hyperparameters_at(MAX_SAFE_INTEGER)
+            for key, value in zip(("learning_rate", "momentum"), final, strict=False):
+                if key not in config.diloco.model_fields_set:
+                    settings[f"diloco.{key}"] = getattr(config.diloco, key), value
+        remedies = [
+            f"omit {key}" if saved is None else f"pass --set {key}={saved}"
+            for key, (given, saved) in settings.items()
+            if given != saved
+        ]
+        if remedies:
+            raise UserError(f"a run resumes with its own settings: {', '.join(remedies)}")
 
     def _make_task(self, description: Description, microbatches: int | None) -> ScriptTask:
         config = self._config

@@ -113,7 +113,7 @@ class Survey:
         self.verdict = verdict
         self._replicas = replicas
         self._min_group = max(replicas, 2)
-        self._zones: dict[str, str | None] = {}
+        self._labels: dict[str, str | None] = {}
         self._order: dict[str, int] = {}
         self._links: defaultdict[Link, _History] = defaultdict(_History)
         self._checks: dict[Link, Check] = {}
@@ -127,14 +127,14 @@ class Survey:
         """Return the check to make next, once it is due; None if nothing is left to measure."""
         return min(self._checks.values(), key=lambda c: (not c.urgent, c.due), default=None)
 
-    def set_hosts(self, zones: Mapping[str, str | None]) -> None:
-        """Set the shards' hosts, each with its ``cluster.zone``. Those that left are forgotten."""
-        if zones and zones == self._zones:
+    def set_hosts(self, labels: Mapping[str, str | None]) -> None:
+        """Set the shards' hosts, each with its placement group. Those that left are forgotten."""
+        if labels and labels == self._labels:
             return
-        hosts = [host for host in self._zones | dict(zones) if host in zones]
-        self._zones = {host: zones[host] for host in hosts}
+        hosts = [host for host in self._labels | dict(labels) if host in labels]
+        self._labels = {host: labels[host] for host in hosts}
         self._order = {host: index for index, host in enumerate(hosts)}
-        for link in [link for link in self._links if not self._zones.keys() >= {*link}]:
+        for link in [link for link in self._links if not self._labels.keys() >= {*link}]:
             del self._links[link]
         self._assess()
 
@@ -172,13 +172,13 @@ class Survey:
     def _assess(self) -> None:
         """Update the checks and the verdict."""
         self._checks = {}
-        if any(self._zones.values()):
-            self.verdict = self._by_zone()
+        if any(self._labels.values()):
+            self.verdict = self._by_label()
             return
-        if len(self._zones) <= self._min_group:  # there is no choice
+        if len(self._labels) <= self._min_group:  # there is no choice
             self.verdict = Verdict()
             return
-        avoided = {host: why for host, why in self.verdict.avoided.items() if host in self._zones}
+        avoided = {host: why for host, why in self.verdict.avoided.items() if host in self._labels}
         if not avoided or not self.verdict.limit or not self._can_spare(avoided):
             self.verdict = Verdict()
         else:
@@ -190,27 +190,28 @@ class Survey:
                 self.verdict = verdict
 
     def _can_spare(self, hosts: Collection[str]) -> bool:
-        return len(self._zones) - len(hosts) >= self._min_group
+        return len(self._labels) - len(hosts) >= self._min_group
 
-    def _by_zone(self) -> Verdict:
-        """Keep chains in the zone with the most hosts, or on a tie, where they are."""
-        sizes = Counter(self._zones.values())
-        unused = {zone for host, zone in self._zones.items() if host in self.verdict.avoided}
-        chosen = min(sizes, key=lambda zone: (-sizes[zone], zone in unused, zone or ""))
+    def _by_label(self) -> Verdict:
+        """Keep chains in the group with the most hosts, or on a tie, where they are."""
+        sizes = Counter(self._labels.values())
+        unused = {label for host, label in self._labels.items() if host in self.verdict.avoided}
+        chosen = min(sizes, key=lambda label: (-sizes[label], label in unused, label or ""))
         if sizes[chosen] < self._replicas:
             return Verdict()
-        others = {host: zone for host, zone in self._zones.items() if zone != chosen}
+        others = {host: label for host, label in self._labels.items() if label != chosen}
         return Verdict(
             avoided={
-                host: f"in {_zone(zone)}, not {_zone(chosen)}" for host, zone in others.items()
+                host: f"in {_group_name(label)}, not {_group_name(chosen)}"
+                for host, label in others.items()
             }
         )
 
     def _choose_landmarks(self) -> list[str]:
         """Return the first hosts without a fast link to an earlier one, and list the links to them."""
         landmarks: list[str] = []
-        most = max(MIN_LANDMARKS, SMALL_SURVEY // len(self._zones))
-        for host in self._zones:
+        most = max(MIN_LANDMARKS, SMALL_SURVEY // len(self._labels))
+        for host in self._labels:
             for landmark in landmarks:
                 link = Link(host, landmark)
                 history = self._links[link]
@@ -239,16 +240,16 @@ class Survey:
         for link, history in links.items():
             for end in link if history.seconds <= limit else ():
                 groups.get(end, set()).update(link)
-        in_use = self._zones.keys() - avoided.keys()
+        in_use = self._labels.keys() - avoided.keys()
         eligible = [
             h for h, group in groups.items() if h in in_use or len(group) > len(in_use - group)
         ]
         center = max(eligible, key=lambda host: len(groups[host]), default=None)
         if center is None or len(group := groups[center]) < self._min_group:
             return self.verdict
-        outside = {host: self._link(host, center) for host in self._zones if host not in group}
+        outside = {host: self._link(host, center) for host in self._labels if host not in group}
         times = [links[link].seconds for link in outside.values() if links[link].best is not None]
-        if times and len(self._zones) * links[fastest].seconds > len(group) * median(times):
+        if times and len(self._labels) * links[fastest].seconds > len(group) * median(times):
             return Verdict()  # many slow links together carry more than a few fast ones
         reasons = {}
         for host, link in outside.items():
@@ -272,8 +273,8 @@ def _limit(fastest: float) -> float:
     return max(FAST_LINK, SLOW_FACTOR * fastest)
 
 
-def _zone(name: str | None) -> str:
-    return f"zone {name}" if name else "the default zone"
+def _group_name(name: str | None) -> str:
+    return f"placement group {name}" if name else "the default group"
 
 
 def _describe(sample: LinkSample, other: str) -> str:

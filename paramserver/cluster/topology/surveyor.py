@@ -62,7 +62,7 @@ class Surveyor:
         self._survey = Survey(replicas, Verdict())
         self._term: Term | None = None
         self._shards: dict[str, Member] = {}  # by host
-        self._zones: dict[str, str | None] = {}  # by host
+        self._labels: dict[str, str | None] = {}  # by host
         self._idle_at = clock()
         self._observed = Notifier()
 
@@ -83,11 +83,13 @@ class Surveyor:
         if not self._survey.measuring:
             self._idle_at = self._clock()
         shards = [peer for _, peer in sorted(view.present.items()) if "shard" in peer.roles]
-        zones = dict.fromkeys(peer.member.host for peer in shards)
-        zones |= {peer.member.host: peer.zone for peer in shards if peer.zone}
+        labels = dict.fromkeys(peer.member.host for peer in shards)
+        labels |= {
+            peer.member.host: peer.placement_group for peer in shards if peer.placement_group
+        }
         # After an outage of the coordinator, hosts may be missing only for a moment.
-        self._zones = zones = zones if view.quiesced else self._zones | zones
-        self._survey.set_hosts({} if all(map(is_loopback, zones)) else zones)
+        self._labels = labels = labels if view.quiesced else self._labels | labels
+        self._survey.set_hosts({} if all(map(is_loopback, labels)) else labels)
         self._shards = {
             p.member.host: p.member for p in shards if p.member.id not in view.unreachable
         }

@@ -237,8 +237,8 @@ class Cluster:
             Member(self, f"peer-{index}", shard=shard, worker=worker)
             for index, (shard, worker) in enumerate(members)
         ]
-        self.zones: dict[str, str] = {}
-        """The ``cluster.zone`` of the members that have one, by name."""
+        self.placement_groups: dict[str, str] = {}
+        """The ``cluster.placement_group`` of the members that have one, by name."""
         self._hosts = {member.name: host for member, host in zip(self.members, hosts, strict=False)}
 
     def __repr__(self) -> str:
@@ -254,7 +254,7 @@ class Cluster:
         """Return a member's configuration, including its host name."""
         host = self._hosts.get(name, self.config.cluster.host)
         port = self.host_port if name == self.host.name else 0
-        own = {"host": host, "port": port, "zone": self.zones.get(name)}
+        own = {"host": host, "port": port, "placement_group": self.placement_groups.get(name)}
         cluster = self.config.cluster.model_copy(update=own)
         return self.config.model_copy(update={"cluster": cluster})
 

@@ -109,7 +109,7 @@ def test_chains_leave_a_site_only_for_a_larger_one() -> None:
         assert sorted(survey.verdict.avoided) == avoided.split()
 
 
-def test_chains_leave_a_zone_only_for_a_larger_one() -> None:
+def test_chains_leave_a_placement_group_only_for_a_larger_one() -> None:
     survey = Survey(2, Verdict())
     for hosts, avoided in (
         ("y1 x1", ""),

@@ -93,13 +93,11 @@ class TorchSetting:
 
 POWERSGD = {"matrix_approximation_rank": 4, "start_powerSGD_iter": 2}
 LARGE_BATCH = schedule(700, 14, batch_size=48, rate=0.002)
-"""A step on the slow link is mostly round trips, so fewer and larger ones may be faster."""
+"""A step on the slow link is mostly round trips, so fewer and larger ones are faster."""
 TORCH = {
-    "ddp": TorchSetting("ddp", schedule(2000, 20)),
-    "fp16": TorchSetting("fp16", schedule(2000, 20)),
-    "fp16-b48": TorchSetting("fp16", LARGE_BATCH),
-    "powersgd": TorchSetting("powersgd", schedule(2000, 20), POWERSGD),
-    "powersgd-b48": TorchSetting("powersgd", LARGE_BATCH, POWERSGD),
+    "ddp": TorchSetting("ddp", LARGE_BATCH),
+    "fp16": TorchSetting("fp16", LARGE_BATCH),
+    "powersgd": TorchSetting("powersgd", LARGE_BATCH, POWERSGD),
     "local-sgd": TorchSetting("local", schedule(1400, 14, batch_size=24), {"period": 50}),
 }
 HOOKS = ("fp16", "powersgd")
