@@ -36,7 +36,8 @@ COMMANDS = {
 {0} train mine.csv --label price
 {0} train mine.toml --workers 3
 {0} train --resume runs/NAME
-{0} train mine.toml --join HOST:PORT --detach""",
+{0} train mine.toml --join HOST:PORT --detach
+{0} train mine.toml --set mode=diloco --set train.compression=int8""",
         ),
         "run": LazyCommand(
             "nodes.cli.run:run",
@@ -44,7 +45,8 @@ COMMANDS = {
             """\
 {0} run --peers 4 train.py --lr 0.01
 {0} run --on slurm --peers 2:8 --gpus 1 train.py
-{0} run --resume runs/NAME train.py --lr 0.01""",
+{0} run --resume runs/NAME train.py --lr 0.01
+{0} run --set mode=diloco --set train.compression=int8 train.py""",
             runs_script=True,
         ),
         "search": LazyCommand(

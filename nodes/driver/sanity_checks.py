@@ -17,6 +17,7 @@ from nodes.pretraining.config import PretrainConfig
 from nodes.recipe.config import TrainConfig
 from paramserver.base.arrays import Floats
 from paramserver.base.wording import pluralize
+from paramserver.planning.local_steps import allowed_local_steps
 from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
 from paramserver.spec.rates import CosineDecay
 from paramserver.spec.rows import Ids
@@ -169,19 +170,24 @@ def check_schedule(train: TrainConfig, examples: int) -> list[str]:
     ]
 
 
-def check_rounds(train: TrainConfig, examples: int) -> list[str]:
-    """Return a warning if a DiLoCo run is too short for its outer optimizer, even on one worker."""
-    return check_local_steps(train.epochs * -(-examples // train.batch_size), train.local_steps)
+def check_rounds(steps: int, local_steps: int, workers: int, validations: int) -> list[str]:
+    """Return a warning if a DiLoCo run is too short for its outer optimizer.
 
-
-def check_local_steps(steps: int, local_steps: int) -> list[str]:
-    """Like `check_rounds`, given the number of steps."""
-    if steps >= MIN_ROUNDS * local_steps or local_steps == 1:
+    Args:
+        steps: The minibatches of the whole run, which the workers share.
+        local_steps: A worker's steps in a round.
+        workers: The workers with which the run starts.
+        validations: The run's validations, each of which ends a round early.
+    """
+    parts = max(validations, 1)
+    rounds = parts * math.ceil(steps / (parts * workers * local_steps))
+    if rounds >= MIN_ROUNDS or local_steps == 1:
         return []
+    fewer = [f"--set train.local_steps={n}, or " for n in allowed_local_steps(steps, workers)]
     return [
-        f"{pluralize(steps, 'step')} make at most "
-        f"{pluralize(-(-steps // local_steps), 'round')} of {local_steps:,}, but DiLoCo "
-        "needs dozens: lower train.local_steps, or train for more epochs"
+        f"{pluralize(steps, 'step')} on {pluralize(workers, 'worker')} make about "
+        f"{pluralize(rounds, 'round')}, but DiLoCo needs dozens: "
+        f"{fewer[-1] if fewer else ''}train for more epochs"
     ]
 
 

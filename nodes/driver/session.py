@@ -402,7 +402,12 @@ class TrainingSession(Session[RecipeTask]):
         notes += check_schedule(recipe.scheduled_train, dataset.examples) + check_reserved_gpus(
             recipe
         )
-        notes += check_rounds(recipe.train, dataset.examples) if recipe.mode == "diloco" else []
+        if recipe.mode == "diloco" and checkpoint is None:  # else the local steps cannot change
+            train, launched = recipe.train, self._launched
+            steps = train.epochs * -(-dataset.examples // train.batch_size)
+            workers = len(launched.peers.workers) if launched else recipe.cluster.min_workers
+            validations = train.epochs if len(dataset.validation) else 0
+            notes += check_rounds(steps, train.local_steps, workers, validations)
         solver_notes = check_solver(recipe, model, dataset) if solves else []
         notes += solver_notes if checkpoint is None else []  # the stored recipe has every key
         plan = task.plan(result.run, self._join)
@@ -430,6 +435,7 @@ class TrainingSession(Session[RecipeTask]):
             f"run {result.run}: {pluralize(model.size - model.state, 'parameter')}"
             + (f" and {pluralize(len(model.row_tables), 'row table')}" if model.row_tables else "")
             + f", {'diloco' if recipe.mode == 'diloco' else recipe.consistency}"
+            + (f" with {recipe.train.compression}" if recipe.train.compression else "")
             + f", {pluralize(epochs, 'epoch')}"
             + (f", the first {before} for pretraining" if before else "")
         )

@@ -168,6 +168,12 @@ class Report:
             for one in (best, plan.configured)
         ):
             yield "DiLoCo that waits for the network may be only half as fast as predicted."
+        limit = plan.one_machine.seconds / MIN_GAIN
+        if best is None and any(
+            plan.speedup(option) >= MIN_GAIN and option.prediction.seconds > limit
+            for option in plan.options
+        ):
+            yield 'A speedup leaves out the waits at the start and at validations; "run" has them.'
         if best is None and variants.own.spec.table.compression is not None:
             yield "On one machine, remove train.compression."
         for change, option in plan.alternatives:

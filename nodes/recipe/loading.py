@@ -251,6 +251,10 @@ def _read(path: Path, *, is_data: bool) -> dict[str, Any]:
     except ConfigurationError as error:
         if path.suffix.lower() in SUFFIXES or not path.is_file():
             raise
+        if path.suffix == ".py":
+            raise ConfigurationError(
+                f"{path}: is a script, not a recipe or a data file: only `paramserver run` takes one"
+            ) from None
         if is_data:
             return {"data": {"path": str(path)}}
         raise ConfigurationError(

@@ -95,6 +95,13 @@ def explain_script_speed(
     return f"{use}: workers on more machines or GPUs should help{also}"
 
 
+def more_local_steps(current: int, allowed: Sequence[int]) -> list[str]:
+    """Suggest about twice DiLoCo's ``current`` local steps, but only one of the ``allowed``."""
+    if not (more := [n for n in allowed if n > current]):
+        return []
+    return [f"--set train.local_steps={next((n for n in more if n >= 2 * current), more[-1])}"]
+
+
 def shares(time: TimeDocument) -> TimeDocument:
     """Return each use as a fraction of the whole; all are 0 if no time has passed."""
     seconds = _seconds(time) or 1.0
@@ -179,11 +186,9 @@ def _for_diloco(recipe: Recipe, steps: list[int], *, local: bool) -> list[str]:
     options = [] if recipe.diloco.overlap else ["--set diloco.overlap=true"]
     if train.compression is None and not local:
         options.append("--set train.compression=int8")
-    if more := [n for n in steps if n > train.local_steps]:
-        doubled = next((n for n in more if n >= 2 * train.local_steps), more[-1])
-        options.append(f"--set train.local_steps={doubled}")
+    options += more_local_steps(train.local_steps, steps)
     if recipe.data.validation:
-        options.append("longer epochs, because each validation waits for all workers")
+        options.append("data.validation = 0, because each validation waits for all workers")
     return options or ["fewer workers"]
 
 

@@ -8,6 +8,7 @@ import contextlib
 import io
 import logging
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -132,7 +133,8 @@ def _usage_text(error: BaseException) -> str:
     option = str(getattr(error, "option_name", ""))
     if kind == "NoSuchOption":
         after = " (options go after the command)" if hasattr(context.command, "commands") else ""
-        return f"unknown option {option}{did_you_mean(option, known) or keys or after}"
+        hint = _key_hint(context, option) or did_you_mean(option, known) or keys or after
+        return f"unknown option {option}{hint}"
     if text.endswith("requires an argument"):
         (param,) = (one for one in params if option in one.opts)
         form, _ = param.get_help_record(context) or (f"{option} VALUE", "")
@@ -143,6 +145,13 @@ def _usage_text(error: BaseException) -> str:
     if kind == "MissingParameter":
         return text + _example(context)
     return text
+
+
+def _key_hint(context: Any, option: str) -> str:
+    """Return an error suffix if ``option`` is named like a key that the examples set, or ""."""
+    keys = re.findall(r"--set ([\w.]+)=", context.command.epilog or "")
+    hints = {f"--{key.rpartition('.')[2]}": f" (use --set {key}=VALUE)" for key in keys}
+    return hints.get(option, "")
 
 
 def _example(context: Any, option: str = "") -> str:

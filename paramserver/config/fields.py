@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import tomllib
 from pathlib import Path
-from types import UnionType
+from types import NoneType, UnionType
 from typing import Annotated, Literal, Union, get_args, get_origin
 
 from pydantic import BaseModel
@@ -88,12 +88,23 @@ def _accepts_only_text(annotation: object) -> bool:
     )
 
 
+def _is_optional_choice(annotation: object) -> bool:
+    """Return True if a field accepts None or one of some names, of which none is "none"."""
+    return NoneType in get_args(annotation) and all(
+        get_origin(kind) is Literal and "none" not in get_args(kind)
+        for kind in _alternatives(annotation)
+    )
+
+
 def parse_text(text: str, annotation: object = None) -> object:
     """Parse a string from the command line or the environment for a field of type ``annotation``.
 
-    The string is returned unchanged if the field accepts only strings. Otherwise it is parsed as a
-    TOML value or a float; if both fail it is returned unchanged, for validation to reject.
+    "none" unsets an optional choice. Any other string is returned unchanged if the field accepts only
+    strings. Otherwise it is parsed as a TOML value or a float; if both fail it is returned unchanged,
+    for validation to reject.
     """
+    if text == "none" and _is_optional_choice(annotation):
+        return None
     if annotation is not None and _accepts_only_text(annotation):
         return text
     try:

@@ -97,9 +97,14 @@ def test_diloco_resumes_only_with_its_settings(home: Path) -> None:
     assert done.returncode == 0, done.stderr
     assert "DiLoCo is not bit-identical" in done.stdout
     assert "but DiLoCo needs dozens" in done.stderr
-    refused = complete(home, "--resume", "out", options[0], "code/fit.py")
+    assert "steps, diloco with bf16\n" in done.stderr
+    assert "local_steps" not in done.stdout, "more would leave even fewer rounds"
+    refused = complete(home, "--resume", "out", "code/fit.py")
     assert refused.returncode == 2
-    assert "pass --set train.compression=bf16, pass --set diloco.momentum=0.0\n" in refused.stderr
+    assert (
+        "pass --set mode=diloco --set train.local_steps=100 --set train.compression=bf16 "
+        "--set diloco.momentum=0.0\n"
+    ) in refused.stderr
     done = complete(home, *SMALL[:4], "--resume", "out", *options, "code/fit.py", "--epochs", "4")
     assert done.returncode == 0, done.stderr
     assert_trained(home, 4, tolerance=0.01)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from nodes.driver.joined import existing_cluster, join_options
 from nodes.driver.launched import LaunchedPeers, new_cluster
-from nodes.driver.sanity_checks import check_local_steps
+from nodes.driver.sanity_checks import check_rounds
 from nodes.driver.scripts.config import ScriptConfig
 from nodes.driver.scripts.peers import plan_copies
 from nodes.driver.scripts.roster import Roster
@@ -23,7 +23,7 @@ from nodes.driver.scripts.service import CHECK_INTERVAL, CopyService
 from nodes.driver.session import Session
 from nodes.frameworks.description import Description
 from nodes.frameworks.task import ScriptTask, description_of
-from nodes.reports.bottleneck import explain_script_speed
+from nodes.reports.bottleneck import explain_script_speed, more_local_steps
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import echo, pluralize
 from paramserver.checkpoint.files import MANIFEST
@@ -33,6 +33,7 @@ from paramserver.errors import BadCheckpoint, InvalidDocument, ParamserverError,
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.local_runs import LocalRun
 from paramserver.peer.peer import Peer
+from paramserver.planning.local_steps import allowed_local_steps
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import SCRIPT_TASK, RunSpec
 from paramserver.training.driver.plan import Plan, Resume
@@ -73,6 +74,7 @@ class ScriptSession(Session[ScriptTask]):
         self._config, self._script, self._options, self._show = config, script, options, show
         self._parent = parent
         self._fixed_microbatches: int | None = None
+        self._local_steps: list[int] = []  # those that would give DiLoCo enough rounds
         elsewhere = parent is not None or config.launch.on == "kubernetes"  # a notebook, an image
         if not elsewhere and not os.path.isfile(script[0]):
             raise UserError(f"{script[0]}: no such file: pass the path of a Python script")
@@ -131,11 +133,10 @@ class ScriptSession(Session[ScriptTask]):
         """Refuse to resume with another mode or codec, so that neither is on without its option."""
         config, codec = self._config, spec.table.compression
         rounds = config.build_rounds()
-        settings: dict[str, tuple[object, object]] = {
-            "mode": (config.mode, spec.mode),
-            "train.local_steps": (rounds.local_steps if rounds else 1, spec.local_steps),
-            "train.compression": (config.train.compression, codec and codec.codec),
-        }
+        settings: dict[str, tuple[object, object]] = {"mode": (config.mode, spec.mode)}
+        if spec.diloco is not None:
+            settings["train.local_steps"] = rounds and rounds.local_steps, spec.local_steps
+        settings["train.compression"] = config.train.compression, codec and codec.codec
         if codec is not None:
             settings["train.top_k_density"] = config.train.top_k_density, codec.density
         if spec.diloco is not None:  # these may change, but not by being forgotten
@@ -143,13 +144,13 @@ class ScriptSession(Session[ScriptTask]):
             for key, value in zip(("learning_rate", "momentum"), final, strict=False):
                 if key not in config.diloco.model_fields_set:
                     settings[f"diloco.{key}"] = getattr(config.diloco, key), value
-        remedies = [
-            f"omit {key}" if saved is None else f"pass --set {key}={saved}"
+        sets = [
+            f"--set {key}={'none' if saved is None else saved}"
             for key, (given, saved) in settings.items()
             if given != saved
         ]
-        if remedies:
-            raise UserError(f"a run resumes with its own settings: {', '.join(remedies)}")
+        if sets:
+            raise UserError(f"a run resumes with its own settings: pass {' '.join(sets)}")
 
     def _make_task(self, description: Description, microbatches: int | None) -> ScriptTask:
         config = self._config
@@ -235,14 +236,19 @@ class ScriptSession(Session[ScriptTask]):
         steps = min(steps, description.max_steps or steps)
         parameters = sum(slot.tensor.size for slot in description.parameters)
         rows = f" and {pluralize(len(description.rows), 'row table')}" if description.rows else ""
+        method = "bsp" if spec.diloco is None else "diloco"
+        method += f" with {config.train.compression}" if config.train.compression else ""
         echo(
             f"run {run}: {pluralize(parameters, 'trainable parameter')}{rows}, "
             f"{pluralize(description.data.examples, 'example')}, "
-            f"{pluralize(steps, 'step')}{', diloco' * (spec.diloco is not None)}"
+            f"{pluralize(steps, 'step')}{f', {method}' if method != 'bsp' else ''}"
         )
-        for warning in check_local_steps(steps, spec.local_steps):
-            echo(warning)
-        if checkpoint is not None:
+        self._local_steps = allowed_local_steps(steps, workers)
+        if checkpoint is None:
+            validations = -(-steps // description.data.steps) if spec.validation_examples else 0
+            for warning in check_rounds(steps, spec.local_steps, workers, validations):
+                echo(warning)
+        else:
             done = pluralize(checkpoint.run["steps"], "step")
             echo(f"resuming from {checkpoint.directory}, after {done}")
         if self._parent is not None:
@@ -329,9 +335,11 @@ class ScriptSession(Session[ScriptTask]):
 
     def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
         config, options = self._config, []
-        if config.mode == "diloco":
-            options.append("more train.local_steps")
-        elif config.launch.on != "local" or self._joined or not is_loopback(config.cluster.host):
-            options += ["--set mode=diloco"] * (not self.result.rows)
-            options += ["--set train.compression=int8"] * (config.train.compression is None)
+        remote = config.launch.on != "local" or self._joined or not is_loopback(config.cluster.host)
+        if (rounds := config.build_rounds()) is not None:
+            options += more_local_steps(rounds.local_steps, self._local_steps)
+        elif remote and not self.result.rows:
+            options.append("--set mode=diloco")
+        if remote and config.train.compression is None:
+            options.append("--set train.compression=int8")
         return explain_script_speed(time, self._fixed_microbatches, options)

@@ -79,6 +79,8 @@ def test_both_programs_print_the_version(capsys: pytest.CaptureFixture[str]) -> 
             "train --momentum 3",
             "unknown option --momentum (set config keys with --set KEY=VALUE): see `node train --help`",
         ),
+        ("train --mode diloco", "unknown option --mode (use --set mode=VALUE): see `node train"),
+        ("run --compression int8", "unknown option --compression (use --set train.compression="),
         ("recipes lenett", "unknown recipe 'lenett' (did you mean lenet?); available: "),
         (
             "config check digits --set epochs=3",

@@ -18,7 +18,6 @@ from nodes.errors import DataError
 from nodes.models import Model
 from nodes.models.config import ModelConfig
 from nodes.pretraining.config import PretrainConfig
-from nodes.recipe.config import TrainConfig
 from tests.harness.run_states import epoch_end
 
 
@@ -123,6 +122,11 @@ def test_pretraining_divergence_suggests_a_lower_pretraining_rate() -> None:
 
 
 def test_a_diloco_run_with_few_rounds_warns() -> None:
-    train = TrainConfig(epochs=2, batch_size=10, local_steps=100)
-    assert check_rounds(train, 1001)[0].startswith("202 steps make at most 3 rounds of 100, but")
-    assert not check_rounds(train, 10_000)
+    assert not check_rounds(1500, 100, workers=1, validations=0)
+    assert check_rounds(1500, 100, workers=3, validations=0) == [
+        "1,500 steps on 3 workers make about 5 rounds, but DiLoCo needs dozens: "
+        "--set train.local_steps=20, or train for more epochs"
+    ]
+    assert not check_rounds(1500, 20, workers=3, validations=0)
+    assert not check_rounds(1500, 100, workers=3, validations=30), "each ends a round"
+    assert check_rounds(45, 100, 2, 0)[0].endswith("dozens: train for more epochs")

@@ -135,3 +135,9 @@ def test_ten_thousand_workers_fit_the_terminal(cluster: Cluster) -> None:
     text = report(f"{WIDE} train.epochs=1000000", 1000, cluster).text()
     assert max(map(len, text.splitlines())) <= WIDTH
     assert "No run above 512 workers" in text
+
+
+def test_a_speedup_that_the_pauses_undo_is_explained() -> None:
+    note = "A speedup leaves out the waits"
+    assert note in report(f"{WIDE} train.epochs=1", 0.5).text()
+    assert note not in report(f"{WIDE} train.epochs=1000", 20).text()

@@ -444,3 +444,9 @@ def test_digits_accuracy(seed: int) -> None:
 
 def test_iris_accuracy() -> None:
     assert train_accuracy(load("iris")) >= 0.9
+
+
+def test_a_script_is_referred_to_its_command(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text("import torch\n")
+    with pytest.raises(ConfigurationError, match="is a script, .* only `paramserver run`"):
+        load_recipe(str(tmp_path / "train.py"), environ={})
