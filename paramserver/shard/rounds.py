@@ -40,6 +40,15 @@ def require_rounds(table: ShardTable) -> None:
         )
 
 
+def overtaken(slices: Sequence[Slice], terms: RoundTerms) -> list[Slice]:
+    """Return the slices whose open round must close before a push of a later synchronization.
+
+    If that push joined the round, its workers would stay one round apart from then on, and wait for
+    each other in every round.
+    """
+    return [s for s in slices if s.round is not None and s.round.sync < terms.sync]
+
+
 def join_rounds(
     table: ShardTable,
     message: Push,
@@ -64,7 +73,8 @@ def join_rounds(
     assert message.terms is not None
     worker, examples = PeerId(message.worker, message.incarnation), message.terms.examples
     entry = DedupEntry(*worker, message.sequence, message.acknowledged_below)
-    rounds = {s.index: s.round or Round(allocate_resident(s.size), now) for s in new}
+    sync = message.terms.sync
+    rounds = {s.index: s.round or Round(allocate_resident(s.size), now, sync) for s in new}
     encoded, start = _copy_encoded(table, message, rounds, body), 0
     for index, _, version in message.slices:
         slice_ = table.slices[index]

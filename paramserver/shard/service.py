@@ -11,7 +11,7 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION
+from paramserver.base.timing import LONG_POLL_FRACTION, report_interval
 from paramserver.base.waiting import precise_clock
 from paramserver.cluster.admission import table_bytes
 from paramserver.cluster.map import ClusterMap
@@ -27,7 +27,7 @@ from paramserver.errors import (
 from paramserver.shard import compressed, replies, snapshots
 from paramserver.shard.applier import Applier
 from paramserver.shard.pushes import SequencedPush, apply_directly
-from paramserver.shard.rounds import RoundWork, closes_at, join_rounds, require_rounds
+from paramserver.shard.rounds import RoundWork, closes_at, join_rounds, overtaken, require_rounds
 from paramserver.shard.rows import requests as row_requests
 from paramserver.shard.rows.leases import LEASE_TIMEOUTS, RowLeases
 from paramserver.shard.slice import DEMOTED, Slice
@@ -73,9 +73,6 @@ from paramserver_kernels.optimizer import state_count
 
 MAX_INLINE_NORM_SIZE = 1 << 20
 """Largest array, in elements, whose norm is computed on the event loop (about 0.2 ms)."""
-
-MAX_ROUND_POLL = 0.5
-"""Seconds after which a worker polls its round again, with the current number of workers."""
 
 AnyRequest = Request[object]
 Responder = Callable[[bool], HandlerResult]
@@ -405,6 +402,8 @@ class Shard:
             if not is_finite(values):
                 table.rejected += 1
                 raise self._rejection(f"a push of {worker} contains NaN or infinity")
+            if earlier := overtaken(new, terms):
+                self._applier.submit(RoundWork(table, earlier))
             join_rounds(table, message, new, values, request.body, now)
         pulled = {ref.slice: ref.n for ref in message.slices}
         staleness = sum(max(s.n - pulled[s.index], 0) for s in new)
@@ -428,7 +427,10 @@ class Shard:
                 request, table, slices, lambda: Response(PushReply(True, 0, 0, 0))
             )
 
-        wait = min([MAX_ROUND_POLL, *(time - now for time in times.values() if time > now)])
+        again = (
+            report_interval(terms.workers) / 2
+        )  # the next poll has the current number of workers
+        wait = min([again, *(time - now for time in times.values() if time > now)])
         return self._reply_when(request, table, has_ended, reply, wait)
 
     async def _applied_later(

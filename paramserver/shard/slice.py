@@ -77,6 +77,7 @@ class Round:
     Attributes:
         total: Their sum, each multiplied by its examples.
         opened_at: When the first arrived, in seconds.
+        sync: The synchronization of the first.
         quorum_at: When they became a quorum.
         workers: The number of workers that it waits for.
         version: The newest update count that one of them was computed from.
@@ -87,6 +88,7 @@ class Round:
 
     total: Floats
     opened_at: float
+    sync: int
     quorum_at: float = math.inf
     workers: int = 0
     version: int = 0

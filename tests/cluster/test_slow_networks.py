@@ -116,6 +116,13 @@ async def test_round_at_rate_one_averages_by_examples_and_closes_at_its_quorum()
         await push(first, 7, 6, 2, 1, 0.0, 600.0, slices=range(1))
         await push(second, 4, 2, 1, 1, 0.0, 600.0, slices=range(1))  # it missed that round
         assert (await first.pull())[0] == 3 - 1 - 4 * 2 / (6 + 2)
+        skipped = asyncio.create_task(push(first, 7, 6, 2, 2, 0.0, 600.0, 1, slices=range(1)))
+        await until(lambda: any(s.round for table in tables for s in table.slices.values()))
+        ahead = asyncio.create_task(push(second, 7, 6, 2, 2, 0.0, 600.0, 5, slices=range(1)))
+        await skipped  # its round closes without the push of a later synchronization
+        assert (await first.pull())[0] == 0
+        await asyncio.gather(ahead, push(first, 5, 6, 2, 2, 0.0, 600.0, 5, slices=range(1)))
+        assert (await first.pull())[0] == -2
 
 
 async def test_compressed_sums_may_not_expand_without_a_bound() -> None:

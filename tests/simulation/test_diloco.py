@@ -32,7 +32,9 @@ async def after_a_round(driver: SimulatedRun) -> None:
         await asyncio.sleep(0.1)
 
 
-def test_worker_that_cannot_reach_a_shard_loses_its_leases(tmp_path: Path) -> None:
+def test_worker_that_cannot_reach_a_shard_loses_its_leases(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async def partition(cluster: Cluster, driver: SimulatedRun, training: Training) -> RunDocument:
         await after_a_round(driver)
         assert cluster.host.peer is not None
@@ -46,7 +48,7 @@ def test_worker_that_cannot_reach_a_shard_loses_its_leases(tmp_path: Path) -> No
         tmp_path, partition, TABLE, work=0.1, epochs=4, machines=machines, **SETTINGS
     )
     assert (state["status"], state["examples"]) == ("done", 4 * 64)
-    assert "no progress" in str(state["evicted"])
+    assert "peer-3 was evicted from run r (no progress" in caplog.text
 
 
 @pytest.mark.parametrize("codec", [None, pytest.param("bf16", marks=pytest.mark.long)])
@@ -88,3 +90,13 @@ def test_round_with_more_leases_than_a_worker_may_hold_is_not_cut_short(
     settings = {**SETTINGS, "diloco": DilocoSpec(fragments=1), "local_steps": 64}
     state = simulate_run(tmp_path, finish, TABLE, epochs=16, **settings)
     assert (state["status"], state["pushes"]["applied"]) == ("done", 2)
+
+
+def test_workers_that_hear_of_several_synchronizations_at_once_stay_in_the_same_round(
+    tmp_path: Path,
+) -> None:
+    """In virtual time, skipping fragments made them wait seven times as long as they computed."""
+    settings = {**SETTINGS, "local_steps": 12, "machines": [SHARD, *[WORKER] * 4]}
+    state = simulate_run(tmp_path, finish, TABLE, work=0.02, epochs=72, bandwidth=1e6, **settings)
+    seconds = state["time_breakdown"]["total"]
+    assert seconds["network"] < 2 * seconds["compute"]

@@ -64,6 +64,11 @@ class Fragment:
     in_flight: bool = False
     arrived: bool = False
 
+    @property
+    def is_free(self) -> bool:
+        """True if the next push need not wait for the network."""
+        return self.arrived or not self.in_flight
+
 
 class _Trained(NamedTuple):
     """Steps up to ``position`` of a lease, and the worker's count of examples ``after`` them."""
@@ -102,6 +107,9 @@ class _Session:
     sync: int = 0
     steps: int = 0
     flushing: bool = False
+
+    def fragment(self, sync: int) -> Fragment:
+        return self.fragments[sync % len(self.fragments)]
 
     @property
     def unsynced_examples(self) -> int:
@@ -190,16 +198,17 @@ class DilocoTrainer:
                     lambda: bool(session.leases) or _is_drained(session) or self._leaving
                 )
                 continue
+            # A step follows every push, so that `_flush` pushes all fragments: others wait for each.
+            due = max(session.sync + (session.steps >= interval), session.state.due)
+            # A worker that is behind pushes every fragment that the others are waiting for.
+            for sync in range(max(session.sync, due - len(session.fragments)) + 1, due + 1):
+                session.sync, session.steps = sync, 0
+                self._report_now.set()
+                await self._synchronize(session, sync, group)
+                if not self._settings.overlap:
+                    await self._wait_for(session, session.fragment(sync))
             if not await self._take_steps(session, interval - session.steps):
                 return False
-            if session.steps >= interval or session.state.due > session.sync:
-                # A worker that is behind skips to the fragment that the others are waiting for.
-                session.sync, session.steps = max(session.sync + 1, session.state.due), 0
-                self._report_now.set()
-                fragment = session.fragments[session.sync % len(session.fragments)]
-                await self._synchronize(session, fragment, group)
-                if not self._settings.overlap:
-                    await self._wait_for(session, fragment)
         return True
 
     async def _take_steps(self, session: _Session, most: int) -> bool:
@@ -234,16 +243,17 @@ class DilocoTrainer:
     # Synchronization
 
     async def _synchronize(
-        self, session: _Session, fragment: Fragment, group: asyncio.TaskGroup, *, last: bool = False
+        self, session: _Session, sync: int, group: asyncio.TaskGroup, *, last: bool = False
     ) -> None:
         """Start a fragment's exchange with the shards, once its previous one has ended."""
+        fragment = session.fragment(sync)
         await self._wait_for(session, fragment)
         examples, fragment.sent = session.trained - fragment.sent, session.trained
         if examples:
             fragment.in_flight = True
             with self._stopwatch.measure("network"):
                 change = await self._thread.run(self._change_of, fragment, session.shared.weights)
-            group.create_task(self._exchange(session, fragment, change, examples, last=last))
+            group.create_task(self._exchange(session, sync, change, examples, last=last))
 
     def _change_of(self, fragment: Fragment, shared: Floats) -> Floats | Encoded:
         """Return the fragment's outer gradient. Its buffer is free until the pull that follows."""
@@ -258,12 +268,14 @@ class DilocoTrainer:
     async def _exchange(
         self,
         session: _Session,
-        fragment: Fragment,
+        sync: int,
         change: Floats | Encoded,
         examples: int,
         *,
         last: bool,
     ) -> None:
+        fragment = session.fragment(sync)
+
         def terms() -> RoundTerms:
             assert session.state is not None
             workers = max(session.state.workers, 1)
@@ -272,7 +284,7 @@ class DilocoTrainer:
                 quorum, grace = 1, min(grace, LEASE_SECONDS)
             elif last:  # the others need up to two leases to get to their last push
                 grace += 4 * LEASE_SECONDS
-            return RoundTerms(examples, workers, quorum, grace, grace + self._spec.timeout)
+            return RoundTerms(examples, workers, quorum, grace, grace + self._spec.timeout, sync)
 
         with self._stopwatch.measure("network"):
             outcome = await self._table.push(
@@ -324,14 +336,21 @@ class DilocoTrainer:
                 fragment.in_flight = fragment.arrived = False
 
     async def _wait_for(self, session: _Session, fragment: Fragment) -> None:
-        await self._until(lambda: fragment.arrived or not fragment.in_flight)
+        await self._until(lambda: fragment.is_free)
         await self._merge(session)
 
     async def _flush(self, session: _Session, group: asyncio.TaskGroup) -> None:
         """Push what any fragment has not carried to the shards yet."""
         session.flushing = True
-        for fragment in session.fragments:
-            await self._synchronize(session, fragment, group, last=True)
+        assert session.state is not None
+        count = len(session.fragments)
+        first = max(session.sync, session.state.due - count) + 1
+        left = {sync: session.fragment(sync) for sync in range(first, first + count)}
+        while left:  # in any order, because a fragment's round may be waiting for another's
+            await self._until(lambda: any(fragment.is_free for fragment in left.values()))
+            sync = next(sync for sync, fragment in left.items() if fragment.is_free)
+            del left[sync]
+            await self._synchronize(session, sync, group, last=True)
         await self._until(lambda: not any(fragment.in_flight for fragment in session.fragments))
 
     async def _until(self, condition: Callable[[], bool]) -> None:

@@ -65,6 +65,7 @@ class RoundTerms(NamedTuple):
         quorum: It also closes ``grace`` seconds after it has this many.
         grace: Seconds.
         timeout: In any case it closes this many seconds after its first push.
+        sync: The number of the synchronization. A round of an earlier one closes without this push.
     """
 
     examples: Annotated[int, Field(gt=0, le=1 << 53)]
@@ -72,6 +73,7 @@ class RoundTerms(NamedTuple):
     quorum: Count
     grace: Seconds
     timeout: Seconds
+    sync: Count = 0
 
 
 class Subtree(NamedTuple):
