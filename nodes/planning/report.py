@@ -20,8 +20,8 @@ WIDTH = 80
 MAX_SIZES = 8
 """The columns of the table of speedups."""
 MAX_SIMULATED_WORKERS = 512
-STALLED = 0.7
-"""The share of compute below which DiLoCo's workers fall out of step."""
+SHORT_ROUND = 50
+"""Below this many local steps, the inner momentum reaches far into the next round."""
 HEADER = ("mode", "examples/s", "speedup", "compute", "bytes/step", "run", "bottleneck")
 
 
@@ -163,11 +163,10 @@ class Report:
         plan, variants, best = self.plan, self.planner.variants, self.plan.best
         if any(option.too_short for option in (plan.configured, *plan.options)):
             yield f"* Fewer than {ENOUGH_ROUNDS} rounds: the run is too short for DiLoCo to learn well."
-        if any(
-            one and one.rounds and one.prediction.compute_share < STALLED
-            for one in (best, plan.configured)
-        ):
-            yield "DiLoCo that waits for the network may be only half as fast as predicted."
+        if best is not None and (inner := best.variant.spec.local_optimizer) and best.rounds:
+            steps = int(best.settings.get("train.local_steps", best.variant.spec.local_steps))
+            if inner.name in ("adam", "adamw") and inner.beta1 > 0.5 and steps < SHORT_ROUND:
+                yield "With so few local steps, --set train.beta1=0.5 often learns better."
         limit = plan.one_machine.seconds / MIN_GAIN
         if best is None and any(
             plan.speedup(option) >= MIN_GAIN and option.prediction.seconds > limit

@@ -11,7 +11,6 @@ import math
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from paramserver.base.timing import report_interval
 from paramserver.planning.timings import CodecTimings, Link, Timings
 from paramserver.planning.traffic import Cluster, Exchange, exchange_of, total, traffic
 from paramserver.spec.run import RunSpec
@@ -258,12 +257,7 @@ class _Costs:
         sent = links * 2 + _Time(replication=self._hops * part * self._hop)
         delays = self._trip * 2 + _Time(latency=self._hops * self._link.round_trip) + shard * part
         if spec.diloco.overlap:
-            # Workers fall out of step if they stop for the network, or hear of a synchronization
-            # only after the next has begun. Rounds then wait for the last of them.
-            drifts = float(workers > 1 and fragments > 1)
-            late = min(report_interval(workers) * fragments / compute, 1.0)
-            queued = _queued(sent, delays * (1 + drifts), self._shard_link(1), fragments)
-            path = _longest(busy + (sent + delays) * (drifts * late), queued)
+            path = _longest(busy, _queued(sent, delays, self._shard_link(1), fragments))
         else:
             path = busy + (sent + delays) * fragments
         time = _longest(path, shard)

@@ -53,8 +53,13 @@ def test_invariants_hold_with_compression_and_diloco() -> None:
     results = [simulate(seed, slow_network=True) for seed in SLOW_NETWORK_SEEDS]
     assert {result.seed: result.failure for result in results if result.failure} == {}
     events = {name for result in results for name, count in result.events.items() if count}
-    assert events >= {"lost views", "rounds closed by quorum", "rounds closed by timeout"}
-    assert events >= {"partial steps", "mismatched rounds", "rounds forwarded by a backup"}
+    assert events >= {f"rounds closed by {why}" for why in ("quorum", "timeout", "a later push")}
+    assert events >= {
+        "lost views",
+        "partial steps",
+        "mismatched rounds",
+        "rounds forwarded by a backup",
+    }
     assert events >= {f"rounds replicated {how}" for how in ("as pushes", "as sums", "in full")}
 
 

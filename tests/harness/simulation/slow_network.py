@@ -27,7 +27,7 @@ from paramserver.compression.slices import Encoded, SliceCodec
 from paramserver.compression.views import NO_VIEW, SliceViews, view_bytes
 from paramserver.shard import rounds
 from paramserver.shard.jobs import Job, Merge
-from paramserver.shard.slice import Round
+from paramserver.shard.slice import Round, Slice
 from paramserver.spec.run import DilocoSpec, RunSpec
 from paramserver.spec.table import CodecName, Compression, Optimizer
 from paramserver.wire.messages.shard import RoundTerms
@@ -248,6 +248,11 @@ class Ledger:
                 self._events[f"rounds closed by {why}"] += 1
             return time
 
+        def on_overtaken(slices: Sequence[Slice], terms: RoundTerms) -> list[Slice]:
+            earlier = rounds.overtaken(slices, terms)
+            self._events["rounds closed by a later push"] += len(earlier)
+            return earlier
+
         def on_finish(work: rounds.RoundWork, job: Job) -> None:
             for slice_, merge in work._merges.items():
                 round_ = work._rounds[slice_]
@@ -261,6 +266,7 @@ class Ledger:
         with (
             mock.patch.multiple(TableClient, encode=on_encode, push=on_push),
             mock.patch("paramserver.shard.service.closes_at", on_closes_at),
+            mock.patch("paramserver.shard.service.overtaken", on_overtaken),
             mock.patch.object(rounds.RoundWork, "finish", on_finish),
         ):
             yield

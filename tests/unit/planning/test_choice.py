@@ -93,10 +93,10 @@ def test_printed_command_trains_what_was_predicted(sets: str, mbit: float) -> No
     assert again.plan.configured.prediction == best.prediction
 
 
-def test_only_diloco_that_waits_for_the_network_is_called_uncertain() -> None:
-    sets = f"{WIDE} train.epochs=100 mode=diloco train.local_steps=20"
-    assert "half as fast" in report(sets, 0.5).text()
-    assert "half as fast" not in report(sets, 1000).text()
+def test_less_inner_momentum_is_suggested_only_for_short_rounds() -> None:
+    sets = f"{WIDE} train.epochs=1000 train.optimizer=adam"
+    assert "train.beta1=0.5" in report(sets, 20).text()
+    assert "train.beta1=0.5" not in report(sets, 0.5).text()
 
 
 def test_modes_that_a_recipe_cannot_use_are_named_with_the_reason() -> None:

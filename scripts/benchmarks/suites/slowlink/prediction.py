@@ -82,6 +82,7 @@ SETUPS = {
         Setup("mnist", _peers(3), 50, 20, 1, {CODEC: "bf16"}),
         Setup("charlm-lstm", _workers(2), 300, 2, 1),
         Setup("lenet", _peers(2), 20, 80, 2, {**_diloco(10), CODEC: "bf16"}),
+        Setup("mnist", _workers(2), 30, 40, 1, {**_diloco(30), CODEC: "bf16"}),
     ),
     "held-out": (
         Setup("lenet", _peers(2), 60, 30, 2, {CODEC: "bf16"}),
@@ -89,7 +90,7 @@ SETUPS = {
         Setup("charlm-lstm", _workers(2), 100, 20, 1, {CODEC: "bf16"}),
         Setup("lenet", _workers(3), 40, 30, 1, {**ASP, CODEC: "int4"}),
         Setup("charlm-transformer", _peers(2), 100, 50, 2, {**_diloco(20), CODEC: "int4"}),
-        Setup("mnist", _workers(2), 30, 40, 1, {**_diloco(30), CODEC: "bf16"}),
+        Setup("lenet", _workers(2), 25, 60, 1, {**_diloco(20), CODEC: "int8"}),
     ),
 }
 """The model was developed on the first. A held-out setup that leads to a change of it moves there."""
