@@ -8,10 +8,13 @@ from typing import Any
 
 import pytest
 
+from paramserver.shard.rounds import closes_at
+from paramserver.shard.slice import Round
 from paramserver.spec.run import DilocoSpec
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Compression, TableSpec
 from paramserver.wire.messages.run_document import RunDocument
+from paramserver.wire.messages.shard import RoundTerms
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.slow_network import SGD
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
@@ -100,3 +103,23 @@ def test_workers_that_hear_of_several_synchronizations_at_once_stay_in_the_same_
     state = simulate_run(tmp_path, finish, TABLE, work=0.02, epochs=72, bandwidth=1e6, **settings)
     seconds = state["time_breakdown"]["total"]
     assert seconds["network"] < 2 * seconds["compute"]
+
+
+def test_round_without_a_quorum_closes_at_its_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    without_quorum = []
+
+    def observed(round_: Round, terms: RoundTerms, now: float) -> float:
+        if (time := closes_at(round_, terms, now)) <= now and len(round_.pushes) < terms.quorum:
+            without_quorum.append(now - round_.opened_at)
+        return time
+
+    monkeypatch.setattr("paramserver.shard.service.closes_at", observed)
+    settings = {**SETTINGS, "diloco": DilocoSpec(fragments=1, quorum=1.0, grace=0.0)}
+    machines = [SHARD, WORKER, WORKER]
+    state = simulate_run(
+        tmp_path, finish, TABLE, work=3 * TIMEOUT, epochs=3, machines=machines, **settings
+    )
+    assert (state["status"], state["examples"]) == ("done", 3 * 64)
+    assert min(without_quorum) >= TIMEOUT - 1e-6
