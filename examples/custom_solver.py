@@ -31,7 +31,9 @@ def gradients(weights, x, y):
 
 async def main(address):
     """Train on the first 1,437 images, and test on the other 360."""
-    rows = np.loadtxt(resources.files("nodes.data") / "bundled/digits.csv.gz", delimiter=",")
+    rows = np.loadtxt(
+        resources.files("nodes.builtin.data") / "bundled/digits.csv.gz", delimiter=","
+    )
     x, y = rows[:, :64] / 16, rows[:, 64].astype(int)
     async with paramserver.connect(address) as client:
         zeros = {"w": np.zeros((64, 10)), "b": np.zeros(10)}

@@ -36,7 +36,9 @@ def dense(key, inputs, units):
 
 def main():
     """Train on the first 1,437 images, and test on the other 360."""
-    rows = np.loadtxt(resources.files("nodes.data") / "bundled/digits.csv.gz", delimiter=",")
+    rows = np.loadtxt(
+        resources.files("nodes.builtin.data") / "bundled/digits.csv.gz", delimiter=","
+    )
     x, y = np.float32(rows[:, :64] / 16), rows[:, 64].astype(np.int32)
     keys = jax.random.split(jax.random.key(0))
     params = {"hidden": dense(keys[0], 64, 64), "output": dense(keys[1], 64, 10)}

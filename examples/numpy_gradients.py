@@ -31,7 +31,9 @@ def gradients(weights, x, y):
 
 def main(address):
     """Train on the first 1,437 images, and test on the other 360."""
-    rows = np.loadtxt(resources.files("nodes.data") / "bundled/digits.csv.gz", delimiter=",")
+    rows = np.loadtxt(
+        resources.files("nodes.builtin.data") / "bundled/digits.csv.gz", delimiter=","
+    )
     x, y = rows[:, :64] / 16, rows[:, 64].astype(int)
     random = np.random.default_rng()  # each process samples its own minibatches
     with paramserver.connect_sync(address) as client:

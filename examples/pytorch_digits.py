@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import paramserver.torch
 
 torch.manual_seed(0)
-rows = np.loadtxt(resources.files("nodes.data") / "bundled/digits.csv.gz", delimiter=",")
+rows = np.loadtxt(resources.files("nodes.builtin.data") / "bundled/digits.csv.gz", delimiter=",")
 images = torch.tensor(rows[:, :64] / 16, dtype=torch.float32).view(-1, 1, 8, 8)
 labels = torch.tensor(rows[:, 64], dtype=torch.long)
 loader = DataLoader(TensorDataset(images[:1437], labels[:1437]), batch_size=64, shuffle=True)

@@ -6,11 +6,11 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from nodes.data.pipeline.config import Step
-    from nodes.driver.library import Runner, TrainResult, evaluate, train
-    from nodes.inference.trained import TrainedModel, load
-    from nodes.interop.library import export_onnx, import_keras
-    from nodes.models.api import Graph, Layer, Sequential
+    from nodes.builtin.data.pipeline.config import Step
+    from nodes.builtin.driver.library import Runner, TrainResult, evaluate, train
+    from nodes.builtin.inference.trained import TrainedModel, load
+    from nodes.builtin.interop.library import export_onnx, import_keras
+    from nodes.builtin.models.api import Graph, Layer, Sequential
 
 __all__ = [
     "Graph",
@@ -28,18 +28,18 @@ __all__ = [
 ]
 
 _MODULES = {
-    "Graph": "nodes.models.api",
-    "Layer": "nodes.models.api",
-    "Runner": "nodes.driver.library",
-    "Sequential": "nodes.models.api",
-    "Step": "nodes.data.pipeline.config",
-    "TrainResult": "nodes.driver.library",
-    "TrainedModel": "nodes.inference.trained",
-    "evaluate": "nodes.driver.library",
-    "export_onnx": "nodes.interop.library",
-    "import_keras": "nodes.interop.library",
-    "load": "nodes.inference.trained",
-    "train": "nodes.driver.library",
+    "Graph": "nodes.builtin.models.api",
+    "Layer": "nodes.builtin.models.api",
+    "Runner": "nodes.builtin.driver.library",
+    "Sequential": "nodes.builtin.models.api",
+    "Step": "nodes.builtin.data.pipeline.config",
+    "TrainResult": "nodes.builtin.driver.library",
+    "TrainedModel": "nodes.builtin.inference.trained",
+    "evaluate": "nodes.builtin.driver.library",
+    "export_onnx": "nodes.builtin.interop.library",
+    "import_keras": "nodes.builtin.interop.library",
+    "load": "nodes.builtin.inference.trained",
+    "train": "nodes.builtin.driver.library",
 }
 
 

@@ -40,10 +40,10 @@ _MODULES = {
     "SyncClient": "paramserver.client.sync",
     "connect_sync": "paramserver.client.sync",
     "get_run_config": "paramserver.client.run_config",
-    "Optimizer": "paramserver.spec.table",
-    "SparseOptimizer": "paramserver.spec.rows",
-    "SearchResult": "nodes.search.report",
-    "search": "nodes.search.library",  # in `nodes`, this name is a package
+    "Optimizer": "paramserver.config.spec.table",
+    "SparseOptimizer": "paramserver.config.spec.rows",
+    "SearchResult": "nodes.builtin.search.report",
+    "search": "nodes.builtin.search.library",  # in `nodes`, this name is a package
 }
 """The module that defines each public name. All other public names come from `nodes`."""
 
@@ -62,13 +62,13 @@ if TYPE_CHECKING:
         load,
         train,
     )
-    from nodes.search.library import search
-    from nodes.search.report import SearchResult
+    from nodes.builtin.search.library import search
+    from nodes.builtin.search.report import SearchResult
     from paramserver.client.connect import Client, connect
     from paramserver.client.run_config import get_run_config
     from paramserver.client.sync import SyncClient, connect_sync
-    from paramserver.spec.rows import SparseOptimizer
-    from paramserver.spec.table import Optimizer
+    from paramserver.config.spec.rows import SparseOptimizer
+    from paramserver.config.spec.table import Optimizer
 else:  # hidden from type checkers, which would otherwise accept any attribute
 
     def __getattr__(name: str) -> object:

@@ -28,7 +28,7 @@ def node() -> None:
 def _run(program: str) -> None:
     """Run a command-line program. During the slow imports, Ctrl-C exits without a traceback."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    names = importlib.import_module("paramserver.package_names")  # slow, so after signal()
+    names = importlib.import_module("paramserver.base.package_names")  # slow, so after signal()
     try:
         names.check_nodes_package()
     except NotReady as error:

@@ -1,5 +1,5 @@
-"""Estimators for ``pyspark.ml``. Needs the extra ``spark``; see `nodes.spark`."""
+"""Estimators for ``pyspark.ml``. Needs the extra ``spark``; see `nodes.builtin.interop.spark`."""
 
-from nodes.spark import SparkClassifier, SparkModel, SparkRegressor
+from nodes.builtin.interop.spark import SparkClassifier, SparkModel, SparkRegressor
 
 __all__ = ["SparkClassifier", "SparkModel", "SparkRegressor"]

@@ -11,13 +11,13 @@ from typing import Annotated
 
 import typer
 
-from nodes.analysis.dataset import analyze_dataset
-from nodes.analysis.text import ASCII_BLOCKS, BLOCKS, format_analysis
-from nodes.data import load_dataset
-from nodes.data.config import TABLE_SOURCES, parse_column
-from nodes.data.remote.mirror import local_sources
-from nodes.data.sources import resolve_paths
-from nodes.recipe.loading import is_data_path, load_recipe, parse_path
+from nodes.builtin.data import load_dataset
+from nodes.builtin.data.analysis.dataset import analyze_dataset
+from nodes.builtin.data.analysis.text import ASCII_BLOCKS, BLOCKS, format_analysis
+from nodes.builtin.data.config import TABLE_SOURCES, parse_column
+from nodes.builtin.data.remote.mirror import local_sources
+from nodes.builtin.data.sources import resolve_paths
+from nodes.builtin.recipe.loading import is_data_path, load_recipe, parse_path
 from paramserver.cli.options import Sets
 
 
@@ -35,7 +35,7 @@ def analyze(
     flags = {"data.label": parse_column(label) if label is not None else None}
     config = load_recipe(data, sets=set_ or (), flags=flags, data_only=True).config.data
     if config.kind in TABLE_SOURCES:
-        from nodes.analysis.table import analyze_table  # slow to import
+        from nodes.builtin.data.analysis.table import analyze_table  # slow to import
 
         with local_sources(resolve_paths(config)) as local:
             choose = is_data_path(parse_path(data)) and "sparse" not in config.model_fields_set

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from nodes.recipe.loading import load_recipe
+from nodes.builtin.recipe.loading import load_recipe
 from paramserver.base.wording import echo
 from paramserver.cli.commands import PlainCommand, group_app
 from paramserver.cli.config import get, print_values

@@ -16,10 +16,15 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
+from nodes.builtin.driver.detached.downloading import (
+    belongs_to,
+    check_directory,
+    download_run,
+    read_result,
+)
+from nodes.builtin.recipe.config import Recipe
 from nodes.cli import options
 from nodes.cli.train import Foreground, foreground
-from nodes.driver.detached.downloading import belongs_to, check_directory, download_run, read_result
-from nodes.recipe.config import Recipe
 from paramserver.base.identity import new_identity
 from paramserver.base.loop import run_loop
 from paramserver.base.timing import POLL_INTERVAL
@@ -35,25 +40,25 @@ from paramserver.cli.options import (
     load_listener,
 )
 from paramserver.cli.signals import interruptible
+from paramserver.cluster.coordination.documents import Document
+from paramserver.cluster.coordination.layout import is_name
+from paramserver.cluster.coordination.records import Records
 from paramserver.cluster.map import read_map
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import PeerConfig
+from paramserver.config.spec.run import RunSpec
 from paramserver.config.untrusted import parse_strict
-from paramserver.coordination.documents import Document
-from paramserver.coordination.layout import is_name
-from paramserver.coordination.records import Records
 from paramserver.errors import BadVersion, InvalidDocument, TryAgain, UserError, error_class
+from paramserver.monitor.events.progress_lines import ProgressMode
+from paramserver.monitor.events.run_page import RunPage
 from paramserver.peer.peer import Peer
-from paramserver.spec.run import RunSpec
 from paramserver.training.detached.client import StoredRuns, connect_stored_runs
+from paramserver.training.detached.messages import Part
 from paramserver.training.detached.stored import RunState
 from paramserver.training.detached.writer import LOG_FILE
 from paramserver.training.driver.directory import RUNS
 from paramserver.training.driver.ownership import discard, read_submitted, withdraw
-from paramserver.training.events.progress_lines import ProgressMode
-from paramserver.training.events.run_page import RunPage
 from paramserver.training.result import Result
-from paramserver.wire.messages.detached import Part
 
 Run = Annotated[str, typer.Argument(metavar="NAME", help="The run; `runs --join` lists them.")]
 Directory = Annotated[
@@ -410,8 +415,8 @@ def _pick_up(
     command: Foreground, result: Result, spec: RunSpec, target: ClusterTarget, directory: Path
 ) -> None:
     """Become the driver of a paused run."""
-    from nodes.data import Dataset
-    from nodes.driver.detached.successor import SuccessorSession
+    from nodes.builtin.data import Dataset
+    from nodes.builtin.driver.detached.successor import SuccessorSession
     from nodes.errors import DataError
 
     if spec.pause_timeout is None:

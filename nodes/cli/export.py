@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
+from nodes.builtin.interop.library import export_onnx
 from nodes.cli.model import ModelArgument, load_run
-from nodes.interop.library import export_onnx
 from paramserver.base.wording import escape_controls, format_columns
 
 

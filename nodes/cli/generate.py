@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
+from nodes.builtin.inference.evaluation import open_forward
+from nodes.builtin.inference.generation import generate as write
 from nodes.cli.model import Device, ModelArgument, load_run
-from nodes.inference.generation import generate as write
-from nodes.reports.evaluation import open_forward
 from paramserver.base.wording import escape_controls
 
 

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from nodes.interop.library import import_keras
-from nodes.recipe.loading import RECIPE_FILE
+from nodes.builtin.interop.library import import_keras
+from nodes.builtin.recipe.loading import RECIPE_FILE
 from paramserver.base.wording import pluralize
 from paramserver.errors import UserError
 

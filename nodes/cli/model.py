@@ -15,20 +15,20 @@ from typing import Annotated
 import numpy as np
 import typer
 
+from nodes.builtin.data.remote.mirror import local_path
+from nodes.builtin.inference.evaluation import evaluate_model, open_forward
+from nodes.builtin.inference.inputs import open_inputs
+from nodes.builtin.inference.metrics_text import format_report
+from nodes.builtin.inference.trained import TrainedModel, load
+from nodes.builtin.models.file import MODEL_FILE
+from nodes.builtin.recipe.loading import SUFFIXES, bundled_recipes, parse_path, recipe_name
 from nodes.cli.runs import latest_run
-from nodes.data.remote.mirror import local_path
-from nodes.inference.inputs import open_inputs
-from nodes.inference.trained import TrainedModel, load
-from nodes.models.file import MODEL_FILE
-from nodes.recipe.loading import SUFFIXES, bundled_recipes, parse_path, recipe_name
-from nodes.reports.evaluation import evaluate_model, open_forward
-from nodes.reports.metrics_text import format_report
 from paramserver.base.arrays import Floats
 from paramserver.base.files import open_atomic
 from paramserver.base.wording import echo, escape_controls, pluralize
+from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import UserError
-from paramserver.storage.urls import ObjectUrl
-from paramserver.training.events.progress_lines import RowProgress
+from paramserver.monitor.events.progress_lines import RowProgress
 
 ModelArgument = Annotated[
     Path,

@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from nodes.data.config import parse_column
-from paramserver.launch.engines import ENGINES
-from paramserver.training.events.progress_lines import ProgressMode
+from nodes.builtin.data.config import parse_column
+from paramserver.monitor.events.progress_lines import ProgressMode
+from paramserver.peer.launch.engines import ENGINES
 
 PEERS_PANEL = "Peers to start"
 
@@ -99,7 +99,7 @@ def peer_flags(
     Raises:
         UserError: A count is neither a number nor a range.
     """
-    from nodes.driver.peers import count_flags  # slow to import
+    from nodes.run.peers import count_flags  # slow to import
 
     return {
         **count_flags("peers", peers),

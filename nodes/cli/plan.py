@@ -8,23 +8,23 @@ from typing import Annotated
 
 import typer
 
+from nodes.builtin.data import load_dataset
+from nodes.builtin.models.file import read_table_schema
+from nodes.builtin.planning.choice import Planner
+from nodes.builtin.planning.measure import measure_step
+from nodes.builtin.planning.report import Report
+from nodes.builtin.planning.units import parse_bandwidth, parse_latency
+from nodes.builtin.planning.variants import find_variants
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.recipe.loading import load_recipe
 from nodes.cli import options
-from nodes.data import load_dataset
-from nodes.driver.peers import peer_config
-from nodes.models.file import read_table_schema
-from nodes.planning.choice import Planner
-from nodes.planning.measure import measure_step
-from nodes.planning.report import Report
-from nodes.planning.units import parse_bandwidth, parse_latency
-from nodes.planning.variants import find_variants
-from nodes.recipe.config import Recipe
-from nodes.recipe.loading import load_recipe
+from nodes.run.peers import peer_config
 from paramserver.base.loop import run_loop
 from paramserver.cli.options import Join, Secret, Sets, ZooKeeper, check_single_cluster
 from paramserver.config.secrets import read_secret
 from paramserver.errors import NotReady, UserError
-from paramserver.planning.timings import Link
-from paramserver.planning.traffic import Cluster
+from paramserver.monitor.planning.timings import Link
+from paramserver.monitor.planning.traffic import Cluster
 
 PANEL = "Planned cluster"
 DEFAULT_PEERS, MAX_PEERS = 8, 1_000_000
@@ -97,7 +97,7 @@ def plan(
     link, source = assumed, "assumed"
     joins = join is not None or config.cluster.zookeeper.address is not None
     if joins:
-        from paramserver.doctor.links import measure_cluster  # slow to import
+        from paramserver.monitor.doctor.links import measure_cluster  # slow to import
 
         secret = read_secret(peer_config(config), join)
         measured = run_loop(measure_cluster(config.cluster, join, secret))

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from nodes.recipe.loading import bundled_recipe_text, bundled_recipes
+from nodes.builtin.recipe.loading import bundled_recipe_text, bundled_recipes
 from paramserver.base.wording import did_you_mean, format_columns
 from paramserver.errors import UserError
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from nodes.builtin.recipe.loading import sanitize_name
 from nodes.cli import options
 from nodes.cli.train import foreground
-from nodes.recipe.loading import sanitize_name
 from paramserver.base.wording import echo, escape_controls
 from paramserver.cli.options import (
     Insecure,
@@ -27,12 +27,12 @@ from paramserver.cli.options import (
 from paramserver.cli.signals import interruptible
 from paramserver.config.address import check_join
 from paramserver.errors import UserError
-from paramserver.launch.lifeline import die_with_parent
-from paramserver.training.events.progress_lines import ProgressMode
+from paramserver.monitor.events.progress_lines import ProgressMode
+from paramserver.peer.launch.lifeline import die_with_parent
 from paramserver.training.result import Result
 
 if TYPE_CHECKING:
-    from paramserver.wire.messages.scripts import Line
+    from nodes.frameworks.messages import Line
 
 
 def run(
@@ -83,10 +83,10 @@ def run(
     parent: Lifeline = None,
 ) -> None:
     """Train with copies of a PyTorch or JAX script as the workers. Options go before the script."""
-    from nodes.driver.peers import count_flags
-    from nodes.driver.remote_run import open_run
-    from nodes.driver.scripts.config import load_script_config
-    from nodes.driver.scripts.session import ScriptSession
+    from nodes.builtin.driver.remote_run import open_run
+    from nodes.frameworks.driver.config import load_script_config
+    from nodes.frameworks.driver.session import ScriptSession
+    from nodes.run.peers import count_flags
     from paramserver.training.driver.plan import new_run_name
 
     if parent is not None:

@@ -14,19 +14,19 @@ from typing import Annotated, NamedTuple, get_args
 import typer
 from pydantic import BaseModel, ConfigDict
 
-from nodes.models.file import MODEL_FILE
-from nodes.recipe.loading import AUTH_FILE, RECIPE_FILE
-from nodes.search.journal import JOURNAL_FILE
+from nodes.builtin.models.file import MODEL_FILE
+from nodes.builtin.recipe.loading import AUTH_FILE, RECIPE_FILE
+from nodes.builtin.search.journal import JOURNAL_FILE
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, format_columns, pluralize
-from paramserver.checkpoint.files import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES
 from paramserver.cli.options import ConfigFile, Join, Secret, Sets, ZooKeeper
 from paramserver.config.documents import MAX_DOCUMENT_BYTES, Key, leaves, read_document
 from paramserver.config.launch import EngineName
+from paramserver.config.spec.run import SCRIPT_TASK
 from paramserver.errors import ConfigurationError, UserError
-from paramserver.spec.run import SCRIPT_TASK
 from paramserver.training.driver.directory import LOCK_FILE, RUNS, is_locked
-from paramserver.training.events.event_log import EVENTS_FILE
+from paramserver.training.events import EVENTS_FILE
 from paramserver.training.result import RESULT_FILE
 
 RUN_FILES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)

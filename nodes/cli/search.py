@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.cli import options
-from nodes.recipe.loading import load_recipe, recipe_name
 from paramserver.base.wording import echo, escape_controls, suppress_echo
 from paramserver.cli.options import Sets
 from paramserver.cli.signals import exit_by_signal, interruptible
 from paramserver.errors import UserError
-from paramserver.training.events.progress_lines import ProgressMode
+from paramserver.monitor.events.progress_lines import ProgressMode
 
 if TYPE_CHECKING:
-    from nodes.search.report import SearchResult
+    from nodes.builtin.search.report import SearchResult
 
 SEARCH_PANEL = "Search"
 
@@ -86,9 +86,9 @@ def search(
     set_: Sets = None,
 ) -> None:
     """Train a recipe with different values of some keys, and keep the best model."""
-    from nodes.search.report import SearchResult
-    from nodes.search.session import SearchSession, record_error
-    from nodes.search.space import parse_options, parse_space
+    from nodes.builtin.search.report import SearchResult
+    from nodes.builtin.search.session import SearchSession, record_error
+    from nodes.builtin.search.space import parse_options, parse_space
 
     result = SearchResult(recipe_name(recipe) if recipe else "resumed")
     session = None
@@ -131,8 +131,8 @@ def search(
 
 def _print_result(result: SearchResult) -> None:
     """Print the table of trials, the best one, and where the files are."""
-    from nodes.search.report import format_score, format_table
-    from nodes.search.space import format_point
+    from nodes.builtin.search.report import format_score, format_table
+    from nodes.builtin.search.space import format_point
 
     if not result.trials:
         return

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from nodes.inference.trained import TrainedModel
-from nodes.reports.evaluation import open_forward
-from nodes.serving.predictor import Predictor
-from nodes.serving.service import PredictionService
+from nodes.builtin.inference.evaluation import open_forward
+from nodes.builtin.inference.serving.predictor import Predictor
+from nodes.builtin.inference.serving.service import PredictionService
+from nodes.builtin.inference.trained import TrainedModel
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo
 from paramserver.cli.signals import Signals

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from nodes.reports.bottleneck import format_shares
+from nodes.run.advice import format_shares
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import escape_controls, format_bytes, format_columns, pluralize
 from paramserver.cli.operate import connect_operator, resolve_cluster
@@ -16,21 +16,21 @@ from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, Zo
 from paramserver.cli.tables import TableDocument, describe
 from paramserver.config.secrets import read_status_token
 from paramserver.errors import RequestFailed, UserError
-from paramserver.status.summary import describe_checkpoint, summarize_tables
-from paramserver.training.events.progress import (
+from paramserver.monitor.events.progress import (
     format_activity,
     format_epoch,
     format_metrics,
     format_workers,
     is_training,
 )
-from paramserver.transport.tcp.sockets import is_local
-from paramserver.wire.messages.run_document import RunDocument, checkpoint_age
+from paramserver.monitor.status.summary import describe_checkpoint, summarize_tables
+from paramserver.rpc.tcp.sockets import is_local
+from paramserver.scheduler.run_document import RunDocument, checkpoint_age
 
 if TYPE_CHECKING:
     from paramserver.client.operator import Operator
+    from paramserver.cluster.coordination.coordinator import MemberInfo
     from paramserver.cluster.listing import ListedRun
-    from paramserver.coordination.coordinator import MemberInfo
 
 
 def status(
@@ -46,9 +46,9 @@ def status(
     set_: Sets = None,
 ) -> None:
     """Show a cluster's health, peers, active runs and queue. Default: the run on this machine."""
+    from paramserver.base.json_documents import encode_json
     from paramserver.client.operator import list_members
     from paramserver.cluster.listing import list_active, list_queued
-    from paramserver.status.document import encode_json
 
     target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
     if token:

@@ -8,14 +8,14 @@ from typing import Annotated
 
 import typer
 
+from nodes.builtin.data import Schema, load_dataset
+from nodes.builtin.inference.trained import load
+from nodes.builtin.models import Model
+from nodes.builtin.models.file import MODEL_FILE, read_table_schema
+from nodes.builtin.models.pretraining.plan import Pretraining
+from nodes.builtin.models.summary import summarize
+from nodes.builtin.recipe.loading import load_recipe
 from nodes.cli import options
-from nodes.data import Schema, load_dataset
-from nodes.inference.trained import load
-from nodes.models import Model
-from nodes.models.file import MODEL_FILE, read_table_schema
-from nodes.models.summary import summarize
-from nodes.pretraining.plan import Pretraining
-from nodes.recipe.loading import load_recipe
 from paramserver.base.wording import format_columns, pluralize, suppress_echo
 from paramserver.checkpoint.rows import MappedRows
 from paramserver.cli.options import Sets
@@ -39,7 +39,7 @@ def summary(
         print(json.dumps(rows), flush=True)
         return
     if schema.table is not None:
-        from nodes.data.tables.model_inputs import load_pipeline  # slow to import
+        from nodes.builtin.data.tables.model_inputs import load_pipeline  # slow to import
 
         print("\n".join(load_pipeline(schema.table).describe()), end="\n\n")
     table = [HEADER]

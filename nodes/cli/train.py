@@ -10,10 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from nodes.builtin.inference.metrics_text import (
+    describe_baseline,
+    format_test_summary,
+    format_warnings,
+)
+from nodes.builtin.models.file import MODEL_FILE
+from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.cli import options
-from nodes.models.file import MODEL_FILE
-from nodes.recipe.loading import load_recipe, recipe_name
-from nodes.reports.metrics_text import describe_baseline, format_test_summary, format_warnings
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import call_at_exit
@@ -21,14 +25,14 @@ from paramserver.cli.options import CLUSTER_PANEL, Join, Secret, Sets, ZooKeeper
 from paramserver.cli.signals import Signals, interruptible
 from paramserver.config.address import check_join
 from paramserver.errors import UserError
+from paramserver.monitor.events.progress import Progress, in_terminal
+from paramserver.monitor.events.progress_lines import ProgressMode, open_progress
 from paramserver.training.driver.best_model import BEST_FILE, read_validation
-from paramserver.training.events.progress import Progress, in_terminal
-from paramserver.training.events.progress_lines import ProgressMode, open_progress
 from paramserver.training.result import Result
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
 if TYPE_CHECKING:
-    from nodes.driver.session import Session
+    from nodes.builtin.driver.session import Session
 
 
 def train(
@@ -75,9 +79,9 @@ def train(
     set_: Sets = None,
 ) -> None:
     """Train a model on peers that this command starts, or on a running cluster."""
-    from nodes.driver.remote_run import open_run
-    from nodes.driver.resume import recipe_of, without_operators_rate
-    from nodes.driver.session import TrainingSession
+    from nodes.builtin.driver.remote_run import open_run
+    from nodes.builtin.driver.resume import recipe_of, without_operators_rate
+    from nodes.builtin.driver.session import TrainingSession
     from paramserver.training.driver.plan import new_run_name
 
     name = recipe_name(recipe) if recipe else "resumed"
@@ -156,7 +160,7 @@ class Foreground:
 @contextlib.contextmanager
 def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterator[Foreground]:
     """The body of a command that trains: print and save its result, and exit as the run ended."""
-    from nodes.driver.session import record_outcome
+    from nodes.builtin.driver.session import record_outcome
 
     watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
     command = Foreground(contextlib.ExitStack(), progress, watched)

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from nodes.driver.remote_run import upload_run
-from nodes.recipe.config import CheckpointConfig
+from nodes.builtin.driver.remote_run import upload_run
+from nodes.builtin.recipe.config import CheckpointConfig
 
 
 def upload(

@@ -35,9 +35,9 @@ from paramserver.config.address import check_join
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import UserError
-from paramserver.launch.foreground import run_together
-from paramserver.launch.lifeline import die_with_launcher
-from paramserver.launch.logs import report_startup_progress
+from paramserver.peer.launch.foreground import run_together
+from paramserver.peer.launch.lifeline import die_with_launcher
+from paramserver.peer.launch.logs import report_startup_progress
 
 if TYPE_CHECKING:
     from paramserver_kernels.engine.device_info import DeviceInfo
@@ -106,8 +106,8 @@ def worker(
             raise UserError("pass either --join or --zookeeper, not both")
         if directory is not None and (directory / script[0]).is_file():
             os.chdir(directory)  # the driver's, on a shared file system
-        from nodes.frameworks.membership import find_membership
-        from nodes.frameworks.worker import run_script
+        from nodes.frameworks.worker.membership import find_membership
+        from nodes.frameworks.worker.process import run_script
 
         me = new_identity(name, "worker")
         membership = find_membership(loaded.config, me, join, run, lifeline, bootstrap)
@@ -141,7 +141,7 @@ def worker(
         common += ["--insecure"] * bool(insecure) + ["--verbose"] * verbose
         found = select_all(device_config.target_cpu, echo)
         _run_workers(worker_commands(found, name or name_on_host(kind), loaded.config, common))
-    from nodes.worker.backend import RecipeBackend
+    from nodes.builtin.worker.backend import RecipeBackend
     from paramserver.cli.run_peer import run_peer
     from paramserver.training.worker.role import WorkerRole
 

@@ -13,11 +13,11 @@ from xxhash import xxh32_intdigest
 
 from paramserver.checkpoint.rows import ROWS_PREFIX
 from paramserver.config.sections import MAX_MICROBATCHES
-from paramserver.spec.models import FrozenModel
-from paramserver.spec.rows import MAX_ROW_TABLES, RowsSpec, RowTableName
-from paramserver.spec.run import MAX_EPOCHS, MAX_EXAMPLES, Count, EarlyStoppingSpec
-from paramserver.spec.slicing import MAX_SLICES
-from paramserver.spec.table import Optimizer
+from paramserver.config.spec.models import FrozenModel
+from paramserver.config.spec.rows import MAX_ROW_TABLES, RowsSpec, RowTableName
+from paramserver.config.spec.run import MAX_EPOCHS, MAX_EXAMPLES, Count, EarlyStoppingSpec
+from paramserver.config.spec.slicing import MAX_SLICES
+from paramserver.config.spec.table import Optimizer
 
 ALIGNMENT = 16
 """Parameters start at multiples of this many elements: 64 bytes, like PyTorch's own allocations."""

@@ -18,16 +18,16 @@ from paramserver.base.files import content_hash
 from paramserver.base.wording import pluralize
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import ClusterConfig
+from paramserver.config.spec.rows import DEFAULT_ROW_SLICES
+from paramserver.config.spec.run import SCRIPT_TASK, DilocoSpec, RunSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Compression, Optimizer, parse_table_spec
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, UserError
-from paramserver.spec.rows import DEFAULT_ROW_SLICES
-from paramserver.spec.run import SCRIPT_TASK, DilocoSpec, RunSpec
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Compression, Optimizer, parse_table_spec
 
 if TYPE_CHECKING:
-    from paramserver.checkpoint.files import Checkpoint
-    from paramserver.peer.peer import Peer
+    from paramserver.checkpoint.runs.files import Checkpoint
+    from paramserver.training.context import PeerContext
 
 SKIPPED_KEY = "skipped_steps"
 """The metadata entry with the number of steps in which each parameter had no gradient."""
@@ -190,5 +190,5 @@ class ScriptTask:
         """Return nothing: a script tests its model itself, after the loop."""
         return {}
 
-    def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> None:
+    def solver(self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None) -> None:
         """Return None: the shards run the optimizer."""

@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from paramserver.spec.rows import KEY_BYTES, RowBlock
+from paramserver.config.spec.rows import KEY_BYTES, RowBlock
 
 PAGE_BYTES = 8192
 

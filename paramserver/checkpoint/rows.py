@@ -2,7 +2,7 @@
 
 Beside its dense tensors, the file has these for each row table:
 
-    rows.<name>.keys       uint64 [rows], ascending: `paramserver.spec.rows.keys_of` the ids
+    rows.<name>.keys       uint64 [rows], ascending: `paramserver.config.spec.rows.keys_of` the ids
     rows.<name>.weights    float32 [rows, dim]
     rows.<name>.checksums  uint64 [pages]: xxh3-64 of a page's weights, seeded with that of its keys.
                            Optional: remove it if you edit the rows.
@@ -28,8 +28,8 @@ from paramserver.checkpoint.tensors import (
     TensorWriter,
     extend_safetensors,
 )
+from paramserver.config.spec.rows import Ids, Keys, RowBlock, keys_of, slice_offsets
 from paramserver.errors import BadCheckpoint
-from paramserver.spec.rows import Ids, Keys, RowBlock, keys_of, slice_offsets
 
 ROWS_PREFIX = "rows."
 """The start of the names of all row tensors. Readers of dense weights skip those."""
@@ -261,8 +261,8 @@ def add_rows(
 
     Args:
         path: A safetensors file, such as one that `paramserver.training.task.Task.save` wrote.
-        tables: The rows by table name: in memory, from `paramserver.spec.rows.coalesce`, or those
-            of another model file, which are copied a few megabytes at a time.
+        tables: The rows by table name: in memory, from `paramserver.config.spec.rows.coalesce`, or
+            those of another model file, which are copied a few megabytes at a time.
         target: If given, this file is written, and ``path`` stays as it is.
 
     Raises:

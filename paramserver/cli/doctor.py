@@ -49,12 +49,12 @@ def doctor(
             raise UserError(
                 "--listen, --secret-file, --config and --set need --join or --zookeeper"
             )
-        from paramserver.doctor import run_checks, tune_devices  # slow to import
+        from paramserver.monitor.doctor import run_checks, tune_devices  # slow to import
 
         raise SystemExit(run_loop((tune_devices if tune else run_checks)(device, print)))
     if device is not None or tune:
         raise UserError("--device and --tune check this machine: omit --join and --zookeeper")
-    from paramserver.doctor.cluster import check_cluster
+    from paramserver.monitor.doctor.cluster import check_cluster
 
     target = resolve_cluster(None, join, zookeeper, secret_file, config, set_)
     cluster, flags = target.cluster, listener_flags(listen, None, None, None)

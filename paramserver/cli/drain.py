@@ -16,7 +16,7 @@ from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, Zo
 from paramserver.errors import UserError
 
 if TYPE_CHECKING:
-    from paramserver.coordination.members import MemberInfo
+    from paramserver.cluster.coordination.members import MemberInfo
 
 
 def drain(

@@ -25,7 +25,7 @@ from paramserver.cli.options import (
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig, TlsConfig
 from paramserver.errors import NotReady, Rejected, RequestFailed, Unsupported, UserError
-from paramserver.launch.local_runs import find_local_run
+from paramserver.peer.launch.local_runs import find_local_run
 
 if TYPE_CHECKING:
     from paramserver.client.operator import Operator
@@ -88,7 +88,7 @@ def _parse_setting(key: str, text: str) -> bool | int | float:
     Raises:
         UserError: The key cannot be set during a run, or the value is invalid.
     """
-    from paramserver.spec.rates import MAX_RATE
+    from paramserver.config.spec.rates import MAX_RATE
 
     if key == "train.batch_size":
         if text.isascii() and text.isdigit() and int(text) > 0:

@@ -13,22 +13,22 @@ from paramserver.base.identity import PeerId
 from paramserver.base.loop import run_loop
 from paramserver.base.waiting import root_cause
 from paramserver.base.wording import echo
+from paramserver.checkpoint.storage.directory import open_storage
 from paramserver.cli.options import name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
 from paramserver.config.address import is_loopback, parse_address, split_address
 from paramserver.config.sections import PeerConfig, TlsConfig
 from paramserver.errors import NotReady
-from paramserver.launch.bootstrap import BootstrapInfo
-from paramserver.launch.lifeline import read_bootstrap_info, watch_lifeline
+from paramserver.monitor.events.peer_log import log_cluster_events
+from paramserver.monitor.status.server import page_url
+from paramserver.peer.driver_process import run_driver_process
+from paramserver.peer.launch.bootstrap import BootstrapInfo
+from paramserver.peer.launch.lifeline import read_bootstrap_info, watch_lifeline
 from paramserver.peer.peer import Peer
-from paramserver.peer.role import Role
 from paramserver.peer.watchdog import watch_coordinator, watch_driver
-from paramserver.status.server import page_url
-from paramserver.storage.directory import open_storage
+from paramserver.rpc.tcp.sockets import is_local
+from paramserver.training.context import Role
 from paramserver.training.detached.host import DriverHost
-from paramserver.training.detached.process import run_driver_process
-from paramserver.training.events.peer_log import log_cluster_events
-from paramserver.transport.tcp.sockets import is_local
 from paramserver_kernels.factory import open_optimizer_device
 
 log = logging.getLogger(__name__)

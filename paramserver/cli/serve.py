@@ -33,7 +33,7 @@ from paramserver.cli.options import (
 from paramserver.config.address import check_join
 from paramserver.config.secrets import default_secret_file, read_secret
 from paramserver.errors import UserError
-from paramserver.launch.lifeline import die_with_launcher
+from paramserver.peer.launch.lifeline import die_with_launcher
 
 
 def serve(

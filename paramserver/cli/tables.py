@@ -15,12 +15,12 @@ from paramserver.base.wording import echo, format_bytes, format_columns, plurali
 from paramserver.cli.operate import operator
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.errors import UserError
-from paramserver.status.summary import describe_row_table, is_only_rows
+from paramserver.monitor.status.summary import describe_row_table, is_only_rows
 
 if TYPE_CHECKING:
+    from paramserver.cluster.health import ShardRows
     from paramserver.cluster.map import ClusterMap, Member
     from paramserver.cluster.row_usage import RowTableDocument
-    from paramserver.wire.messages.health import ShardRows
 
 
 def tables(

@@ -21,8 +21,8 @@ from paramserver.errors import (
     UserError,
     WrongAttempt,
 )
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.durability import CheckpointTable, CountUnloaded, SlicesLeft
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.shard.messages import CheckpointTable, CountUnloaded, SlicesLeft
 
 MAX_TRIES = 3
 """Tries that a checkpoint gets even if they take longer than the timeout: each may be slow."""

@@ -1,4 +1,4 @@
-"""A worker's pulls from a table with compression; see `paramserver.compression.views`."""
+"""A worker's pulls from a table with compression; see `paramserver.shard.compression.views`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import numpy as np
 from paramserver.base.arrays import Floats
 from paramserver.client.retry import RetryState
 from paramserver.client.routing import SliceGroup
-from paramserver.compression.slices import Bytes, SliceCodec, fits_event_loop
-from paramserver.compression.views import NO_VIEW
 from paramserver.errors import BadMessage, ViewLost
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.shard import Pull, PullReply
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.shard.compression.slices import Bytes, SliceCodec, fits_event_loop
+from paramserver.shard.compression.views import NO_VIEW
+from paramserver.shard.messages import Pull, PullReply
 from paramserver_kernels.codec import CodecRunner
 
 

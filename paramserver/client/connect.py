@@ -21,9 +21,12 @@ from paramserver.client.table import PulledTable, TableClient
 from paramserver.client.values import concatenate, split_value, unflatten
 from paramserver.cluster.map import ClusterMap, TableEntry
 from paramserver.cluster.map_view import RemoteMap
+from paramserver.cluster.messages import AwaitRestore, CreateTable, DropTable, TablesChanged
 from paramserver.config.address import is_peer_address
 from paramserver.config.secrets import read_default_secret, read_secret_file
 from paramserver.config.sections import TlsConfig
+from paramserver.config.spec.rows import DEFAULT_ROW_SLICES, SparseOptimizer, SparseOptimizerName
+from paramserver.config.spec.table import Optimizer, TableSpec, check_table_name, parse_table_spec
 from paramserver.errors import (
     DeadlineExceeded,
     NotReady,
@@ -33,14 +36,10 @@ from paramserver.errors import (
     UnknownTable,
     UserError,
 )
-from paramserver.spec.rows import DEFAULT_ROW_SLICES, SparseOptimizer, SparseOptimizerName
-from paramserver.spec.table import Optimizer, TableSpec, check_table_name, parse_table_spec
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.tcp.liveness import idle_timeout_for
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.cluster import CreateTable, DropTable, TablesChanged
-from paramserver.wire.messages.durability import AwaitRestore
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.tcp.liveness import idle_timeout_for
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
 
 MAX_TIMEOUT = 86_400
 """The longest allowed client timeout, in seconds."""

@@ -12,17 +12,16 @@ from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
 from paramserver.base.wording import pluralize
 from paramserver.client.connect import Client
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
+from paramserver.cluster.coordination.connecting import connect_observer
+from paramserver.cluster.coordination.coordinator import MemberInfo
+from paramserver.cluster.health import GetHealth, GetHealthReply
+from paramserver.cluster.messages import DrainPeer, DrainStatus
 from paramserver.config.sections import ClusterConfig
-from paramserver.coordination.connecting import connect_observer
-from paramserver.coordination.coordinator import MemberInfo
 from paramserver.errors import NotReady, ParamserverError, UserError
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.cluster import DrainPeer, DrainStatus
-from paramserver.wire.messages.health import GetHealth, GetHealthReply
-from paramserver.wire.messages.replication import CountSlices
-from paramserver.wire.messages.run_document import RunDocument
-from paramserver.wire.messages.scheduler import (
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.scheduler.messages import (
     RequestCheckpoint,
     SetBatchSize,
     SetLearningRate,
@@ -30,7 +29,8 @@ from paramserver.wire.messages.scheduler import (
     StopRun,
     WatchRun,
 )
-from paramserver.wire.registry import RequestMessage
+from paramserver.scheduler.run_document import RunDocument
+from paramserver.shard.replication.messages import CountSlices
 
 A = TypeVar("A")
 

@@ -9,8 +9,8 @@ import numpy.typing as npt
 
 from paramserver.base.arrays import aligned
 from paramserver.client.routing import SliceGroup
-from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.shard import SliceVersion
+from paramserver.config.spec.table import TableSpec
+from paramserver.shard.messages import SliceVersion
 
 
 class PulledTable:

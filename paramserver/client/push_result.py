@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paramserver.wire.messages.shard import PushReply
+from paramserver.shard.messages import PushReply
 
 
 @dataclass(slots=True)

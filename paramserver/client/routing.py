@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from paramserver.cluster.map import ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import MapPoller, MapSource
 from paramserver.errors import RolledBack, UnknownTable
-from paramserver.wire.messages.shard import SliceRef
+from paramserver.shard.messages import SliceRef
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
 MAX_LISTED = 20

@@ -11,10 +11,10 @@ from paramserver.base.arrays import Floats
 from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.cluster.map import TableEntry
+from paramserver.config.spec.rows import KEY_BYTES, MAX_PUSH_BYTES, Keys, Rows, slice_offsets
 from paramserver.errors import BadMessage, UserError
-from paramserver.spec.rows import KEY_BYTES, MAX_PUSH_BYTES, Keys, Rows, slice_offsets
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.shard import MAX_PULL_BYTES, PullRows, SliceVersion
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.shard.messages import MAX_PULL_BYTES, PullRows, SliceVersion
 
 MAX_REQUEST_BYTES = 4 << 20
 """Rows beyond this go in several requests, if they are in several slices: a shard updates rows on its

@@ -9,16 +9,16 @@ from typing import Any
 
 from paramserver.base.identity import new_identity
 from paramserver.base.loop import run_loop
+from paramserver.cluster.coordination.connecting import connect_observer
+from paramserver.cluster.coordination.coordinator import Coordinator
+from paramserver.cluster.coordination.layout import is_name
 from paramserver.config.address import check_join
 from paramserver.config.loading import load
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig, PeerConfig
-from paramserver.coordination.connecting import connect_observer
-from paramserver.coordination.coordinator import Coordinator
-from paramserver.coordination.layout import is_name
 from paramserver.errors import UserError
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
 
 
 def get_run_config(

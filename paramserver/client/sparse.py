@@ -13,8 +13,7 @@ from paramserver.base.arrays import Floats
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, check_integer
-from paramserver.errors import NonFinite, ShardFull, UserError
-from paramserver.spec.rows import (
+from paramserver.config.spec.rows import (
     LIBRARY_ROWS,
     Ids,
     Keys,
@@ -27,7 +26,8 @@ from paramserver.spec.rows import (
     put_rows,
     slice_offsets,
 )
-from paramserver.spec.table import Optimizer, TableSpec, parse_table_spec
+from paramserver.config.spec.table import Optimizer, TableSpec, parse_table_spec
+from paramserver.errors import NonFinite, ShardFull, UserError
 from paramserver_kernels.engine.magnitude import is_finite
 
 _NO_ELEMENTS = np.empty(0, np.float32)

@@ -21,13 +21,13 @@ from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.client.rows import RowPayload
 from paramserver.cluster.map import TableEntry
-from paramserver.compression.slices import Encoded
+from paramserver.config.spec.clipping import global_norm
+from paramserver.config.spec.groups import MAX_UNUSED_RANGES, Groups, Ranges, overlapping
+from paramserver.config.spec.rows import Rows
 from paramserver.errors import DeadlineExceeded, Moved
-from paramserver.spec.clipping import global_norm
-from paramserver.spec.groups import MAX_UNUSED_RANGES, Groups, Ranges, overlapping
-from paramserver.spec.rows import Rows
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.shard import PushSums, PushSumsReply, SliceRef, Subtree
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.shard.compression.slices import Encoded
+from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, Subtree
 
 MAX_SUMS_BYTES = 64 * 1024 * 1024
 """Sums of one slice that exceed this are sent in several requests, to stay below the frame limit."""
@@ -37,7 +37,7 @@ class PartialSum(NamedTuple):
     """The summed gradients of some microbatches of a BSP step.
 
     Attributes:
-        microbatches: A subtree; see `paramserver.spec.reduction`.
+        microbatches: A subtree; see `paramserver.config.spec.reduction`.
         examples: The number of examples in these microbatches.
         values: Their sum, float32 [table size].
         encoded: What is sent instead of ``values``, if the table has compression.

@@ -26,9 +26,9 @@ from paramserver.client.sparse import SparseTableClient, as_ids
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, assemble, split_value
 from paramserver.cluster.map_view import CLIENT_CLOSED_MESSAGE
+from paramserver.config.spec.rows import DEFAULT_ROW_SLICES, SparseOptimizer, SparseOptimizerName
+from paramserver.config.spec.table import Optimizer
 from paramserver.errors import ClientClosed, DeadlineExceeded, UserError
-from paramserver.spec.rows import DEFAULT_ROW_SLICES, SparseOptimizer, SparseOptimizerName
-from paramserver.spec.table import Optimizer
 
 T = TypeVar("T")
 

@@ -25,7 +25,10 @@ from paramserver.client.values import check_integer, check_scale, flatten, unfla
 from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
-from paramserver.compression.slices import Encoded, ErrorFeedback, SliceCodec
+from paramserver.config.spec.groups import Groups
+from paramserver.config.spec.rates import MAX_RATE
+from paramserver.config.spec.rows import Keys, Rows
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import (
     DeadlineExceeded,
     Moved,
@@ -34,12 +37,9 @@ from paramserver.errors import (
     StaleSequence,
     UserError,
 )
-from paramserver.spec.groups import Groups
-from paramserver.spec.rates import MAX_RATE
-from paramserver.spec.rows import Keys, Rows
-from paramserver.spec.table import TableSpec
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.shard import (
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.shard.compression.slices import Encoded, ErrorFeedback, SliceCodec
+from paramserver.shard.messages import (
     Initialize,
     Pull,
     Push,

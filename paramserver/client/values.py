@@ -17,10 +17,17 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import Floats, aligned, to_scalar
+from paramserver.config.spec.shapes import (
+    MAX_DEPTH,
+    SEQUENCE_TAGS,
+    Shape,
+    Shapes,
+    index_path,
+    key_path,
+)
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NonFinite, UserError
-from paramserver.spec.shapes import MAX_DEPTH, SEQUENCE_TAGS, Shape, Shapes, index_path, key_path
-from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.shard import FLOAT32_MAX
+from paramserver.shard.messages import FLOAT32_MAX
 from paramserver_kernels.engine.magnitude import is_finite
 
 _FLOAT32 = np.dtype(np.float32)
@@ -30,7 +37,7 @@ MAX_LISTED = 5
 """The maximum number of arrays that an error message lists."""
 
 Arrays = dict[str, npt.NDArray[Any]]
-"""Arrays by their paths; see `paramserver.spec.shapes`."""
+"""Arrays by their paths; see `paramserver.config.spec.shapes`."""
 
 
 def split_value(table: str, value: object, known: Shapes = None) -> tuple[Shapes, Arrays]:

@@ -14,8 +14,8 @@ from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.client.values import flatten, unflatten
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import ParamserverError, Rejected, UserError
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.vectors import Compute, DotPair, LinearCombination, Term
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.shard.vectors.messages import Compute, DotPair, LinearCombination, Term
 
 WEIGHTS, GRADIENT = "weights", "gradient"
 """The predefined vectors: the table's weights and, in a solver run, the last step's summed gradient."""

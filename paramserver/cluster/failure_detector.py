@@ -11,7 +11,7 @@ Both kinds count as `unreachable`, and the leader fails their slices over immedi
 is silent, the leader assumes that it is partitioned itself and steps down.
 
 A false positive costs a replica but never an update: leader writes are fenced, and a live member
-registers again before its slices count as lost (see `paramserver.coordination.removal`).
+registers again before its slices count as lost (see `paramserver.cluster.coordination.removal`).
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from paramserver.base.timing import (
     SUSPECT_LEADER_AFTER_REFUSED,
 )
 from paramserver.base.waiting import Notifier
+from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.map_view import MapView
-from paramserver.coordination.coordinator import Coordinator
+from paramserver.cluster.messages import Probe, ProbeReply
 from paramserver.errors import Fenced, NotReady, ParamserverError, RequestFailed, StoreError
-from paramserver.transport.network import Channel
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.cluster import Probe, ProbeReply
+from paramserver.rpc.network import Channel
+from paramserver.rpc.pool import ConnectionPool
 
 log = logging.getLogger(__name__)
 

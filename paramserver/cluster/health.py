@@ -1,229 +1,146 @@
-"""The leader's assessment of the cluster's health: what is wrong, and which peer is why. No I/O."""
+"""Messages about a cluster's health and its peers' reachability. Kinds 150 to 153."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Annotated, Literal, NamedTuple, get_args
 
-from pydantic import BaseModel, Field
+from pydantic import Field
+from typing_extensions import TypedDict
 
-from paramserver.base.identity import ChainOwner, PeerId
-from paramserver.base.timing import PROBLEM_GRACE
-from paramserver.base.wording import format_bytes, pluralize
-from paramserver.cluster.map import Chain, Member
-from paramserver.cluster.topology.survey import Verdict
-from paramserver.cluster.view import LeaderView, is_registered
-from paramserver.wire.messages.health import (
-    PROBLEM_KINDS,
-    PeerHealth,
-    Problem,
-    ProblemKind,
-    RunCheckpoint,
-    ShardRows,
-)
+from paramserver.rpc.wire.registry import RequestMessage, message
 
-MAX_PROBLEMS_PER_KIND = 8
-MAX_NAMES = 3
-"""Number of tables or peers that a message names before it counts the rest."""
-MAX_PEERS = 16
-MAX_MESSAGE_LENGTH = 1000
-NEARLY_FULL = 0.9
-"""The fraction of its memory from which a shard with row tables has a problem."""
+Size = Annotated[int, Field(ge=0, lt=1 << 63)]
+ProblemKind = Literal[
+    "coordinator_disconnected",
+    "invalid_document",
+    "no_leader",
+    "unavailable",
+    "restore_failed",
+    "table_stopped",
+    "shard_full",
+    "under_replicated",
+    "peer_unreachable",
+    "checkpoint_failed",
+]
+PROBLEM_KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
+"""In the order in which problems are listed. The first three make the others less reliable."""
 
 
-class HealthReport(BaseModel):
-    """The document that the leader keeps in the coordinator, for all peers to read.
+class Problem(TypedDict):
+    """Something that an operator should look at.
 
     Attributes:
-        problems: The cluster's problems, the most serious first.
-        checkpoints: The checkpoint of each active run, by name.
-        rows: What each shard with row tables holds, by name.
-        verdict: The hosts that chains avoid.
+        kind: The category, for alerts.
+        message: One line that says what is affected, and why.
+        peers: The names of the peers that are the cause, if any.
     """
-
-    problems: list[Problem] = Field(default_factory=list, max_length=256)
-    checkpoints: dict[str, RunCheckpoint] = Field(default_factory=dict)
-    rows: dict[str, ShardRows] = Field(default_factory=dict)
-    verdict: Verdict = Field(default_factory=Verdict)
-
-
-@dataclass(frozen=True, slots=True)
-class Evidence:
-    """What the leader knows about the cluster's health.
-
-    Attributes:
-        view: The members and the cluster map.
-        leader: The leader's name.
-        reports: The latest report of the leader and of each member that responds to it, by name.
-        unresponsive: The members that do not respond to the leader's probes.
-        snapshot_rejects: The (peer, owner) pairs to which a snapshot could not be sent.
-    """
-
-    view: LeaderView
-    leader: str
-    reports: Mapping[str, PeerHealth] = field(default_factory=dict)
-    unresponsive: Collection[PeerId] = ()
-    snapshot_rejects: Collection[tuple[PeerId, ChainOwner]] = ()
-
-
-class _Finding(NamedTuple):
-    """A problem of one table, run or peer; ``text`` may change while the problem lasts."""
 
     kind: ProblemKind
-    subject: str
-    text: str
-    peers: tuple[str, ...] = ()
+    message: str
+    peers: list[str]
 
 
-class HealthTracker:
-    """Reports the problems that have lasted `PROBLEM_GRACE` seconds; a routine failover is faster."""
+class RunCheckpoint(TypedDict):
+    """What a run would fall back to if it lost all replicas.
 
-    def __init__(self) -> None:
-        self._since: dict[tuple[ProblemKind, str], float] = {}
+    Attributes:
+        time: When its last checkpoint was written, or else when its attempt started, in Unix seconds
+            on the scheduler's clock.
+        saved: False if this attempt has not written a checkpoint yet.
+    """
 
-    def assess(self, evidence: Evidence, now: float) -> list[Problem]:
-        """Return the cluster's problems at ``now`` (monotonic seconds), the most serious first."""
-        findings = _Assessment(evidence).findings()
-        self._since = {one[:2]: self._since.get(one[:2], now) for one in findings}
-        subjects: dict[tuple[ProblemKind, str, tuple[str, ...]], list[str]] = {}
-        for kind, subject, text, peers in findings:
-            if now - self._since[kind, subject] >= PROBLEM_GRACE:
-                subjects.setdefault((kind, text, peers), []).append(subject)
-        problems = [
-            Problem(kind=kind, message=f"{_names(names)}: {text}", peers=[*peers])
-            for (kind, text, peers), names in subjects.items()
-        ]
-        reported = (report.problems for _, report in sorted(evidence.reports.items()))
-        return merge_problems(problems, *reported)
+    time: float
+    saved: bool
 
 
-def merge_problems(*lists: Sequence[Problem]) -> list[Problem]:
-    """Return the distinct problems, the most serious first, in a bounded list of printable lines."""
-    merged: list[Problem] = []
-    for kind in PROBLEM_KINDS:
-        same = {_line(p["message"]): p["peers"] for ps in lists for p in ps if p["kind"] == kind}
-        rows = [*same.items()]
-        if len(rows) > MAX_PROBLEMS_PER_KIND:
-            rows, rest = rows[: MAX_PROBLEMS_PER_KIND - 1], rows[MAX_PROBLEMS_PER_KIND - 1 :]
-            peers = sorted({name for _, names in rest for name in names})
-            rows.append((f"{len(rest)} more problems of kind {kind}", peers))
-        merged += [Problem(kind=kind, message=text, peers=who[:MAX_PEERS]) for text, who in rows]
-    return merged
+class PrimaryRows(TypedDict):
+    """The rows in those slices of a table of which one shard is the primary.
+
+    Attributes:
+        slices: The number of these slices.
+        rows: The rows of each row table, in the order of `TableSpec.row_tables`.
+        bytes: The memory of each, with its admission counters.
+    """
+
+    slices: int
+    rows: list[Size]
+    bytes: list[Size]
 
 
-class _Assessment:
-    """Derives the findings from one snapshot of the evidence."""
+class ShardRows(TypedDict):
+    """What a shard with row tables holds.
 
-    def __init__(self, evidence: Evidence) -> None:
-        self._evidence = evidence
-        self._view = view = evidence.view
-        self._shards = [p for _, p in sorted(view.present.items()) if "shard" in p.roles]
-        # Workers and drivers only make connections, so they may listen on loopback.
-        dialed = [shard.member for shard in self._shards]
-        dialed += [p.member for name, p in view.present.items() if name == evidence.leader]
-        self._blocked = {member: who for member in dialed if (who := self._cannot_reach(member))}
-        """The peers that others need but cannot reach, with the names of those others."""
+    Attributes:
+        used: The bytes of all its replicas, including dense ones.
+        limit: Its ``cluster.shard_memory``, beyond which it refuses new rows.
+        tables: Its primary slices with rows, by table.
+    """
 
-    def _cannot_reach(self, member: Member) -> list[str]:
-        evidence = self._evidence
-        names = {
-            name for name, one in evidence.reports.items() if member.address in one.unreachable
-        }
-        if member.id in evidence.unresponsive:
-            names.add(evidence.leader)
-        return sorted(names - {member.name})
-
-    def findings(self) -> list[_Finding]:
-        return [*self._replication(), *self._reachability(), *self._memory()]
-
-    def _memory(self) -> Iterator[_Finding]:
-        for name, report in sorted(self._evidence.reports.items()):
-            if (
-                report.rows is not None
-                and report.rows["used"] >= NEARLY_FULL * report.rows["limit"]
-            ):
-                text = (
-                    f"over {100 * NEARLY_FULL:g} % of its {format_bytes(report.rows['limit'])} are "
-                    "used, and a full shard refuses new rows; add a shard, or raise its "
-                    "cluster.shard_memory"
-                )
-                yield _Finding("shard_full", f"shard {name}", text, (name,))
-
-    def _reachability(self) -> Iterator[_Finding]:
-        for member, others in self._blocked.items():
-            text = (
-                f"not reachable at {member.address} from {_names(others)}; check that it is not "
-                "frozen, its firewall and cluster.advertise, with `paramserver doctor --join`"
-            )
-            yield _Finding("peer_unreachable", f"peer {member.name}", text, (member.name,))
-
-    def _replication(self) -> Iterator[_Finding]:
-        """Yield a finding for each table whose worst chain lacks replicas, and for each scheduler."""
-        cluster_map = self._view.map
-        worst: dict[ChainOwner, tuple[int, Chain]] = {}
-        for chain in cluster_map.chains:
-            live = sum(map(self._is_live, chain.members))
-            if live < worst.get(chain.owner, (chain.replicas,))[0]:
-                worst[chain.owner] = live, chain
-        for (kind, name), (live, chain) in worst.items():
-            if kind == "run":
-                tables = (ChainOwner("table", table) for table in cluster_map.runs[name].tables)
-                if any(table in worst and worst[table][0] <= live for table in tables):
-                    continue
-            subject = f"table {name}" if kind == "table" else f"the scheduler of run {name}"
-            if not live:
-                cause, peers = self._explain_loss(chain.members)
-                yield _Finding("unavailable", subject, f"no live replica, because {cause}", peers)
-            elif (explained := self._explain_shortfall(chain)) is not None:
-                text = f"only {live} of {chain.replicas} replicas, because {explained[0]}"
-                yield _Finding("under_replicated", subject, text, explained[1])
-
-    def _is_live(self, member: Member) -> bool:
-        return is_registered(self._view, member.id) and member.id not in self._evidence.unresponsive
-
-    def _explain_loss(self, members: Sequence[Member]) -> tuple[str, tuple[str, ...]]:
-        causes = []
-        for member in members[:MAX_NAMES]:
-            if member in self._blocked:
-                others = _names(self._blocked[member])
-                causes.append(f"{others} cannot reach {member.name} at {member.address}")
-            elif member.name in self._view.present:
-                causes.append(f"{member.name} has restarted")
-            else:
-                causes.append(f"{member.name} has left the cluster")
-        return "; ".join(causes), tuple(member.name for member in members)
-
-    def _explain_shortfall(self, chain: Chain) -> tuple[str, tuple[str, ...]] | None:
-        """Return why a chain has too few replicas, and who is the cause; None if that is intended."""
-        view, joining = self._view, chain.joining
-        if failed := [member for member in chain.members if not self._is_live(member)]:
-            return self._explain_loss(failed)
-        if joining is not None and joining not in self._blocked:
-            if (joining.id, chain.owner) in self._evidence.snapshot_rejects:
-                return f"copying to {joining.name} fails: check its memory and its log", (
-                    joining.name,
-                )
-            return f"a new replica is still being copied to {joining.name}", ()
-        others = [shard for shard in self._shards if shard.member not in chain.members]
-        if blocked := [shard.member for shard in others if shard.member in self._blocked]:
-            return self._explain_loss(blocked)
-        if any(not shard.leaving for shard in others):
-            return "the leader has not placed a new replica yet", ()
-        if draining := [shard.member.name for shard in others]:
-            return f"{_names(draining)} cannot hold slices while draining", tuple(draining)
-        shards = f"the cluster has {pluralize(len(self._shards), 'shard')}"
-        if gone := [member.name for member in view.map.members if member.name not in view.present]:
-            return f"{_names(gone)} left and {shards}: start another", tuple(gone)
-        if any(report.owns_cluster for report in self._evidence.reports.values()):
-            return None  # it has the shards that the run asked for
-        return f"{shards}: start another, or lower cluster.replicas", ()
+    used: Size
+    limit: Size
+    tables: dict[str, PrimaryRows]
 
 
-def _names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
-    return ", ".join(names[:MAX_NAMES]) + more
+class PeerHealth(NamedTuple):
+    """What only one peer knows about the cluster's health; it tells the leader when it is probed.
+
+    Attributes:
+        unreachable: The addresses that it keeps failing to connect to.
+        problems: The problems of the slices and schedulers that it serves.
+        checkpoints: The checkpoint of each run whose scheduler it serves.
+        owns_cluster: True for a driver that started the cluster for its own run.
+        rows: Set by a shard that holds slices with row tables.
+    """
+
+    unreachable: list[str]
+    problems: list[Problem]
+    checkpoints: dict[str, RunCheckpoint]
+    owns_cluster: bool = False
+    rows: ShardRows | None = None
 
 
-def _line(text: str) -> str:
-    return "".join(one if one.isprintable() else " " for one in text[:MAX_MESSAGE_LENGTH])
+@message(151)
+class GetHealthReply:
+    """Reply to `GetHealth`.
+
+    Attributes:
+        problems: The most serious first; none if the cluster is healthy.
+        rows: What each shard with row tables held a few seconds ago, by name.
+        avoided_hosts: The hosts that chains avoid, each with the reason.
+    """
+
+    problems: list[Problem]
+    rows: dict[str, ShardRows]
+    avoided_hosts: dict[str, str]
+
+
+@message(150)
+class GetHealth(RequestMessage[GetHealthReply]):
+    """Ask any peer for the cluster's problems, and for the sizes of its row tables."""
+
+
+@message(153)
+class DialBackReply:
+    """Reply to `DialBack`.
+
+    Attributes:
+        address: The address that the peer dialed.
+        connected: True if the requester itself accepted the connection.
+        resolves: What the request's ``host`` resolves to on the peer: the "same" IP address as in
+            ``address``, only "other" ones, or "nothing".
+    """
+
+    address: str
+    connected: bool
+    resolves: Literal["same", "other", "nothing"]
+
+
+@message(152)
+class DialBack(RequestMessage[DialBackReply]):
+    """Ask a peer to connect to ``port`` at the IP address that this request comes from.
+
+    ``host`` is the name that the requester would advertise. It is looked up, but never dialed.
+    """
+
+    port: Annotated[int, Field(gt=0, lt=1 << 16)]
+    host: Annotated[str, Field(max_length=255)]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TypedDict
 
+from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.map import ClusterMap
-from paramserver.coordination.members import MemberInfo
 
 
 class ListedRun(TypedDict):

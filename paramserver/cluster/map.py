@@ -24,14 +24,14 @@ from pydantic import (
 )
 
 from paramserver.base.identity import ChainOwner, PeerId
-from paramserver.cluster.balance import balanced
-from paramserver.cluster.placement import place
+from paramserver.cluster.leader.balance import balanced
+from paramserver.cluster.leader.placement import place
+from paramserver.config.spec.models import FrozenModel
+from paramserver.config.spec.rates import MAX_SAFE_INTEGER
+from paramserver.config.spec.run import RECIPE_TASK, Attempt, RunSpec, TaskKind, WorkerScope
+from paramserver.config.spec.table import FOLDER_PATTERN, TableSpec
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, VersionMismatch
-from paramserver.spec.models import FrozenModel
-from paramserver.spec.rates import MAX_SAFE_INTEGER
-from paramserver.spec.run import RECIPE_TASK, Attempt, RunSpec, TaskKind, WorkerScope
-from paramserver.spec.table import FOLDER_PATTERN, TableSpec
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
 """A non-negative integer that fits in a signed 64-bit message field."""
@@ -135,7 +135,7 @@ class Block(NamedTuple):
 
 
 class TableStorage(FrozenModel):
-    """Where a durable table is checkpointed; see `paramserver.durability.log`.
+    """Where a durable table is checkpointed; see `paramserver.checkpoint.tables.log`.
 
     Attributes:
         folder: The table's folder in ``cluster.storage``. It stays the same across restores.
@@ -272,7 +272,7 @@ class ClusterMap(FrozenModel):
         members: The peers that chains refer to by index.
         tables: The tables by name.
         runs: The active runs by name, the oldest first.
-        queue: The runs that wait to start, in order; see `paramserver.cluster.admission`.
+        queue: The runs that wait to start, in order; see `paramserver.cluster.leader.admission`.
         restored: True once all tables in ``cluster.storage`` are in the map; False without storage.
     """
 

@@ -17,10 +17,10 @@ from paramserver.base.timing import (
 )
 from paramserver.base.waiting import Notifier, cancel_and_wait, hedged_request
 from paramserver.cluster.map import ClusterMap, parse_map, removed_members
+from paramserver.cluster.messages import GetMap
 from paramserver.errors import ClientClosed, NotReady, ParamserverError
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.cluster import GetMap
-from paramserver.wire.registry import RequestMessage
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.wire.registry import RequestMessage
 
 log = logging.getLogger(__name__)
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from paramserver.cluster.coordination.documents import Document
+from paramserver.config.spec.run import RunSpec
 from paramserver.config.untrusted import parse_strict
-from paramserver.coordination.documents import Document
 from paramserver.errors import InvalidDocument
-from paramserver.spec.run import RunSpec
 
 
 class RunSpecs:

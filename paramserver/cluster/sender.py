@@ -1,6 +1,6 @@
 """The send loop that replicates tables and runs, and the monitor of its links.
 
-`paramserver.replication.replicator` sends slices through it, and the scheduler sends commands.
+`paramserver.shard.replication.replicator` sends slices through it, and the scheduler sends commands.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import MIN_RETRY_DELAY, REPORT_UNREACHABLE_AFTER
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import OutOfMemory, ParamserverError, RequestFailed
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Buffer
-from paramserver.wire.registry import RequestMessage
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Buffer
+from paramserver.rpc.wire.registry import RequestMessage
 
 log = logging.getLogger(__name__)
 

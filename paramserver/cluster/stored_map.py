@@ -8,10 +8,10 @@ lose its tables.
 
 from __future__ import annotations
 
+from paramserver.cluster.coordination.documents import Document
+from paramserver.cluster.coordination.records import Records
 from paramserver.cluster.map import ClusterMap, read_map
 from paramserver.cluster.map_view import MapView
-from paramserver.coordination.documents import Document
-from paramserver.coordination.records import Records
 from paramserver.errors import InvalidDocument
 
 

@@ -6,8 +6,8 @@ a single `ConfigurationError` with one line per problem, each starting with the 
     recipe.toml: model.layers.2.units: must be positive
 
 Only this module and the command line read the process environment. The keys are declared elsewhere: a
-peer's in `paramserver.config.sections`; a recipe's in `nodes.recipe.config`, `nodes.models.config`
-and `nodes.data.config`.
+peer's in `paramserver.config.sections`; a recipe's in `nodes.builtin.recipe.config`,
+`nodes.builtin.models.config` and `nodes.builtin.data.config`.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Sections are immutable, reject unknown keys, and are strictly typed: the string "3" is not a number.
 Strings from the environment and the command line are parsed first, by `paramserver.config.fields`. A
-recipe has these three sections and more; see `nodes.recipe.config`.
+recipe has these three sections and more; see `nodes.builtin.recipe.config`.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from pydantic_core import PydanticCustomError
 from paramserver.base.identity import secret_file_name
 from paramserver.base.timing import MIN_TIMEOUT, SESSION_TIMEOUT, SESSION_TIMEOUT_FRACTION
 from paramserver.config.address import is_loopback, parse_address
-from paramserver.spec.rates import MAX_SAFE_INTEGER
-from paramserver.spec.slicing import MAX_SLICE_BYTES, MIN_SLICE_BYTES
+from paramserver.config.spec.rates import MAX_SAFE_INTEGER
+from paramserver.config.spec.slicing import MAX_SLICE_BYTES, MIN_SLICE_BYTES
 from paramserver_kernels.device.target_cpu import validate_cpu_name
 from paramserver_kernels.errors import DeviceError
 

@@ -12,18 +12,18 @@ from paramserver.base.identity import PeerId
 from paramserver.base.timing import LEAVE_TIMEOUT, MIN_RETRY_DELAY, POLL_INTERVAL
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import pluralize
+from paramserver.checkpoint.tables.service import DurableTables
+from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.cluster.map import Chain, RunEntry
 from paramserver.cluster.map_view import MapView
-from paramserver.coordination.coordinator import Coordinator, MemberInfo
-from paramserver.durability.service import DurableTables
+from paramserver.cluster.messages import DrainPeer, DrainStatus, Probe
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.peer.map_exchange import MapExchange
-from paramserver.peer.role import Role
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.scheduler.host import SchedulerHost
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
-from paramserver.wire.messages.cluster import DrainPeer, DrainStatus, Probe
-from paramserver.wire.messages.scheduler import StopRun
+from paramserver.scheduler.messages import StopRun
+from paramserver.training.context import Role
 
 log = logging.getLogger(__name__)
 

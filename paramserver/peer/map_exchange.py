@@ -12,13 +12,13 @@ from collections.abc import Callable
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY, POLL_INTERVAL
+from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.map import ClusterMap, parse_map
 from paramserver.cluster.map_view import MapView
-from paramserver.coordination.coordinator import Coordinator
+from paramserver.cluster.messages import GetMap, OfferMap, OfferMapReply, Probe
 from paramserver.errors import ParamserverError
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
-from paramserver.wire.messages.cluster import GetMap, OfferMap, OfferMapReply, Probe
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
 
 log = logging.getLogger(__name__)
 

@@ -18,9 +18,17 @@ from paramserver.base.timing import (
     STORE_CONNECT_TIMEOUT_FRACTION,
 )
 from paramserver.base.waiting import root_cause
-from paramserver.blobs.relay import BlobRelay
+from paramserver.checkpoint.storage.directory import Directory
+from paramserver.checkpoint.tables.restorer import Restorer
+from paramserver.checkpoint.tables.service import DurableTables
+from paramserver.cluster.coordination.connecting import open_store
+from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
+from paramserver.cluster.coordination.store.embedded import EmbeddedStore
+from paramserver.cluster.coordination.store.interface import CoordinationStore
+from paramserver.cluster.coordination.store.service import StoreService
 from paramserver.cluster.failure_detector import FailureDetector
-from paramserver.cluster.leader import Leader
+from paramserver.cluster.joining import WILDCARDS, announced_address, register, verify_membership
+from paramserver.cluster.leader.service import Leader
 from paramserver.cluster.map import ClusterMap, initial_map, removed_members
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.cluster.sender import LinkMonitor
@@ -30,43 +38,35 @@ from paramserver.cluster.topology.surveyor import Surveyor
 from paramserver.config.address import is_loopback
 from paramserver.config.secrets import read_status_token
 from paramserver.config.sections import PeerConfig
-from paramserver.coordination.connecting import open_store
-from paramserver.coordination.coordinator import Coordinator, MemberInfo
-from paramserver.coordination.store.embedded import EmbeddedStore
-from paramserver.coordination.store.interface import CoordinationStore
-from paramserver.coordination.store.service import StoreService
-from paramserver.durability.restorer import Restorer
-from paramserver.durability.service import DurableTables
+from paramserver.config.spec.run import WorkerScope
 from paramserver.errors import NotReady
-from paramserver.peer.dial_back import DialBackService
+from paramserver.monitor.doctor.dial_back import DialBackService
+from paramserver.monitor.doctor.measurement import measurement_handlers
+from paramserver.monitor.health.monitor import HealthMonitor
+from paramserver.monitor.status.server import StatusServer, StatusServerFactory
+from paramserver.monitor.status.snapshot import PeerStatus
 from paramserver.peer.drain import Drain
-from paramserver.peer.health import HealthMonitor
-from paramserver.peer.joining import WILDCARDS, announced_address, register, verify_membership
 from paramserver.peer.map_exchange import MapExchange
-from paramserver.peer.measurement import measurement_handlers
 from paramserver.peer.memory_limit import default_shard_memory
 from paramserver.peer.open_files import raise_open_file_limit
 from paramserver.peer.requests import RequestRouter
-from paramserver.peer.role import Role
-from paramserver.peer.status_document import PeerStatus
-from paramserver.replication.replicator import Replicator
+from paramserver.rpc.dial_monitor import DialMonitor
+from paramserver.rpc.inprocess import LoopbackChannel
+from paramserver.rpc.network import Listener, Network
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.tcp.liveness import idle_timeout_for
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.tcp.sockets import is_local
+from paramserver.rpc.wire.handshake import Identity
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.applier import Applier
+from paramserver.shard.replication.replicator import Replicator
 from paramserver.shard.rows.partition import RowMemory
 from paramserver.shard.service import Shard
 from paramserver.shard.store import SliceStore
-from paramserver.spec.run import WorkerScope
-from paramserver.status.server import StatusServer, StatusServerFactory
-from paramserver.storage.directory import Directory
-from paramserver.transport.dial_monitor import DialMonitor
-from paramserver.transport.inprocess import LoopbackChannel
-from paramserver.transport.network import Listener, Network
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.tcp.liveness import idle_timeout_for
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.transport.tcp.sockets import is_local
-from paramserver.wire.handshake import Identity
+from paramserver.training.blobs.relay import BlobRelay
+from paramserver.training.context import Role
 from paramserver_kernels.engine.interface import OptimizerBackend
 
 CLOSE_TIMEOUT = 1.0
@@ -89,7 +89,8 @@ class Peer:
         network: The transport; TCP by default.
         clock: Returns monotonic seconds.
         open_page: Creates the status server; HTTP by default.
-        storage: The cluster's durable storage, from `paramserver.storage.directory.open_storage`.
+        storage: The cluster's durable storage, from
+            `paramserver.checkpoint.storage.directory.open_storage`.
 
     Raises:
         ValueError: ``shard`` is set without ``open_optimizer_device``.
@@ -145,6 +146,7 @@ class Peer:
             timeout=timeout,
             has_storage=storage is not None,
         )
+        self.handlers = self.requests.handlers
         self.requests.add(DialBackService(self._network).handlers)
         self.requests.add(measurement_handlers(config.cluster.replicas))
         self.store = SliceStore(
@@ -369,6 +371,7 @@ class Peer:
                 detector,
                 surveyor,
                 partial(self._adopt_map, group),
+                is_finished=self.runs.is_finished,
                 replicas=replicas,
                 recovery_timeout=self.config.cluster.recovery_timeout,
                 rejoin_grace=self._rejoin_grace,

@@ -6,23 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION
-from paramserver.cluster.durable import RESTORE_PENDING
-from paramserver.cluster.leader import Leader
+from paramserver.checkpoint.tables.restorer import Restorer
+from paramserver.cluster.coordination.coordinator import Coordinator
+from paramserver.cluster.health import PeerHealth
+from paramserver.cluster.leader.durable import RESTORE_PENDING
+from paramserver.cluster.leader.service import Leader
 from paramserver.cluster.map_view import MapView
-from paramserver.coordination.coordinator import Coordinator
-from paramserver.durability.restorer import Restorer
-from paramserver.errors import NotReady, Unsupported
-from paramserver.spec.table import parse_table_spec
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import (
-    Handler,
-    HandlerResult,
-    Request,
-    Response,
-    collect_handlers,
-    handles,
-)
-from paramserver.wire.messages.cluster import (
+from paramserver.cluster.messages import (
+    AwaitRestore,
     CreateTable,
     DropTable,
     GetMap,
@@ -31,9 +22,18 @@ from paramserver.wire.messages.cluster import (
     ProbeReply,
     TablesChanged,
 )
-from paramserver.wire.messages.durability import AwaitRestore
-from paramserver.wire.messages.health import PeerHealth
-from paramserver.wire.messages.replication import (
+from paramserver.config.spec.table import parse_table_spec
+from paramserver.errors import NotReady, Unsupported
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import (
+    Handler,
+    HandlerResult,
+    Request,
+    Response,
+    collect_handlers,
+    handles,
+)
+from paramserver.shard.replication.messages import (
     ReportCaughtUp,
     ReportCaughtUpReply,
     ReportUnreachable,

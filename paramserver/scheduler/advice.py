@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.spec.run import RunSpec
+from paramserver.config.spec.run import RunSpec
 
 
 def microbatches_setting(spec: RunSpec, count: int | None = None) -> str:

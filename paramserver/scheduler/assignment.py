@@ -19,12 +19,12 @@ from collections.abc import Iterable
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import STRAGGLER_FACTOR
+from paramserver.config.spec.run import Phase
 from paramserver.scheduler.commands.instructions import Assign, PermitPull
+from paramserver.scheduler.messages import Calibrate, Finished, InitWeights, StepProgress, Work
 from paramserver.scheduler.run import Run
+from paramserver.scheduler.run_document import WorkerEventKind
 from paramserver.scheduler.state import Worker
-from paramserver.spec.run import Phase
-from paramserver.wire.messages.run_document import WorkerEventKind
-from paramserver.wire.messages.scheduler import Calibrate, Finished, InitWeights, StepProgress, Work
 
 MIN_CALIBRATION_INTERVAL, MAX_CALIBRATION_INTERVAL = 1.0, 60.0
 """Seconds between the calibrations of a worker that is left out; the interval doubles."""

@@ -11,7 +11,7 @@ from heapq import heapify, heapreplace
 from typing import NamedTuple
 
 from paramserver.base.spans import Span
-from paramserver.wire.messages.scheduler import Speed
+from paramserver.scheduler.messages import Speed
 
 TOLERANCE, TOLERANCE_SECONDS = 0.04, 0.0005
 """Equal shares are kept unless others are faster by this fraction plus these seconds."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from paramserver.config.spec.run import Phase
 from paramserver.errors import NotReady, Rejected
 from paramserver.scheduler import assignment
 from paramserver.scheduler.run import Run
-from paramserver.spec.run import Phase
 
 
 def set_batch_size(run: Run, size: int, now: float) -> None:

@@ -10,10 +10,10 @@ from typing_extensions import TypedDict
 from paramserver.base.histogram import Count
 from paramserver.base.wording import pluralize
 from paramserver.scheduler.advice import clipping_advice, learning_rate_setting
+from paramserver.scheduler.run_document import EpochEnd, Validation
 from paramserver.scheduler.serialization import Spec
 from paramserver.scheduler.state import MetricSums, NamedMetrics
 from paramserver.scheduler.statistics import Statistics
-from paramserver.wire.messages.run_document import EpochEnd, Validation
 
 DIVERGENCE_FACTOR = 10.0
 """A training loss has exploded if it exceeds the untrained model's loss by this factor."""

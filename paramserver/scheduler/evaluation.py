@@ -13,8 +13,8 @@ from typing import Literal
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
 from paramserver.scheduler.leases import Leases
+from paramserver.scheduler.messages import Evaluate
 from paramserver.scheduler.state import Lease, MetricSums, Worker
-from paramserver.wire.messages.scheduler import Evaluate
 
 Split = Literal["test", "validation"]
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import assert_never
 
 from paramserver.base.identity import PeerId
+from paramserver.config.spec.run import Phase
 from paramserver.errors import NotReady, ParamserverError, ShardFull, TryAgain, UserError
 from paramserver.scheduler import assignment, controls
 from paramserver.scheduler.commands.events import (
@@ -25,11 +26,7 @@ from paramserver.scheduler.commands.instructions import (
     SnapshotDue,
     StatusChanged,
 )
-from paramserver.scheduler.run import Run
-from paramserver.scheduler.state import MetricSums, Worker
-from paramserver.scheduler.workers import GRACEFUL_EXIT
-from paramserver.spec.run import Phase
-from paramserver.wire.messages.scheduler import (
+from paramserver.scheduler.messages import (
     Ack,
     BestModelSaved,
     CheckpointDone,
@@ -53,6 +50,9 @@ from paramserver.wire.messages.scheduler import (
     TakeSnapshot,
     TrainRange,
 )
+from paramserver.scheduler.run import Run
+from paramserver.scheduler.state import MetricSums, Worker
+from paramserver.scheduler.workers import GRACEFUL_EXIT
 
 
 def handle(run: Run, event: Event, now: float) -> list[Instruction]:

@@ -19,16 +19,16 @@ from paramserver.cluster.map_view import MapView
 from paramserver.cluster.positions import position_in
 from paramserver.cluster.run_specs import read_spec
 from paramserver.cluster.sender import LinkMonitor
+from paramserver.config.spec.run import RunSpec
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import ParamserverError, StoreError, UnknownTable, Unsupported
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Handler, HandlerResult, Request
+from paramserver.scheduler.messages import WatchRun
 from paramserver.scheduler.replicated.replica import RunReplica
 from paramserver.scheduler.report import RunSummary
+from paramserver.scheduler.run_document import RunDocument
 from paramserver.scheduler.serving.service import SchedulerService
-from paramserver.spec.run import RunSpec
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Handler, HandlerResult, Request
-from paramserver.wire.messages.run_document import RunDocument
-from paramserver.wire.messages.scheduler import WatchRun
 
 log = logging.getLogger(__name__)
 
@@ -268,6 +268,16 @@ class SchedulerHost:
         if scheduler is None:
             raise UnknownTable(f"the cluster has no run {name!r} now")
         return scheduler.address
+
+    async def is_finished(self, address: str, run: str) -> bool:
+        """Ask the scheduler at ``address`` whether ``run`` has finished.
+
+        Raises:
+            ParamserverError: The scheduler did not reply in time, or does not serve the run.
+        """
+        request = WatchRun(run=run, after=-1)
+        reply = await self._pool.request(address, request, timeout=PROBE_TIMEOUT)
+        return bool(reply.state["phase"] == "finished")
 
     async def fetch_summary(self, run: str) -> dict[str, object] | None:
         """Fetch a run's `RunSummary` from its scheduler.

@@ -13,8 +13,8 @@ from typing import Annotated, TypeVar
 
 from pydantic import AfterValidator
 
-from paramserver.spec.run import Phase
-from paramserver.wire.messages.run_document import (
+from paramserver.config.spec.run import Phase
+from paramserver.scheduler.run_document import (
     CheckpointEvent,
     EpochEnd,
     JournalEntry,

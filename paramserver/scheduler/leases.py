@@ -21,11 +21,11 @@ from dataclasses import dataclass, field, replace
 from paramserver.base.histogram import Count
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
+from paramserver.scheduler.messages import LeasedRange, SyncProgress, TrainRange
 from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.staleness import StalenessBound
 from paramserver.scheduler.state import Lease, MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
-from paramserver.wire.messages.scheduler import LeasedRange, SyncProgress, TrainRange
 
 MAX_LEASE_PUSHES = 32
 MAX_RESERVED = 1024

@@ -16,14 +16,14 @@ from pydantic import AfterValidator, ConfigDict, Field, model_validator, with_co
 
 from paramserver.base.histogram import Count
 from paramserver.base.identity import Consistency
+from paramserver.config.spec.rates import RateValue
+from paramserver.config.spec.run import MAX_EXAMPLES, RunSpec
 from paramserver.errors import BadCheckpoint, InvalidDocument
 from paramserver.scheduler.early_stopping import ValidationHistory
 from paramserver.scheduler.leases import EpochQueue
 from paramserver.scheduler.serialization import dumps, loads
 from paramserver.scheduler.state import MetricSums
 from paramserver.scheduler.statistics import Totals
-from paramserver.spec.rates import RateValue
-from paramserver.spec.run import MAX_EXAMPLES, RunSpec
 
 FORMAT = 7
 """Format version of `Progress`. Increase it when a field changes its name or meaning."""

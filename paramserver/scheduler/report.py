@@ -7,16 +7,16 @@ from typing import cast
 
 from pydantic import BaseModel
 
+from paramserver.config.spec.run import Phase
 from paramserver.scheduler.assignment import stragglers
+from paramserver.scheduler.messages import BestWeights, Directive
 from paramserver.scheduler.run import Run
-from paramserver.scheduler.workers import GRACEFUL_EXIT
-from paramserver.spec.run import Phase
-from paramserver.wire.messages.run_document import (
+from paramserver.scheduler.run_document import (
     CheckpointDocument,
     JournalEvent,
     RunDocument,
 )
-from paramserver.wire.messages.scheduler import BestWeights, Directive
+from paramserver.scheduler.workers import GRACEFUL_EXIT
 
 
 class RunSummary(BaseModel):

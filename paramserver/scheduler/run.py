@@ -17,6 +17,8 @@ from typing import Annotated, Any
 from pydantic import ConfigDict, PlainSerializer, PlainValidator, with_config
 
 from paramserver.base.identity import PeerId
+from paramserver.config.spec.run import Phase, RunSpec
+from paramserver.config.spec.table import MAX_TABLE_MICROBATCHES
 from paramserver.errors import ParamserverError, UserError
 from paramserver.scheduler.advice import learning_rate_setting
 from paramserver.scheduler.commands.instructions import EvictWorker, Instruction, SnapshotDue
@@ -24,6 +26,7 @@ from paramserver.scheduler.early_stopping import EarlyStopping, divergence
 from paramserver.scheduler.evaluation import Evaluations, Split
 from paramserver.scheduler.journal import Journal
 from paramserver.scheduler.leases import Leases
+from paramserver.scheduler.messages import SnapshotAt
 from paramserver.scheduler.progress import FORMAT, Progress
 from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.staleness import StalenessBound
@@ -31,9 +34,6 @@ from paramserver.scheduler.state import Checkpoints, MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics, Totals
 from paramserver.scheduler.step import BspSteps
 from paramserver.scheduler.workers import GRACEFUL_EXIT, Workers
-from paramserver.spec.run import Phase, RunSpec
-from paramserver.spec.table import MAX_TABLE_MICROBATCHES
-from paramserver.wire.messages.scheduler import SnapshotAt
 
 _CONFIG = ConfigDict(
     extra="forbid", ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants"

@@ -13,8 +13,8 @@ from typing import Annotated, Any, TypeVar
 from pydantic import PlainSerializer, PlainValidator, TypeAdapter, ValidationError
 
 from paramserver.base.identity import PeerId
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import InvalidDocument
-from paramserver.spec.run import RunSpec
 
 T = TypeVar("T")
 

@@ -10,10 +10,10 @@ from pydantic import Field, PlainSerializer
 
 from paramserver.base.histogram import Count
 from paramserver.base.spans import Span
+from paramserver.config.spec.run import MAX_METRICS, MetricName
+from paramserver.scheduler.messages import Speed
+from paramserver.scheduler.run_document import CurveDocument, Metrics
 from paramserver.scheduler.serialization import Peer
-from paramserver.spec.run import MAX_METRICS, MetricName
-from paramserver.wire.messages.run_document import CurveDocument, Metrics
-from paramserver.wire.messages.scheduler import Speed
 
 
 def _finite(metrics: Metrics) -> Metrics:

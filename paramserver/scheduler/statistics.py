@@ -10,12 +10,12 @@ from typing import Annotated
 from pydantic import Field
 
 from paramserver.base.histogram import Count, Histogram
+from paramserver.config.spec.rates import RateValue
+from paramserver.config.spec.run import PretrainedLayer
 from paramserver.scheduler.journal import Journal
 from paramserver.scheduler.serialization import Spec
 from paramserver.scheduler.state import Curve, MetricSums
 from paramserver.scheduler.time_usage import TimeUsage
-from paramserver.spec.rates import RateValue
-from paramserver.spec.run import PretrainedLayer
 
 RECENT_EXAMPLES = 4096
 """Number of examples after which `Statistics.recent` is reset."""

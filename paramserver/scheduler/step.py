@@ -16,16 +16,16 @@ from statistics import median_low
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.base.timing import report_interval
+from paramserver.config.spec.window import Window
 from paramserver.errors import BadMessage
 from paramserver.scheduler.advice import microbatches_setting
 from paramserver.scheduler.balancing import Shares, balance
 from paramserver.scheduler.journal import Journal
+from paramserver.scheduler.messages import AssignedWindow, Speed, StepPlan
 from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.state import MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.scheduler.workers import Workers
-from paramserver.spec.window import Window
-from paramserver.wire.messages.scheduler import AssignedWindow, Speed, StepPlan
 
 LOOKAHEAD_REPORTS = 3
 """Steps are assigned this many report intervals ahead, so that one late report stalls nobody."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Container
 from dataclasses import dataclass, field
 
-from paramserver.wire.messages.run_document import TimeBreakdownDocument, TimeDocument
-from paramserver.wire.messages.scheduler import TimeBreakdown
+from paramserver.scheduler.messages import TimeBreakdown
+from paramserver.scheduler.run_document import TimeBreakdownDocument, TimeDocument
 
 MAX_DEPARTED = 32
 """Number of departed workers that stay listed by name when another worker joins."""

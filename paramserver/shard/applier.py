@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import Notifier
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import (
     ConnectionLost,
     NotReady,
@@ -21,7 +22,6 @@ from paramserver.errors import (
 )
 from paramserver.shard.jobs import Job, Runners
 from paramserver.shard.table import ShardTable, Work
-from paramserver.spec.table import TableSpec
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 from paramserver_kernels.engine.interface import OptimizerBackend
 from paramserver_kernels.errors import DeviceError, HostOutOfMemory, NotFinite

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted, StaleSequence
-from paramserver.wire.messages.replication import (
+from paramserver.shard.replication.messages import (
     EVICTED,
     EVICTED_WATERMARK,
     EXPIRED_WATERMARK,

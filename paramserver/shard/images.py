@@ -1,7 +1,7 @@
 """Images of slices, and the choice of the versions that form a table's checkpoint. No I/O.
 
 An image is a set of named arrays of any type and size, and any rows. `pin_image` and `load_image` are
-all that `paramserver.durability` knows about the arrays.
+all that `paramserver.checkpoint.tables` knows about the arrays.
 """
 
 from __future__ import annotations

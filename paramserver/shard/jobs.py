@@ -10,8 +10,8 @@ import numpy as np
 
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.shard.memory import allocate
-from paramserver.shard.outer_step import apply_outer_step, checksum_of
-from paramserver.wire.messages.replication import OuterStep
+from paramserver.shard.replication.messages import OuterStep
+from paramserver.shard.rounds.outer_step import apply_outer_step, checksum_of
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count

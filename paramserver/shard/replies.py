@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from paramserver.shard.pushes import SequencedPush
-from paramserver.shard.slice import Slice, SliceSnapshot
-from paramserver.shard.table import ShardTable
-from paramserver.transport.requests import (
+from paramserver.rpc.requests import (
     Response,
 )
-from paramserver.wire.messages.shard import (
+from paramserver.shard.dense.pushes import SequencedPush
+from paramserver.shard.messages import (
     CapturedVersion,
     CaptureReply,
     PullReply,
     PushReply,
     SliceVersion,
 )
+from paramserver.shard.slice import Slice, SliceSnapshot
+from paramserver.shard.table import ShardTable
 
 
 def has_reached(

@@ -13,10 +13,11 @@ from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION, report_interval
 from paramserver.base.waiting import precise_clock
-from paramserver.cluster.admission import table_bytes
+from paramserver.cluster.leader.admission import table_bytes
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.positions import positions_of
-from paramserver.compression.views import view_bytes
+from paramserver.config.spec.rows import Rows, read_blocks
+from paramserver.config.spec.table import view_bytes
 from paramserver.errors import (
     BadMessage,
     NonFinite,
@@ -24,21 +25,8 @@ from paramserver.errors import (
     ParamserverError,
     WrongAttempt,
 )
-from paramserver.shard import compressed, replies, snapshots
-from paramserver.shard.applier import Applier
-from paramserver.shard.pushes import SequencedPush, apply_directly
-from paramserver.shard.rounds import RoundWork, closes_at, join_rounds, overtaken, require_rounds
-from paramserver.shard.rows import requests as row_requests
-from paramserver.shard.rows.leases import LEASE_TIMEOUTS, RowLeases
-from paramserver.shard.slice import DEMOTED, Slice
-from paramserver.shard.steps import StepWork, accept_sums, unblocked_slices
-from paramserver.shard.store import SliceStore
-from paramserver.shard.sums import HeldBodies, HeldBody
-from paramserver.shard.table import ShardTable, TableReplication, require_writable
-from paramserver.shard.vector_ops import ComputeWork
-from paramserver.spec.rows import Rows, read_blocks
-from paramserver.transport.receive_budget import size_class
-from paramserver.transport.requests import (
+from paramserver.rpc.receive_budget import size_class
+from paramserver.rpc.requests import (
     Handler,
     HandlerResult,
     Request,
@@ -47,9 +35,13 @@ from paramserver.transport.requests import (
     collect_handlers,
     handles,
 )
-from paramserver.wire.messages.replication import EVICTED, DedupEntry
-from paramserver.wire.messages.row_checkpoints import LoadRows, LoadRowsReply
-from paramserver.wire.messages.shard import (
+from paramserver.shard import replies, snapshots
+from paramserver.shard.applier import Applier
+from paramserver.shard.compression import service as compressed
+from paramserver.shard.dense.pushes import SequencedPush, apply_directly
+from paramserver.shard.dense.steps import StepWork, accept_sums, unblocked_slices
+from paramserver.shard.dense.sums import HeldBodies, HeldBody
+from paramserver.shard.messages import (
     Capture,
     Evict,
     EvictReply,
@@ -67,7 +59,22 @@ from paramserver.wire.messages.shard import (
     RoundTerms,
     SliceRef,
 )
-from paramserver.wire.messages.vectors import Compute, ComputeReply
+from paramserver.shard.replication.messages import EVICTED, DedupEntry
+from paramserver.shard.rounds.state import (
+    RoundWork,
+    closes_at,
+    join_rounds,
+    overtaken,
+    require_rounds,
+)
+from paramserver.shard.rows import requests as row_requests
+from paramserver.shard.rows.leases import LEASE_TIMEOUTS, RowLeases
+from paramserver.shard.rows.messages import LoadRows, LoadRowsReply
+from paramserver.shard.slice import DEMOTED, Slice
+from paramserver.shard.store import SliceStore
+from paramserver.shard.table import ShardTable, TableReplication, require_writable
+from paramserver.shard.vectors.messages import Compute, ComputeReply
+from paramserver.shard.vectors.operations import ComputeWork
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
 from paramserver_kernels.optimizer import state_count
 

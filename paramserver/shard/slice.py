@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from paramserver.base.arrays import Floats
-from paramserver.compression.views import SliceViews
+from paramserver.shard.compression.views import SliceViews
+from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.jobs import Copy
 from paramserver.shard.memory import BufferPool
+from paramserver.shard.replication.messages import DedupEntry, RoundUpdate
 from paramserver.shard.rows.partition import RowPartition, RowPin
-from paramserver.shard.sums import StepSums
-from paramserver.shard.vectors import Vectors
-from paramserver.wire.messages.replication import DedupEntry, RoundUpdate
+from paramserver.shard.vectors.store import Vectors
 
 RETAINED_STEPS = 2
 """The number of previous BSP steps whose weights each replica of a replicated slice keeps.

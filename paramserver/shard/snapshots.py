@@ -7,13 +7,13 @@ from collections.abc import Sequence
 import numpy as np
 
 from paramserver.base.arrays import Floats
+from paramserver.config.spec.rows import RowBlock, slice_offsets
 from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected, ShardFull
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import allocate
 from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.slice import Slice, SliceSnapshot
 from paramserver.shard.table import ShardTable, Work
-from paramserver.spec.rows import RowBlock, slice_offsets
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.optimizer import state_count
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadMessage, Moved, UnknownTable
+from paramserver.shard.messages import PushedSlice, SliceRef
 from paramserver.shard.rows.partition import RowMemory
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
-from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.shard import PushedSlice, SliceRef
 
 
 class SliceStore:

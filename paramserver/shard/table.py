@@ -9,17 +9,17 @@ from typing import ClassVar, Protocol
 
 from paramserver.base.histogram import Histogram
 from paramserver.base.identity import PeerId
-from paramserver.compression.slices import SliceCodec
-from paramserver.compression.views import SliceViews
+from paramserver.config.spec.table import TableSpec, optimizer_spec
 from paramserver.errors import Moved, NotReady, ParamserverError, Quarantined, Rejected
+from paramserver.shard.compression.slices import SliceCodec
+from paramserver.shard.compression.views import SliceViews
 from paramserver.shard.dedup import DedupLog
+from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import BufferPool
+from paramserver.shard.replication.messages import VECTORS_CHANGED, DedupEntry
 from paramserver.shard.rows.partition import RowMemory, RowPartition
 from paramserver.shard.slice import DEMOTED, Slice
-from paramserver.shard.sums import StepSums
-from paramserver.spec.table import TableSpec, optimizer_spec
-from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry
 from paramserver_kernels.optimizer import OptimizerSpec
 
 log = logging.getLogger(__name__)

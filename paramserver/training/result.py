@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.base.files import write_atomic
+from paramserver.base.json_documents import encode_json
+from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
 from paramserver.errors import TryAgain
-from paramserver.status.document import encode_json
-from paramserver.storage.urls import ObjectUrl, parse_location
-from paramserver.wire.messages.run_document import RunDocument, TimeBreakdownDocument, Validations
+from paramserver.scheduler.run_document import RunDocument, TimeBreakdownDocument, Validations
 
 RESULT_FILE = "result.json"
 

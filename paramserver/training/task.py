@@ -12,8 +12,8 @@ examples. A kind of model plugs in by implementing three protocols:
 Data travels as blobs, immutable files named by content hash: `Task.blobs` offers them, and each
 worker downloads those that it needs with a `BlobFetcher`.
 
-The built-in OpenCL models are `nodes.driver.task.RecipeTask`, `nodes.worker.backend.RecipeBackend`
-and `nodes.worker.compute.ModelCompute`.
+The built-in OpenCL models are `nodes.builtin.driver.task.RecipeTask`,
+`nodes.builtin.worker.backend.RecipeBackend` and `nodes.builtin.worker.compute.ModelCompute`.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, runtime_ch
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
+from paramserver.config.spec.groups import ParameterGroup
+from paramserver.config.spec.rows import Ids
+from paramserver.config.spec.run import RunSpec
 from paramserver.scheduler.evaluation import Split
-from paramserver.spec.groups import ParameterGroup
-from paramserver.spec.rows import Ids
-from paramserver.spec.run import RunSpec
 from paramserver_kernels.codec import CodecRunner
 
 if TYPE_CHECKING:  # slow to import, and models import this module
-    from paramserver.checkpoint.files import Checkpoint
-    from paramserver.peer.peer import Peer
+    from paramserver.checkpoint.runs.files import Checkpoint
+    from paramserver.training.context import PeerContext
 
 MAX_PROBED_PARAMETERS = 1 << 22
 """Larger models are not evaluated on the driver, because that would take seconds."""
@@ -83,7 +83,7 @@ class StepResult:
         examples: Number of examples in the minibatches.
         sums: Metrics summed over the examples, by name: "loss" and whatever else the task
             measures, such as "accuracy" (the number of correct predictions). Runs report each sum
-            divided by the summed ``weight``. `paramserver.spec.run.Sums` has the limits.
+            divided by the summed ``weight``. `paramserver.config.spec.run.Sums` has the limits.
         finite: False if the loss, or the update to be pushed, contains NaN or infinity.
         measured: Task-defined statistics of test examples, passed to the driver unchanged.
         weight: What the gradient and ``sums`` are summed over, such as the number of tokens; may be
@@ -431,7 +431,9 @@ class Task(Protocol):
             ParamserverError: The payloads are malformed or incomplete.
         """
 
-    def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> RunSolver | None:
+    def solver(
+        self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None
+    ) -> RunSolver | None:
         """Return the run's batch optimizer, restored from ``checkpoint``; None if it has none."""
 
 

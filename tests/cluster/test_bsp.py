@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from nodes.data import permutation
+from nodes.builtin.data import permutation
 from paramserver.base.arrays import Floats, aligned
 from paramserver.shard import memory
 from tests.harness.cluster import plan_of, recipe_of, train, train_reference

@@ -16,13 +16,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.recipe.config import Recipe
+from nodes.builtin.recipe.config import Recipe
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import new_identity
 from paramserver.base.wording import redirect_echo
 from paramserver.client.connect import open_client
 from paramserver.client.operator import Operator
-from paramserver.cluster.admission import checkpoint_bytes, table_bytes
+from paramserver.cluster.leader.admission import checkpoint_bytes, table_bytes
 from paramserver.cluster.map import STARVED
 from paramserver.errors import NotReady, UserError
 from paramserver.peer.peer import Peer

@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
-from paramserver.coordination.connecting import open_store
-from paramserver.coordination.store.interface import ANY, MAX_ZNODE_BYTES, CoordinationStore
+from paramserver.cluster.coordination.connecting import open_store
+from paramserver.cluster.coordination.store.interface import ANY, MAX_ZNODE_BYTES, CoordinationStore
 from paramserver.errors import NodeExists, NoNode
 from paramserver.peer.peer import Peer
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
 from paramserver.training.driver.driver import Driver
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 
 BASE = "/local/1"

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.data import writer
-from nodes.data.remote.shared_cache import SharedCache
-from nodes.driver.task import RecipeTask
-from nodes.worker.compute import ModelCompute
+from nodes.builtin.data import writer
+from nodes.builtin.data.remote.shared_cache import SharedCache
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.worker.compute import ModelCompute
 from paramserver.base.arrays import Floats
-from paramserver.blobs.client import BlobClient
+from paramserver.training.blobs.client import BlobClient
 from paramserver.training.driver.plan import Plan
 from tests.harness.cluster import cluster, plan_of, recipe_of, train_reference
 
@@ -45,7 +45,7 @@ class Remote:
 @pytest.fixture
 def remote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator) -> Remote:
     monkeypatch.setattr(writer, "BLOCK_BYTES", BLOCK_BYTES)
-    monkeypatch.setattr("nodes.data.blocks.store.MAX_OPEN_BLOCKS", 8)
+    monkeypatch.setattr("nodes.builtin.data.blocks.store.MAX_OPEN_BLOCKS", 8)
     monkeypatch.setenv("PARAMSERVER_CACHE_DIR", str(tmp_path / "driver"))
     x, source = rng.normal(size=(60_000, 4)).astype(np.float32), tmp_path / "rows.npz"
     np.savez(source, x=x, y=x[:, 0] > 0)

@@ -5,8 +5,8 @@ from typing import Any
 
 import numpy as np
 
-from nodes.driver.best_weights import restore_best_weights
-from nodes.recipe.loading import load_recipe
+from nodes.builtin.driver.best_weights import restore_best_weights
+from nodes.builtin.recipe.loading import load_recipe
 from tests.harness.cluster import plan_of, train
 
 

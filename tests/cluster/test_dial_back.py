@@ -7,13 +7,13 @@ import socket
 
 import pytest
 
-from paramserver.doctor.cluster import check_cluster
+from paramserver.cluster.health import DialBack, DialBackReply
 from paramserver.errors import NotReady
-from paramserver.peer import dial_back
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.health import DialBack, DialBackReply
+from paramserver.monitor.doctor import dial_back
+from paramserver.monitor.doctor.cluster import check_cluster
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
 from tests.harness.cluster import SECRET, cluster
 
 DELAY = 0.2

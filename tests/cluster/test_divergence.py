@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nodes.models.file import read_model
+from nodes.builtin.models.file import read_model
 from paramserver.training.driver.best_model import BEST_FILE
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 from tests.harness.cluster import recipe_of, train

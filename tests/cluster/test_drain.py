@@ -12,14 +12,14 @@ import pytest
 
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
+from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.config.sections import ClusterConfig, PeerConfig
-from paramserver.coordination.coordinator import Coordinator
 from paramserver.peer import drain
 from paramserver.peer.drain import Drain
 from paramserver.peer.peer import Peer
+from paramserver.scheduler.messages import Heartbeat, Report, WatchRun
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
-from paramserver.wire.messages.scheduler import Heartbeat, Report, WatchRun
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 
 DRAIN_LIMIT = 6.0

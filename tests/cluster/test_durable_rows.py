@@ -13,9 +13,9 @@ import pytest
 
 from paramserver import Client
 from paramserver.base.identity import new_identity
+from paramserver.checkpoint.tables import transfer
 from paramserver.client.sparse import SparseTableClient
 from paramserver.cluster.map_view import RemoteMap
-from paramserver.durability import transfer
 from paramserver.errors import BadCheckpoint, ShardFull
 from paramserver.shard.rows import scan
 from tests.harness.cluster import until

@@ -17,7 +17,7 @@ from paramserver.base.timing import MAX_MISSED_PROBES, PROBE_INTERVAL
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import Unsupported
 from paramserver.peer.peer import Peer
-from paramserver.wire.messages.replication import ReplicateSlices
+from paramserver.shard.replication.messages import ReplicateSlices
 from tests.harness.cluster import until
 from tests.harness.faults.proxy import Proxy
 

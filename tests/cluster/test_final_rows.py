@@ -10,15 +10,15 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from nodes.driver.scripts.roster import Roster
-from nodes.driver.scripts.service import CopyService
-from nodes.frameworks import link
-from nodes.frameworks.output import Output
+from nodes.frameworks.driver.roster import Roster
+from nodes.frameworks.driver.service import CopyService
+from nodes.frameworks.messages import MAX_BYTES_PER_FETCH, FetchModelFile
+from nodes.frameworks.worker import link
+from nodes.frameworks.worker.output import Output
 from paramserver.checkpoint.rows import add_rows
 from paramserver.checkpoint.tensors import write_safetensors
+from paramserver.config.spec.rows import coalesce
 from paramserver.errors import BadMessage
-from paramserver.spec.rows import coalesce
-from paramserver.wire.messages.scripts import MAX_BYTES_PER_FETCH, FetchModelFile
 from tests.harness.cluster import cluster
 
 

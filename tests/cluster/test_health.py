@@ -9,9 +9,9 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from paramserver.cluster.health import PROBLEM_KINDS
+from paramserver.monitor.status.metrics import scrape
 from paramserver.peer.peer import Peer
-from paramserver.status.metrics import scrape
-from paramserver.wire.messages.health import PROBLEM_KINDS
 from tests.cluster.test_corrupt_metadata import Training
 from tests.harness.cluster import cluster, until
 from tests.harness.simulation.durability import DurableCluster

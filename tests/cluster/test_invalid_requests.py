@@ -14,6 +14,9 @@ import pytest
 from paramserver.base.arrays import Floats
 from paramserver.client.connect import Client, connect
 from paramserver.client.table import TableClient
+from paramserver.cluster.messages import CreateTable
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import (
     BadMessage,
     ConnectionLost,
@@ -29,10 +32,7 @@ from paramserver.errors import (
 )
 from paramserver.peer.peer import Peer
 from paramserver.shard import dedup, memory
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer, TableSpec
-from paramserver.wire.messages.cluster import CreateTable
-from paramserver.wire.messages.shard import (
+from paramserver.shard.messages import (
     Capture,
     Evict,
     Initialize,

@@ -19,6 +19,7 @@ import paramserver
 from paramserver import Optimizer, SyncClient
 from paramserver.client import sync
 from paramserver.client.table import TableClient
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.errors import (
     ClientClosed,
     DeadlineExceeded,
@@ -30,7 +31,6 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.peer.peer import Peer
-from paramserver.spec.slicing import MIN_SLICE_BYTES
 from tests.harness.cluster import until
 from tests.harness.shard_thread import shard_thread
 

@@ -7,12 +7,12 @@ import asyncio
 import pytest
 
 from paramserver.config.sections import ClusterConfig
-from paramserver.doctor.links import measure_cluster, measure_rate
 from paramserver.errors import BadMessage, NotReady
-from paramserver.planning.traffic import Cluster
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.measurement import MAX_REPLY_BYTES, BytesRequest
+from paramserver.monitor.doctor.links import measure_cluster, measure_rate
+from paramserver.monitor.doctor.messages import MAX_REPLY_BYTES, BytesRequest
+from paramserver.monitor.planning.traffic import Cluster
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
 from tests.harness.cluster import SECRET, cluster
 
 

@@ -11,11 +11,11 @@ import numpy as np
 
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
+from paramserver.cluster.coordination.store.interface import ANY, CoordinationStore, Delete
 from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig
-from paramserver.coordination.store.interface import ANY, CoordinationStore, Delete
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.peer.peer import Peer
-from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver_kernels.factory import open_optimizer_device
 from tests.cluster.test_corrupt_metadata import (
     BASE,

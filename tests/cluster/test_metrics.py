@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from nodes.data import load_dataset
-from nodes.inference.trained import load
-from nodes.reports.evaluation import evaluate_model
-from nodes.worker.compute import ModelCompute
+from nodes.builtin.data import load_dataset
+from nodes.builtin.inference.evaluation import evaluate_model
+from nodes.builtin.inference.trained import load
+from nodes.builtin.worker.compute import ModelCompute
 from paramserver.training.task import StepResult
 from tests.harness.cluster import recipe_of, train
 

@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.data import permutation
-from nodes.worker.compute import ModelCompute
-from nodes.worker.options import LocalTraining
+from nodes.builtin.data import permutation
+from nodes.builtin.worker.compute import ModelCompute
+from nodes.builtin.worker.options import LocalTraining
 from paramserver.base.spans import Span
+from paramserver.config.spec.table import optimizer_spec
 from paramserver.scheduler.run import Run
-from paramserver.spec.table import optimizer_spec
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of, recipe_of, train
 from tests.harness.computes import Poisoned

@@ -11,13 +11,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.driver.resume import resume_plan
-from nodes.driver.task import RecipeTask
+from nodes.builtin.driver.resume import resume_plan
+from nodes.builtin.driver.task import RecipeTask
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.files import load
+from paramserver.checkpoint.runs.files import load
+from paramserver.config.spec.groups import ParameterGroup
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import UserError
-from paramserver.spec.groups import ParameterGroup
-from paramserver.spec.run import RunSpec
 from paramserver.training.task import Compute, MicrobatchInfo, StepResult
 from paramserver.training.worker.results import checked
 from tests.harness.cluster import cluster, plan_of, recipe_of, train

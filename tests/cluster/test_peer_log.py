@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.training.events.peer_log import log_cluster_events
+from paramserver.monitor.events.peer_log import log_cluster_events
 from tests.harness.cluster import cluster, plan_of, recipe_of, until
 
 

@@ -17,8 +17,8 @@ from paramserver.client.connect import open_client
 from paramserver.client.operator import Operator
 from paramserver.errors import NotReady
 from paramserver.peer.peer import Peer
+from paramserver.shard.replication.messages import ReplicateSlices
 from paramserver.training.driver.driver import Driver
-from paramserver.wire.messages.replication import ReplicateSlices
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import (
     SECRET,

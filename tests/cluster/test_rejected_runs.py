@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import BadMessage, ParamserverError, UserError
-from paramserver.spec.run import RunSpec
-from paramserver.wire.messages.scheduler import Report
-from paramserver.wire.messages.shard import Pull, Push
+from paramserver.scheduler.messages import Report
+from paramserver.shard.messages import Pull, Push
 from tests.harness.cluster import cluster, plan_of, recipe_of, until
 from tests.harness.computes import Wrapped
 

@@ -13,11 +13,11 @@ import pytest
 
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
-from paramserver.compression.slices import Encoded, SliceCodec
+from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.peer.peer import Peer
-from paramserver.replication.rounds import Replay
-from paramserver.spec.table import Compression, Optimizer, TableSpec
-from paramserver.wire.messages.shard import RoundTerms
+from paramserver.shard.compression.slices import Encoded, SliceCodec
+from paramserver.shard.messages import RoundTerms
+from paramserver.shard.replication.rounds import Replay
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster, until
 

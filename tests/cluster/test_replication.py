@@ -17,10 +17,10 @@ from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
 from paramserver.client.table import TableClient
 from paramserver.cluster.chain import READ_LEASE_DURATION
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.errors import NonFinite, Quarantined, Unreachable
 from paramserver.peer.peer import Peer
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.wire.messages.replication import ReplicateSlices
+from paramserver.shard.replication.messages import ReplicateSlices
 from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until

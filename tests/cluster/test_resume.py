@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from nodes.driver.resume import resume_plan
+from nodes.builtin.driver.resume import resume_plan
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.files import CHECKPOINTS_DIR, Checkpoint, load
-from paramserver.client.capture import CaptureClient, TableState
+from paramserver.checkpoint.runs.capture import CaptureClient, TableState
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, Checkpoint, load
 from paramserver.training.result import Result
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from nodes.driver.resume import recipe_of as resumed_recipe
-from nodes.driver.session import TrainingSession, record_outcome
+from nodes.builtin.driver.resume import recipe_of as resumed_recipe
+from nodes.builtin.driver.session import TrainingSession, record_outcome
 from paramserver.base.wording import redirect_echo
-from paramserver.checkpoint.files import load_latest
+from paramserver.checkpoint.runs.files import load_latest
 from paramserver.errors import NotReady
-from paramserver.training.events.progress import Progress
+from paramserver.monitor.events.progress import Progress
 from paramserver.training.result import Result
 from tests.harness.cluster import SECRET, cluster, recipe_of, train
 

@@ -13,8 +13,9 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from paramserver.checkpoint import checkpointer
-from paramserver.checkpoint.files import (
+from paramserver.checkpoint.rows import MappedRows, add_rows
+from paramserver.checkpoint.runs import checkpointer, row_transfer
+from paramserver.checkpoint.runs.files import (
     MODEL_FILE,
     STATE_FILE,
     attempt_and_step,
@@ -22,15 +23,13 @@ from paramserver.checkpoint.files import (
     load,
     load_latest,
 )
-from paramserver.checkpoint.row_state import write_rows
-from paramserver.checkpoint.rows import MappedRows, add_rows
+from paramserver.checkpoint.runs.row_state import write_rows
+from paramserver.checkpoint.runs.row_transfer import RowLease
 from paramserver.checkpoint.tensors import write_safetensors
-from paramserver.client import row_transfer
-from paramserver.client.row_transfer import RowLease
 from paramserver.client.table import TableClient
+from paramserver.config.spec.rows import RowBlock, RowsSpec, coalesce
 from paramserver.errors import BadCheckpoint, ShardFull
 from paramserver.shard.rows import scan
-from paramserver.spec.rows import RowBlock, RowsSpec, coalesce
 from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.result import Result

@@ -10,10 +10,10 @@ import pytest
 
 from paramserver.base.identity import new_identity
 from paramserver.errors import TryAgain
+from paramserver.monitor.events.run_page import RunPage
 from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver
-from paramserver.training.events.run_page import RunPage
-from paramserver.training.events.stream import EventStream
+from paramserver.training.events import EventStream
 from paramserver.training.result import Result
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
 from tests.harness.computes import StartTogether, worker_role

@@ -213,7 +213,7 @@ async def test_run_fails_if_the_cluster_map_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit = 8000
-    monkeypatch.setattr("paramserver.coordination.store.interface.MAX_ZNODE_BYTES", limit)
+    monkeypatch.setattr("paramserver.cluster.coordination.store.interface.MAX_ZNODE_BYTES", limit)
     async with (
         cluster(both=1) as running,
         open_client(

@@ -12,15 +12,15 @@ import numpy as np
 import pytest
 
 import paramserver
-from nodes.driver.best_weights import restore_best_weights
-from nodes.worker.compute import ModelCompute
+from nodes.builtin.driver.best_weights import restore_best_weights
+from nodes.builtin.worker.compute import ModelCompute
 from paramserver import Optimizer
 from paramserver.base.spans import Span
 from paramserver.client.connect import Client, open_client
+from paramserver.cluster.messages import CreateTable
+from paramserver.config.spec.table import Compression, TableSpec
 from paramserver.errors import BadMessage, NonFinite
-from paramserver.spec.table import Compression, TableSpec
-from paramserver.wire.messages.cluster import CreateTable
-from paramserver.wire.messages.shard import PushSums, RoundTerms, SliceRef, Subtree
+from paramserver.shard.messages import PushSums, RoundTerms, SliceRef, Subtree
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.operations import HostOperations
@@ -72,7 +72,7 @@ async def test_kernels_run_off_the_event_loop_and_change_no_result(
     monkeypatch.setattr(HostOperations, "__call__", spy)
     _, expected = await train(recipe, tmp_path / "numpy", shards=1, workers=1, device="cpu")
     assert not used
-    monkeypatch.setattr("paramserver.compression.slices.MAX_INLINE_SIZE", 0)
+    monkeypatch.setattr("paramserver.shard.compression.slices.MAX_INLINE_SIZE", 0)
     monkeypatch.setattr("paramserver_kernels.codec.MIN_KERNEL_SIZE", 0)
     _, weights = await train(recipe, tmp_path / "kernels", shards=1, workers=1, device="cpu")
     assert weights.size

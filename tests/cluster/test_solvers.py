@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.driver.solving.checks import check_solver
-from nodes.driver.solving.state import SolverState
-from nodes.recipe.config import Recipe
-from nodes.worker.compute import ModelCompute
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.solvers.distributed.checks import check_solver
+from nodes.builtin.solvers.distributed.state import SolverState
+from nodes.builtin.worker.compute import ModelCompute
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.files import load
+from paramserver.checkpoint.runs.files import load
 from paramserver.errors import ConfigurationError
 from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.driver import Driver

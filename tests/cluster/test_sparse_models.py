@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 import paramserver
-from nodes.data import Dataset
-from nodes.driver.best_weights import restore_best_weights
-from nodes.driver.task import RecipeTask
-from nodes.models.file import MODEL_FILE
+from nodes.builtin.data import Dataset
+from nodes.builtin.driver.best_weights import restore_best_weights
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.models.file import MODEL_FILE
 from paramserver.training.driver.plan import new_run_name
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result

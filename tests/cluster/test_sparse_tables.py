@@ -15,8 +15,8 @@ from paramserver import Optimizer, SparseOptimizer
 from paramserver.client import rows as client_rows
 from paramserver.client.connect import Client, open_client
 from paramserver.errors import NonFinite, NotReady, OutOfMemory, ShardFull, TableExists, UserError
-from paramserver.replication import rows as replication_rows
-from paramserver.replication.replicated_table import ReplicatedTable
+from paramserver.shard.replication import rows as replication_rows
+from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.rows import scan
 from paramserver.shard.rows.partition import RowMemory
 from tests.cluster.test_replication import is_fully_replicated, start_shard

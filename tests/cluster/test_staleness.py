@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.shard.messages import Pull
 from paramserver.training.task import Compute
-from paramserver.wire.messages.shard import Pull
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
 from tests.harness.computes import Poisoned, StartTogether, Wrapped
 

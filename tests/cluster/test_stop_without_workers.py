@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.checkpoint.files import load_latest
+from paramserver.checkpoint.runs.files import load_latest
 from paramserver.errors import TryAgain
+from paramserver.scheduler.messages import Heartbeat, Report, StopRun, WatchRun
 from paramserver.training.driver.driver import Driver
-from paramserver.wire.messages.scheduler import Heartbeat, Report, StopRun, WatchRun
 from tests.harness.cluster import cluster, plan_of, recipe_of, train_reference
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.transport.tcp import network
+from paramserver.rpc.tcp import network
 from tests.harness.cluster import cluster, plan_of, recipe_of
 from tests.harness.computes import StartTogether, Wrapped
 from tests.harness.faults.proxy import Proxy

@@ -15,14 +15,14 @@ import pytest
 
 from paramserver import Optimizer
 from paramserver.base.identity import new_identity
-from paramserver.client.capture import CaptureClient
+from paramserver.checkpoint.runs.capture import CaptureClient
 from paramserver.client.connect import Client, open_client
+from paramserver.cluster.messages import CreateTable
 from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import RequestFailed, UnknownTable
 from paramserver.peer.peer import Peer
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.cluster import CreateTable
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster
 from tests.harness.faults.proxy import Proxy

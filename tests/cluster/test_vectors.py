@@ -11,21 +11,21 @@ import numpy as np
 import pytest
 from scipy.optimize import minimize, rosen, rosen_der
 
-from nodes.solvers.conjugate_gradient import ConjugateGradient
-from nodes.solvers.lbfgs import Lbfgs
-from nodes.solvers.method import Method
-from nodes.solvers.solver import Solver
-from nodes.solvers.stopping import StoppingCriteria
+from nodes.builtin.solvers.conjugate_gradient import ConjugateGradient
+from nodes.builtin.solvers.lbfgs import Lbfgs
+from nodes.builtin.solvers.method import Method
+from nodes.builtin.solvers.solver import Solver
+from nodes.builtin.solvers.stopping import StoppingCriteria
 from paramserver import Optimizer
 from paramserver.base.arrays import Doubles
 from paramserver.client.connect import Client, open_client
 from paramserver.client.vectors import TableVectors
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.errors import NonFinite, Rejected, UserError
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.frames import HEADER_SIZE
-from paramserver.wire.messages.vectors import Compute
-from paramserver.wire.registry import encode
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.wire.frames import HEADER_SIZE
+from paramserver.rpc.wire.registry import encode
+from paramserver.shard.vectors.messages import Compute
 from tests.cluster.test_replication import is_fully_replicated, start_shard
 from tests.harness.cluster import SECRET, cluster, until
 

@@ -12,10 +12,10 @@ import sys
 import time
 from typing import Any, TextIO
 
+from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
+from paramserver.cluster.coordination.documents import ABSENT
+from paramserver.cluster.coordination.store.ensemble import open_zookeeper
 from paramserver.config.sections import ClusterConfig
-from paramserver.coordination.coordinator import Coordinator, MemberInfo
-from paramserver.coordination.documents import ABSENT
-from paramserver.coordination.store.ensemble import open_zookeeper
 from paramserver.errors import BadVersion, Fenced, OutcomeUnknown, StoreError
 
 WRITE_INTERVAL = 0.02

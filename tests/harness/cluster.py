@@ -12,20 +12,20 @@ from typing import Any
 
 import numpy as np
 
-from nodes.data import Dataset, load_dataset
-from nodes.driver.task import RecipeTask
-from nodes.models.file import MODEL_FILE, read_model
-from nodes.recipe.config import Recipe
-from nodes.worker.compute import ModelCompute
-from nodes.worker.options import GradientClip, LocalTraining
+from nodes.builtin.data import Dataset, load_dataset
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.models.file import MODEL_FILE, read_model
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.worker.compute import ModelCompute
+from nodes.builtin.worker.options import GradientClip, LocalTraining
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import new_identity
 from paramserver.base.spans import Span
 from paramserver.config.sections import ClusterConfig, PeerConfig, ZooKeeperConfig
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer, optimizer_spec
 from paramserver.peer.peer import Peer
-from paramserver.spec.run import RunSpec
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer, optimizer_spec
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, new_run_name
 from paramserver.training.result import Result

@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
-from nodes.worker.backend import RecipeBackend
+from nodes.builtin.worker.backend import RecipeBackend
 from paramserver.base.arrays import Floats
 from paramserver.config.sections import DeviceConfig
+from paramserver.config.spec.run import RunSpec
 from paramserver.scheduler.evaluation import Split
-from paramserver.spec.run import RunSpec
 from paramserver.training.task import BlobFetcher, Compute, ReportActivity, StepResult
 from paramserver.training.worker.role import WorkerRole
 

@@ -10,13 +10,18 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from paramserver.base.clock import Clock
-from paramserver.coordination.coordinator import Coordinator, MemberInfo
-from paramserver.coordination.store.embedded import TreeHost
-from paramserver.coordination.store.ensemble import EnsembleDialer, parse_address
-from paramserver.coordination.store.interface import Delete
-from paramserver.coordination.store.link import Dial, Link
-from paramserver.coordination.store.messages import Caller, CloseSession, OpenSession, Transact
-from paramserver.coordination.store.session import SessionStore
+from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
+from paramserver.cluster.coordination.store.embedded import TreeHost
+from paramserver.cluster.coordination.store.ensemble import EnsembleDialer, parse_address
+from paramserver.cluster.coordination.store.interface import Delete
+from paramserver.cluster.coordination.store.link import Dial, Link
+from paramserver.cluster.coordination.store.messages import (
+    Caller,
+    CloseSession,
+    OpenSession,
+    Transact,
+)
+from paramserver.cluster.coordination.store.session import SessionStore
 from paramserver.errors import ConnectionLost, DeadlineExceeded, Unreachable
 from tests.harness.faults.proxy import FaultProxy
 from tests.harness.virtual_time import VirtualLoop
@@ -306,10 +311,10 @@ def run_embedded(scenario: Scenario) -> None:
 
 def run_remote(scenario: Scenario) -> None:
     """Run a scenario on the remote backend, with one socket per peer, in real time."""
-    from paramserver.coordination.store.remote import dial
-    from paramserver.transport.tcp.network import TcpNetwork
-    from paramserver.transport.tcp.server import Server
-    from paramserver.wire.handshake import Identity
+    from paramserver.cluster.coordination.store.remote import dial
+    from paramserver.rpc.tcp.network import TcpNetwork
+    from paramserver.rpc.tcp.server import Server
+    from paramserver.rpc.wire.handshake import Identity
     from tests.harness.wire import dispatching
 
     async def main() -> None:

@@ -15,8 +15,8 @@ from types import FrameType, FunctionType
 
 import numpy as np
 
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.wire.receiver import SCRATCH_SIZE
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.rpc.wire.receiver import SCRATCH_SIZE
 
 
 @contextlib.contextmanager

@@ -8,11 +8,11 @@ from typing import Any
 
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import RemoteMap
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.transport.tcp.server import Server
-from paramserver.wire.messages.cluster import GetMap, GetMapReply
+from paramserver.cluster.messages import GetMap, GetMapReply
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.tcp.server import Server
 from tests.harness.wire import SECRET, YOU, serving
 
 

@@ -13,19 +13,14 @@ from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.steps import PartialSum, StepOutcome
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import StepNotOpen
-from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
-from paramserver.scheduler.serving.service import SchedulerService
-from paramserver.spec.run import RunSpec
-from paramserver.training.task import MicrobatchInfo, StepResult
-from paramserver.training.worker.bsp import BspTrainer
-from paramserver.training.worker.reporter import Reporter
-from paramserver.transport.inprocess import LoopbackChannel
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.scheduler import (
+from paramserver.rpc.inprocess import LoopbackChannel
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
+from paramserver.scheduler.messages import (
     AwaitStep,
     Calibrate,
     Finished,
@@ -33,6 +28,11 @@ from paramserver.wire.messages.scheduler import (
     SolverStepDone,
     StepPlan,
 )
+from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
+from paramserver.scheduler.serving.service import SchedulerService
+from paramserver.training.task import MicrobatchInfo, StepResult
+from paramserver.training.worker.bsp import BspTrainer
+from paramserver.training.worker.reporter import Reporter
 from tests.harness.virtual_time import VirtualLoop, virtual_loop
 
 ME = Identity("cluster", "scheduler", 1)

@@ -17,14 +17,14 @@ from safetensors.numpy import load_file
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import Consistency, new_identity
 from paramserver.base.waiting import cancel_and_wait
+from paramserver.checkpoint.storage.directory import open_storage
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.config.spec.rows import Ids, RowsSpec, SparseOptimizer
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.peer.peer import Peer
 from paramserver.shard.slice import Slice
-from paramserver.spec.rows import Ids, RowsSpec, SparseOptimizer
-from paramserver.spec.run import RunSpec
-from paramserver.spec.table import Optimizer, TableSpec
-from paramserver.storage.directory import open_storage
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive

@@ -6,6 +6,8 @@ import itertools
 from typing import Any
 
 from paramserver.base.identity import PeerId
+from paramserver.config.spec.run import Phase, RunSpec
+from paramserver.config.spec.table import TableSpec
 from paramserver.scheduler.commands.events import Event, Tick
 from paramserver.scheduler.commands.instructions import (
     Assign,
@@ -15,10 +17,7 @@ from paramserver.scheduler.commands.instructions import (
     Reject,
 )
 from paramserver.scheduler.handlers import handle
-from paramserver.scheduler.run import Run
-from paramserver.spec.run import Phase, RunSpec
-from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.scheduler import (
+from paramserver.scheduler.messages import (
     Calibrate,
     Evaluate,
     InitWeights,
@@ -31,6 +30,7 @@ from paramserver.wire.messages.scheduler import (
     TrainRange,
     Work,
 )
+from paramserver.scheduler.run import Run
 
 A, B = PeerId("a", 1), PeerId("b", 1)
 NUMBERS = itertools.count(1)

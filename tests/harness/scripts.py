@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from nodes.driver.scripts.config import load_script_config
-from nodes.frameworks.compute import ScriptBackend
 from nodes.frameworks.description import Description
+from nodes.frameworks.driver.config import load_script_config
 from nodes.frameworks.task import ScriptTask
+from nodes.frameworks.worker.compute import ScriptBackend
 from paramserver.base.identity import new_identity
 from paramserver.checkpoint.rows import MappedRows
 from paramserver.config.sections import PeerConfig
@@ -27,7 +27,7 @@ from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive
-from paramserver.training.events.stream import EventStream
+from paramserver.training.events import EventStream
 from paramserver.training.result import Result
 from paramserver.training.worker.role import WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
@@ -158,8 +158,8 @@ def in_process(output: Path, *sets: str) -> Iterator[LocalRun]:
 
     try:
         with (
-            mock.patch("nodes.frameworks.loop.join_run", join_run),
-            mock.patch("nodes.frameworks.loop.uses_diloco", return_value=rounds is not None),
+            mock.patch("nodes.frameworks.worker.loop.join_run", join_run),
+            mock.patch("nodes.frameworks.worker.loop.uses_diloco", return_value=rounds is not None),
         ):
             yield record
     finally:

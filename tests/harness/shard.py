@@ -16,20 +16,16 @@ from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.client.steps import PartialSum
+from paramserver.config.spec.groups import Groups
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.errors import OutOfMemory, ParamserverError
 from paramserver.shard import snapshots
 from paramserver.shard.applier import Applier
-from paramserver.shard.pushes import SequencedPush
-from paramserver.shard.rounds import RoundWork, closes_at, join_rounds
-from paramserver.shard.slice import Slice
-from paramserver.shard.steps import StepWork, accept_sums
-from paramserver.shard.store import SliceStore
-from paramserver.shard.sums import HeldBodies, HeldBody
-from paramserver.shard.table import ShardTable, Work
-from paramserver.spec.groups import Groups
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Compression, Optimizer, TableSpec
-from paramserver.wire.messages.shard import (
+from paramserver.shard.dense.pushes import SequencedPush
+from paramserver.shard.dense.steps import StepWork, accept_sums
+from paramserver.shard.dense.sums import HeldBodies, HeldBody
+from paramserver.shard.messages import (
     Push,
     PushedSlice,
     PushSums,
@@ -37,6 +33,10 @@ from paramserver.wire.messages.shard import (
     SliceRef,
     Subtree,
 )
+from paramserver.shard.rounds.state import RoundWork, closes_at, join_rounds
+from paramserver.shard.slice import Slice
+from paramserver.shard.store import SliceStore
+from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.engine.magnitude import euclidean_norm
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
 from paramserver_kernels.factory import open_optimizer_device

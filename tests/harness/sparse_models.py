@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
-from nodes.data import Dataset, Schema
-from nodes.data.assemble import from_arrays
-from nodes.data.encoded import Encoded, Sparse
-from nodes.data.schema import IdSchema
+from nodes.builtin.data import Dataset, Schema
+from nodes.builtin.data.assemble import from_arrays
+from nodes.builtin.data.encoded import Encoded, Sparse
+from nodes.builtin.data.schema import IdSchema
 
 NOISE = 0.1
 """The standard deviation of the noise in `planted_interactions`, and so the best possible RMSE."""

@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 
 import nodes
-from nodes.data import DataConfig, Dataset, Schema, load_dataset
-from nodes.data.tables.model_inputs import load_pipeline
-from nodes.inference.inputs import InputOptions, open_inputs
-from nodes.inference.trained import TrainedModel
-from nodes.models import Model, ModelConfig
-from nodes.models.file import DATA_KEY, write_model
-from nodes.recipe.loading import load_recipe
+from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
+from nodes.builtin.data.tables.model_inputs import load_pipeline
+from nodes.builtin.inference.inputs import InputOptions, open_inputs
+from nodes.builtin.inference.trained import TrainedModel
+from nodes.builtin.models import Model, ModelConfig
+from nodes.builtin.models.file import DATA_KEY, write_model
+from nodes.builtin.recipe.loading import load_recipe
 
 
 def csv_text(table: Mapping[str, Sequence[Any] | np.ndarray], *, header: bool = True) -> str:

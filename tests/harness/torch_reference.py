@@ -5,15 +5,22 @@ import numpy.typing as npt
 import torch
 from torch.nn import functional
 
-from nodes.models import Model
-from nodes.models.graph import INPUT_VERTEX
-from nodes.models.layers import merging, rearranging, sequences, wrappers
-from nodes.models.layers.convolution import Conv2d, GroupedConv2d
-from nodes.models.layers.dense import Dense
-from nodes.models.layers.elementwise import Activation, Affine, Gelu, Nonlinear, Prelu, Softmax
-from nodes.models.layers.interface import Layer
-from nodes.models.layers.normalization import BatchNorm, LayerNorm
-from nodes.models.layers.pooling import Pool2d
+from nodes.builtin.models import Model
+from nodes.builtin.models.graph import INPUT_VERTEX
+from nodes.builtin.models.layers import merging, rearranging, sequences, wrappers
+from nodes.builtin.models.layers.convolution import Conv2d, GroupedConv2d
+from nodes.builtin.models.layers.dense import Dense
+from nodes.builtin.models.layers.elementwise import (
+    Activation,
+    Affine,
+    Gelu,
+    Nonlinear,
+    Prelu,
+    Softmax,
+)
+from nodes.builtin.models.layers.interface import Layer
+from nodes.builtin.models.layers.normalization import BatchNorm, LayerNorm
+from nodes.builtin.models.layers.pooling import Pool2d
 
 Floats = npt.NDArray[np.float32]
 

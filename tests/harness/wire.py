@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 
 from paramserver.errors import Unsupported
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.requests import Handler, Request, Response
-from paramserver.transport.tcp.connection import IDLE_TIMEOUT, Connection
-from paramserver.transport.tcp.dial import connect
-from paramserver.transport.tcp.server import Server
-from paramserver.transport.tcp.tls.credentials import load_credentials
-from paramserver.wire.frames import (
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Handler, Request, Response
+from paramserver.rpc.tcp.connection import IDLE_TIMEOUT, Connection
+from paramserver.rpc.tcp.dial import connect
+from paramserver.rpc.tcp.server import Server
+from paramserver.rpc.tcp.tls.credentials import load_credentials
+from paramserver.rpc.wire.frames import (
     HEADER_SIZE,
     Flags,
     Header,
@@ -27,9 +27,14 @@ from paramserver.wire.frames import (
     compute_checksum,
     parse_header,
 )
-from paramserver.wire.handshake import ClientHandshake, Identity, ServerHandshake, channel_binding
-from paramserver.wire.messages.handshake import Ping, Pong, Progress
-from paramserver.wire.registry import RequestMessage, decode, encode, message
+from paramserver.rpc.wire.handshake import (
+    ClientHandshake,
+    Identity,
+    ServerHandshake,
+    channel_binding,
+)
+from paramserver.rpc.wire.messages import Ping, Pong, Progress
+from paramserver.rpc.wire.registry import RequestMessage, decode, encode, message
 
 SECRET = b"a secret of 32 bytes for the tests"
 ME = Identity("north", "shard-1", 1)

@@ -15,7 +15,9 @@ STEPS, BATCH = 300, 64
 def main(address):
     """Train on the first 1,437 images, and test on the other 360."""
     torch.set_num_threads(1)  # several processes share this machine's cores
-    rows = np.loadtxt(resources.files("nodes.data") / "bundled/digits.csv.gz", delimiter=",")
+    rows = np.loadtxt(
+        resources.files("nodes.builtin.data") / "bundled/digits.csv.gz", delimiter=","
+    )
     x = torch.tensor(rows[:, :64] / 16, dtype=torch.float32)
     y = torch.tensor(rows[:, 64], dtype=torch.long)
     model = torch.nn.Sequential(torch.nn.Linear(64, 32), torch.nn.ReLU(), torch.nn.Linear(32, 10))

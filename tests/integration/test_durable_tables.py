@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 import paramserver
+from paramserver.checkpoint.storage.directory import open_storage
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import StorageFailed
-from paramserver.storage.directory import open_storage
 from tests.harness.durable import GRADIENT, TIMEOUT, count_pushes, open_counter, shards
 from tests.harness.minio import BUCKET
-from tests.unit.durability.test_log import check_fencing
+from tests.unit.paramserver.checkpoint.tables.test_log import check_fencing
 
 pytestmark = pytest.mark.usefixtures("minio", "no_orphans")
 

@@ -12,7 +12,7 @@ import pytest
 
 import paramserver
 from paramserver.client.table import PulledTable, TableClient
-from paramserver.spec.table import TableSpec
+from paramserver.config.spec.table import TableSpec
 from tests.harness.process import Running, run
 from tests.harness.shard_thread import shard_thread
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from nodes.interop.keras_import.container import read
+from nodes.builtin.interop.keras.container import read
 from tests.harness.keras_import import corpus, models, reference
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(600)]  # Keras warns a lot

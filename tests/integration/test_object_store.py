@@ -13,17 +13,17 @@ import numpy as np
 import pytest
 
 import paramserver
+from nodes.builtin.data import DataConfig, Dataset, load_dataset
+from nodes.builtin.data.blocks.cache import Cache
+from nodes.builtin.data.remote.mirror import Mirror, local_path
+from nodes.builtin.data.remote.shared_cache import SharedCache
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.recipe.loading import load_recipe
 from nodes.cli.model import predict
-from nodes.data import DataConfig, Dataset, load_dataset
-from nodes.data.blocks.cache import Cache
-from nodes.data.remote.mirror import Mirror, local_path
-from nodes.data.remote.shared_cache import SharedCache
-from nodes.driver.task import RecipeTask
 from nodes.errors import DataError
-from nodes.recipe.loading import load_recipe
+from paramserver.checkpoint.storage.bucket import Bucket
+from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import NotReady, UserError
-from paramserver.storage.bucket import Bucket
-from paramserver.storage.urls import ObjectUrl
 from tests.harness.minio import BUCKET, Minio
 
 
@@ -169,7 +169,9 @@ def test_errors_name_the_url_and_no_credentials(
     assert error_of("s3://absent/rows.csv") == "s3://absent: no such bucket"
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hush")
     assert error_of(url).startswith(f"{url}: access denied: check AWS_ACCESS_KEY_ID")
-    monkeypatch.setattr("paramserver.storage.bucket.IDLE_TIMEOUT", timedelta(seconds=0.1))
+    monkeypatch.setattr(
+        "paramserver.checkpoint.storage.bucket.IDLE_TIMEOUT", timedelta(seconds=0.1)
+    )
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
         message = error_of(url, NotReady)

@@ -12,18 +12,18 @@ from pathlib import Path
 import pytest
 
 import paramserver
-from nodes.driver.remote_run import FILES, open_run, upload_run
+from nodes.builtin.driver.remote_run import FILES, open_run, upload_run
 from nodes.errors import ModelError
-from paramserver.checkpoint.files import MODEL_FILE
-from paramserver.checkpoint.remote import index, parts
-from paramserver.checkpoint.remote.index import RunIndex, RunLock, read_index
-from paramserver.checkpoint.remote.uploader import Uploader
+from paramserver.checkpoint.runs.files import MODEL_FILE
+from paramserver.checkpoint.runs.remote import index, parts
+from paramserver.checkpoint.runs.remote.index import RunIndex, RunLock, read_index
+from paramserver.checkpoint.runs.remote.uploader import Uploader
+from paramserver.checkpoint.storage.bucket import Bucket
+from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import BadCheckpoint, LockLost, NotReady, UserError
-from paramserver.storage.bucket import Bucket
-from paramserver.storage.urls import ObjectUrl
 from paramserver.training.result import Result
 from tests.harness.minio import BUCKET, Minio
-from tests.unit.checkpoint.test_files import save
+from tests.unit.paramserver.checkpoint.runs.test_files import save
 
 PATIENCE = 60.0
 

@@ -16,9 +16,9 @@ import numpy as np
 import pytest
 
 import paramserver
-from nodes.models.file import MODEL_FILE
-from paramserver.checkpoint.files import list_checkpoints
-from paramserver.checkpoint.remote.index import RunIndex
+from nodes.builtin.models.file import MODEL_FILE
+from paramserver.checkpoint.runs.files import list_checkpoints
+from paramserver.checkpoint.runs.remote.index import RunIndex
 from tests.harness.faults.proxy import Proxy
 from tests.harness.minio import BUCKET, Minio
 from tests.harness.numpy_scripts import regression
@@ -30,7 +30,7 @@ PATIENCE = 240.0
 DIGITS = ("train", "digits", "--json", "--peers", "1", "--set", "train.microbatches=2")
 ENDLESS = ("--epochs", "100000", "--set", "checkpoint.every=0.2", "--set", "checkpoint.keep=2")
 SHORT_LEASE = (
-    "import runpy; from paramserver.checkpoint.remote import index; index.LEASE = 3.0; "
+    "import runpy; from paramserver.checkpoint.runs.remote import index; index.LEASE = 3.0; "
     "runpy.run_module('nodes', run_name='__main__')"
 )
 

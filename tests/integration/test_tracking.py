@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.training.tracking.curves import Points
-from paramserver.training.tracking.tensorboard_writer import TensorBoardWriter
+from paramserver.monitor.tracking.curves import Points
+from paramserver.monitor.tracking.tensorboard_writer import TensorBoardWriter
 from tests.harness.process import run
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]

@@ -5,10 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nodes.data import DataConfig, load_dataset
-from nodes.data.images.decoding import UnreadableError
-from nodes.data.images.video import decode_video
-from nodes.data.pipeline.config import Step
+from nodes.builtin.data import DataConfig, load_dataset
+from nodes.builtin.data.images.decoding import UnreadableError
+from nodes.builtin.data.images.video import decode_video
+from nodes.builtin.data.pipeline.config import Step
 from nodes.errors import DataError
 
 pytestmark = pytest.mark.integration

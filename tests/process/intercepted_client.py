@@ -16,10 +16,10 @@ import psutil
 import pytest
 
 import paramserver
+from paramserver.config.spec.table import Optimizer
 from paramserver.errors import AuthenticationFailed
-from paramserver.spec.table import Optimizer
-from paramserver.wire.handshake import ClientHandshake, Identity
-from paramserver.wire.messages.handshake import Failure
+from paramserver.rpc.wire.handshake import ClientHandshake, Identity
+from paramserver.rpc.wire.messages import Failure
 from tests.harness.faults.interceptor import ATTACKS, Interceptor
 from tests.harness.machines import FAR_ADDRESS, NEAR_ADDRESS
 from tests.harness.wire import SECRET, frame, raw_client

@@ -17,7 +17,7 @@ import xxhash
 
 from paramserver_kernels.device.discovery import devices
 from tests.harness.process import Running, run
-from tests.unit.checkpoint.test_files import save
+from tests.unit.paramserver.checkpoint.runs.test_files import save
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 

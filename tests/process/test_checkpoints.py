@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from nodes.models.file import read_model
-from nodes.recipe.loading import load_recipe
-from paramserver.checkpoint.files import load_latest
+from nodes.builtin.models.file import read_model
+from nodes.builtin.recipe.loading import load_recipe
+from paramserver.checkpoint.runs.files import load_latest
 from tests.harness.cluster import train_reference
 from tests.harness.process import (
     SLOW_WORKERS,

@@ -19,14 +19,14 @@ from typing import Any
 
 import pytest
 
-from nodes.data import load_dataset
-from nodes.data.blocks.serving import BlockFiles
-from nodes.driver.detached.submitting import DATA_PREFIX, FINGERPRINT_INPUT, MANIFEST_INPUT
-from nodes.recipe.loading import load_recipe
-from paramserver.checkpoint.files import attempt_and_step
+from nodes.builtin.data import load_dataset
+from nodes.builtin.data.blocks.serving import BlockFiles
+from nodes.builtin.driver.detached.submitting import DATA_PREFIX, FINGERPRINT_INPUT, MANIFEST_INPUT
+from nodes.builtin.recipe.loading import load_recipe
+from paramserver.checkpoint.runs.files import attempt_and_step
+from paramserver.checkpoint.storage.directory import LocalDirectory, open_storage
 from paramserver.config.secrets import create_secret_file
 from paramserver.config.sections import ClusterConfig
-from paramserver.storage.directory import LocalDirectory, open_storage
 from paramserver.training.detached.client import connect_stored_runs
 from paramserver.training.detached.stored import RunState, StoredRun
 from tests.harness.machines import NEAR_ADDRESS, two_machines

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.doctor.checks import devices as device_checks
-from paramserver.doctor.checks import network
-from paramserver.doctor.findings import Findings
-from paramserver.doctor.probe_process import start_probe
 from paramserver.errors import NotReady
+from paramserver.monitor.doctor.checks import devices as device_checks
+from paramserver.monitor.doctor.checks import network
+from paramserver.monitor.doctor.findings import Findings
+from paramserver.monitor.doctor.probe_process import start_probe
 from paramserver_kernels.device.discovery import devices, pocl_wheel_unavailable
 from tests.harness.process import ROOT, Running, children_of, run, wait_for_exit
 
@@ -149,7 +149,7 @@ async def test_what_was_measured_before_a_crash_is_shown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = (
-        "import os\nfrom paramserver.doctor.probe_process import ProbeChannel\n"
+        "import os\nfrom paramserver.monitor.doctor.probe_process import ProbeChannel\n"
         "channel = ProbeChannel()\n"
         "measurement = {'family': 'matmul', 'case': 'nn/1x1x1', 'value': 12.5, 'unit': 'GFLOP/s'}\n"
         "channel.send(measurement=measurement)\nprint('drivers talk')\nos.abort()\n"

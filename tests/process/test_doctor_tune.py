@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.doctor.checks import tune
+from paramserver.monitor.doctor.checks import tune
 from paramserver_kernels.device.discovery import numpy_device
 from tests.harness.process import ROOT, run
 
@@ -26,7 +26,7 @@ async def tune_with_fake_probe(
 ) -> tuple[int, list[list[str]]]:
     """Tune with a probe that reports two shape classes; return the exit code and split lines."""
     (tmp_path / "searches.py").write_text(
-        "from paramserver.doctor.probe_process import ProbeChannel\n"
+        "from paramserver.monitor.doctor.probe_process import ProbeChannel\n"
         "channel = ProbeChannel()\n"
         f"channel.send(device={asdict(numpy_device())!r})\n"
         "channel.send(shape='nn/32x64x64', choice=[48, 2], ratio=1.21)\n"

@@ -20,7 +20,7 @@ import os, random, signal, sys
 from pathlib import Path
 from paramserver.errors import NotReady
 from tests.harness.disk import fill
-from tests.unit.checkpoint.test_files import step_at, save
+from tests.unit.paramserver.checkpoint.runs.test_files import step_at, save
 
 parent, rounds, chance = Path(sys.argv[1]) / "checkpoints", int(sys.argv[2]), random.Random(sys.argv[3])
 STEPS = ("open", "os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.listdir")

@@ -9,7 +9,7 @@ import pytest
 import paramserver
 from tests.harness.process import ROOT, run
 
-MODEL = ROOT / "tests/unit/interop/keras2/nested.h5"
+MODEL = ROOT / "tests/unit/nodes/builtin/interop/keras2/nested.h5"
 
 
 @pytest.mark.long

@@ -23,7 +23,7 @@ import warnings
 import numpy as np
 
 import nodes
-from nodes.data import DataConfig, load_dataset
+from nodes.builtin.data import DataConfig, load_dataset
 from paramserver.errors import ParamserverError
 
 SMALL = {"model": {"layers": [{"units": 8, "activation": "relu"}, {}]}}

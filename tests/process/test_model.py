@@ -14,7 +14,7 @@ import pytest
 from sklearn.datasets import load_digits
 
 import nodes
-from nodes.models.file import write_model
+from nodes.builtin.models.file import write_model
 from tests.harness.process import environment, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")

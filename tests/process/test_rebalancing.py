@@ -16,7 +16,7 @@ import pytest
 import paramserver
 from paramserver.base.identity import PeerId
 from paramserver.cli.tables import describe
-from paramserver.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from tests.harness.process import Running, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")

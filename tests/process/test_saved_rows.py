@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nodes.models.file import MODEL_FILE
+from nodes.builtin.models.file import MODEL_FILE
 from paramserver.checkpoint.rows import MappedRows, add_rows
-from paramserver.spec.rows import coalesce
+from paramserver.config.spec.rows import coalesce
 from tests.harness.process import Hold, run
 from tests.harness.row_runs import sha256
 from tests.process.test_detach import standing

@@ -14,7 +14,7 @@ import pytest
 from scipy import sparse
 
 import paramserver
-from nodes.serving.predictor import Predictor
+from nodes.builtin.inference.serving.predictor import Predictor
 from paramserver.config.documents import to_toml
 from tests.harness.process import environment, run
 from tests.harness.tables import csv_text

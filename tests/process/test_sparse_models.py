@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from nodes.models.file import MODEL_FILE
+from nodes.builtin.models.file import MODEL_FILE
 from tests.harness.process import SLOW_WORKERS, Hold, Running, run
 from tests.harness.sparse_models import planted_interactions
 

@@ -62,10 +62,10 @@ def test_wheel_contains_exactly_the_three_packages(wheel: Path) -> None:
     assert {
         *(f"{package}/py.typed" for package in PACKAGES),
         "paramserver_kernels/cl/gemm.cl",
-        "nodes/recipe/bundled/digits.toml",
-        "nodes/data/bundled/digits.csv.gz",
-        "nodes/data/bundled/iris.csv",
-        "paramserver/status/static/page.html",
+        "nodes/builtin/recipe/bundled/digits.toml",
+        "nodes/builtin/data/bundled/digits.csv.gz",
+        "nodes/builtin/data/bundled/iris.csv",
+        "paramserver/monitor/status/static/page.html",
     } <= names
 
 

@@ -15,7 +15,7 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
-from nodes.recipe.loading import load_recipe
+from nodes.builtin.recipe.loading import load_recipe
 from tests.harness.cluster import final_weights, train_reference
 from tests.harness.process import ROOT, SLOW_WORKERS, THROTTLED_ENV, Hold, Running, run
 from tests.harness.standalone import DEVICE, SESSION, leader, members, peer, peers, status, train

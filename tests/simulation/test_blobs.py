@@ -10,12 +10,12 @@ from unittest.mock import patch
 import pytest
 
 from paramserver.base.identity import Consistency
-from paramserver.blobs.client import BlobClient
-from paramserver.blobs.server import BlobServer
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import BlobUnavailable, TryAgain
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer, TableSpec
-from paramserver.wire.messages.blobs import CHUNK_SIZE, Chunk, FetchChunk, UploadChunk
+from paramserver.training.blobs.client import BlobClient
+from paramserver.training.blobs.messages import CHUNK_SIZE, Chunk, FetchChunk, UploadChunk
+from paramserver.training.blobs.server import BlobServer
 from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.invariants import check_final_state

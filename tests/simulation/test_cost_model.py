@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cluster.placement import place
-from paramserver.planning.traffic import total
+from paramserver.cluster.leader.placement import place
+from paramserver.monitor.planning.traffic import total
 from paramserver_kernels.engine.optimizer import state_count
 from tests.harness.simulation.cost_model import ROUND_TRIP, Setup
 from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from paramserver.shard.rounds import closes_at
+from paramserver.config.spec.run import DilocoSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Compression, TableSpec
+from paramserver.scheduler.run_document import RunDocument
+from paramserver.shard.messages import RoundTerms
+from paramserver.shard.rounds.state import closes_at
 from paramserver.shard.slice import Round
-from paramserver.spec.run import DilocoSpec
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Compression, TableSpec
-from paramserver.wire.messages.run_document import RunDocument
-from paramserver.wire.messages.shard import RoundTerms
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.slow_network import SGD
 from tests.harness.simulation.training import RunOutcome, SimulatedRun

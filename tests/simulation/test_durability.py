@@ -12,15 +12,16 @@ import numpy as np
 import pytest
 
 from paramserver.base.timing import REJOIN_GRACE
+from paramserver.checkpoint.messages import WriteSlices
 from paramserver.client.table import TableClient
+from paramserver.cluster.coordination.documents import Document
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.stored_map import StoredMap
-from paramserver.coordination.documents import Document
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer
 from paramserver.errors import BadCheckpoint, NotReady, RolledBack, StorageFailed, UserError
 from paramserver.peer.map_exchange import MapExchange
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer
-from paramserver.wire.messages.durability import CheckpointTable, WriteSlices
+from paramserver.shard.messages import CheckpointTable
 from tests.harness.simulation.cluster import Member
 from tests.harness.simulation.durability import (
     RECOVERY_TIMEOUT,
@@ -244,7 +245,7 @@ def test_push_during_a_checkpoint_uses_reserved_memory(monkeypatch: pytest.Monke
         await saving
         assert [pool.reserve for pool in pools] == [{}, {}]
 
-    monkeypatch.setattr("paramserver.durability.primaries.MIN_RESERVED_SIZE", 0)
+    monkeypatch.setattr("paramserver.checkpoint.tables.primaries.MIN_RESERVED_SIZE", 0)
     play(script)
 
 
@@ -381,7 +382,9 @@ def test_host_that_cannot_hand_off_saves_although_other_replicas_stay(
     async def script(world: DurableCluster) -> None:
         async def shut_down() -> None:
             with monkeypatch.context() as patch:
-                patch.setattr("paramserver.cluster.decisions.repair_chains", lambda view: view.map)
+                patch.setattr(
+                    "paramserver.cluster.leader.decisions.repair_chains", lambda view: view.map
+                )
                 for peer in (world.cluster.host, *world.up):
                     await world.terminate({peer: 0.0})
 

@@ -15,16 +15,16 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import ROW_REPORT_INTERVAL
 from paramserver.client.connect import Client
+from paramserver.cluster.coordination.store.interface import ANY, Delete, Set
 from paramserver.cluster.map_view import RemoteMap
-from paramserver.coordination.store.interface import ANY, Delete, Set
+from paramserver.cluster.messages import CreateTable
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
-from paramserver.spec.run import RunSpec
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import TableSpec
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.wire.handshake import Identity
 from paramserver.training.driver.saver import RunSaver
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.cluster import CreateTable
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric, SimulatedNetwork

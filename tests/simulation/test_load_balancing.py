@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.worker.compute_thread import ComputeThread
-from paramserver.wire.messages.run_document import RunDocument
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.training import RunOutcome, SimulatedRun

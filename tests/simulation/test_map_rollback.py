@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.cluster.leader import Leader
-from paramserver.coordination.store.interface import ANY, Delete, Set
+from paramserver.cluster.coordination.store.interface import ANY, Delete, Set
+from paramserver.cluster.leader.service import Leader
+from paramserver.cluster.messages import CreateTable, Probe
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.peer.peer import Peer
-from paramserver.spec.run import RunSpec
-from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.ownership import discard, read_submitted
 from paramserver.training.driver.plan import Plan
-from paramserver.wire.messages.cluster import CreateTable, Probe
 from tests.harness.cluster import until
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.invariants import check_final_state

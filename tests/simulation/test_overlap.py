@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from paramserver.base.identity import Consistency
-from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.worker.compute_thread import ComputeThread
-from paramserver.wire.messages.run_document import RunDocument
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.training import RunOutcome
 from tests.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 import pytest
 
-from paramserver.coordination.election import Election
+from paramserver.cluster.coordination.election import Election
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import Unavailable
-from paramserver.spec.run import RunSpec
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import TableSpec
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import NotReady
 from paramserver.peer.requests import RequestRouter
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer, TableSpec
-from paramserver.transport.requests import HandlerResult, Request
-from paramserver.wire.messages.scheduler import StopRun
-from paramserver.wire.messages.shard import PushSums
+from paramserver.rpc.requests import HandlerResult, Request
+from paramserver.scheduler.messages import StopRun
+from paramserver.shard.messages import PushSums
 from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.training import RunOutcome, SimulatedRun

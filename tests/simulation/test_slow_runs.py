@@ -16,12 +16,12 @@ from paramserver.base.identity import Consistency, PeerId
 from paramserver.client.connect import Client
 from paramserver.client.table import TableClient
 from paramserver.cluster.map_view import RemoteMap
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import DeadlineExceeded, RequestFailed
-from paramserver.spec.run import RunSpec
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer, TableSpec
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.handshake import Identity
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.wire.handshake import Identity
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric, SimulatedNetwork

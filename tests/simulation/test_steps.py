@@ -14,16 +14,16 @@ import pytest
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
-from paramserver.client.capture import CaptureClient
+from paramserver.checkpoint.runs.capture import CaptureClient
 from paramserver.client.table import PartialSum, PulledTable, StepOutcome
+from paramserver.cluster.messages import CreateTable
+from paramserver.config.spec.groups import ParameterGroup
+from paramserver.config.spec.reduction import subtrees
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import RequestFailed, StepNotOpen
 from paramserver.peer.peer import Peer
-from paramserver.spec.groups import ParameterGroup
-from paramserver.spec.reduction import subtrees
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer, TableSpec
-from paramserver.wire.messages.cluster import CreateTable
-from paramserver.wire.messages.shard import PushSums
+from paramserver.shard.messages import PushSums
 from tests.harness.cluster import tree_sum
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.loop import SimulatedLoop

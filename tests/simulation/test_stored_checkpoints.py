@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.checkpoint.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints, load
-from paramserver.durability.runs import ROOT
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints, load
+from paramserver.checkpoint.tables.runs import ROOT
 from paramserver.errors import BadCheckpoint
+from paramserver.shard.messages import Capture, Restore
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
-from paramserver.wire.messages.shard import Capture, Restore
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.durability import MemoryDirectory, virtual_wall_clock
 from tests.harness.simulation.invariants import check_final_state

@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 
 from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.messages import CreateTable
+from paramserver.cluster.topology.messages import LinkProbe, LinkSample, MeasureLink
 from paramserver.cluster.topology.probe import PROBE_BYTES
 from paramserver.cluster.topology.survey import RECHECK_AVOIDED
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Consistency, Optimizer, TableSpec
 from paramserver.errors import NotReady
-from paramserver.spec.run import RunSpec
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Consistency, Optimizer, TableSpec
-from paramserver.wire.messages.cluster import CreateTable
-from paramserver.wire.messages.links import LinkProbe, LinkSample, MeasureLink
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.invariants import InvariantChecker, check_final_state
 from tests.harness.simulation.loop import SimulatedLoop

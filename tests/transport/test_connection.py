@@ -17,14 +17,14 @@ from paramserver.errors import (
     TooLarge,
     Unreachable,
 )
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.connection import MAX_IN_FLIGHT
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.transport.tcp.server import Server
-from paramserver.wire.frames import HEADER_SIZE, Flags, Limits
-from paramserver.wire.registry import encode
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.connection import MAX_IN_FLIGHT
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.tcp.server import Server
+from paramserver.rpc.wire.frames import HEADER_SIZE, Flags, Limits
+from paramserver.rpc.wire.registry import encode
 from tests.harness.wire import (
     ME,
     SECRET,

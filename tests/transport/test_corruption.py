@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from paramserver.errors import ConnectionLost
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.frames import HEADER_SIZE
-from paramserver.wire.messages.handshake import Progress
-from paramserver.wire.registry import encode
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.frames import HEADER_SIZE
+from paramserver.rpc.wire.messages import Progress
+from paramserver.rpc.wire.registry import encode
 from tests.harness.faults.frame_proxy import BitFlip, FrameProxy, Part
 from tests.harness.wire import YOU, Query, Reply, both_loops, serving
 

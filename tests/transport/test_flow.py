@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from paramserver.errors import ConnectionLost
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.connection import MAX_IN_FLIGHT, MAX_UNSENT
-from paramserver.wire.frames import HEADER_SIZE
-from paramserver.wire.messages.handshake import Failure, Progress
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.connection import MAX_IN_FLIGHT, MAX_UNSENT
+from paramserver.rpc.wire.frames import HEADER_SIZE
+from paramserver.rpc.wire.messages import Failure, Progress
 from tests.harness.wire import (
     SECONDS,
     Query,

@@ -19,14 +19,14 @@ from paramserver.errors import (
     Unreachable,
     VersionMismatch,
 )
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.requests import Request
-from paramserver.transport.tcp.dial import connect
-from paramserver.transport.tcp.server import Server
-from paramserver.wire.frames import PROTOCOL, Flags, Header
-from paramserver.wire.handshake import ClientHandshake, Identity
-from paramserver.wire.messages.handshake import Failure, Hello, Pong, Progress, Proof, Welcome
-from paramserver.wire.registry import encode
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Request
+from paramserver.rpc.tcp.dial import connect
+from paramserver.rpc.tcp.server import Server
+from paramserver.rpc.wire.frames import PROTOCOL, Flags, Header
+from paramserver.rpc.wire.handshake import ClientHandshake, Identity
+from paramserver.rpc.wire.messages import Failure, Hello, Pong, Progress, Proof, Welcome
+from paramserver.rpc.wire.registry import encode
 from tests.harness.wire import (
     SECONDS,
     SECRET,

@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 from paramserver.errors import ConnectionLost, Unreachable
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.liveness import CLIENT_IDLE_TICKS, TICKS_PER_IDLE_TIMEOUT
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.transport.tcp.server import Server
-from paramserver.wire.frames import Flags
-from paramserver.wire.messages.handshake import Ping, Pong
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.liveness import CLIENT_IDLE_TICKS, TICKS_PER_IDLE_TIMEOUT
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.tcp.server import Server
+from paramserver.rpc.wire.frames import Flags
+from paramserver.rpc.wire.messages import Ping, Pong
 from tests.harness.faults.proxy import Proxy
 from tests.harness.wire import (
     ME,

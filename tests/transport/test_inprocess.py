@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from paramserver.errors import BadMessage, ConnectionLost, DeadlineExceeded, Moved, ParamserverError
-from paramserver.transport.inprocess import LoopbackChannel
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.requests import Handler, Request, Response
+from paramserver.rpc.inprocess import LoopbackChannel
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Handler, Request, Response
 from tests.harness.wire import ME, Query, Reply, both_loops, echo, reply_with_size, until
 
 

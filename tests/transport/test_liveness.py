@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from paramserver.transport.tcp.liveness import (
+from paramserver.rpc.tcp.liveness import (
     PONG_TIMEOUT_TICKS,
     TICKS_PER_IDLE_TIMEOUT,
     WRITE_TIMEOUT_TICKS,

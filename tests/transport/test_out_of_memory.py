@@ -14,11 +14,11 @@ import pytest
 
 import paramserver
 from paramserver.errors import ConnectionLost, OutOfMemory, ParamserverError
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.connection import MAX_IN_FLIGHT
-from paramserver.transport.tcp.network import TcpNetwork
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.connection import MAX_IN_FLIGHT
+from paramserver.rpc.tcp.network import TcpNetwork
 from tests.harness.wire import (
     SECRET,
     YOU,

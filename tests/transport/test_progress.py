@@ -8,8 +8,8 @@ import time
 import pytest
 
 from paramserver.errors import DeadlineExceeded
-from paramserver.transport.requests import Request, Response
-from paramserver.wire.frames import Flags
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.wire.frames import Flags
 from tests.harness.wire import (
     Query,
     Raw,

@@ -10,12 +10,12 @@ from collections.abc import AsyncIterator
 import pytest
 
 from paramserver.errors import ConnectionLost, DeadlineExceeded
-from paramserver.shard.sums import MAX_HELD_BYTES
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.connection import MAX_UNSENT, Connection
-from paramserver.transport.tcp.server import STALL_CHECK_INTERVAL
-from paramserver.wire.frames import Flags, Limits
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.connection import MAX_UNSENT, Connection
+from paramserver.rpc.tcp.server import STALL_CHECK_INTERVAL
+from paramserver.rpc.wire.frames import Flags, Limits
+from paramserver.shard.dense.sums import MAX_HELD_BYTES
 from tests.harness.wire import (
     SECONDS,
     Query,
@@ -183,7 +183,7 @@ async def test_cancel_keeps_connection_if_body_flushes_in_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # Allow for a busy machine.
-    monkeypatch.setattr("paramserver.transport.tcp.connection.FLUSH_TIMEOUT", 5.0)
+    monkeypatch.setattr("paramserver.rpc.tcp.connection.FLUSH_TIMEOUT", 5.0)
     forever = asyncio.Event()
 
     async def handler(request: Request) -> Response:

@@ -5,7 +5,7 @@ import threading
 import numpy as np
 import pytest
 
-from paramserver.transport.receive_budget import (
+from paramserver.rpc.receive_budget import (
     ALIGNMENT,
     MAX_TRANSFER_TIME,
     MIN_BUFFER_SIZE,

@@ -10,9 +10,9 @@ import sys
 import pytest
 
 from paramserver.errors import AuthenticationFailed
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp import same_host
-from paramserver.transport.tcp.network import TcpNetwork
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp import same_host
+from paramserver.rpc.tcp.network import TcpNetwork
 from tests.harness.wire import YOU, Query, Reply, both_loops, connected, echo, serving
 
 OTHER_USER_CLIENT = """

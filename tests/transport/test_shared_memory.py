@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from paramserver.errors import BadMessage, ConnectionLost
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp import connection as connections
-from paramserver.transport.tcp.shared_memory import (
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp import connection as connections
+from paramserver.rpc.tcp.shared_memory import (
     BLOCK_SIZE,
     MAX_PROCESS_SIZE,
     MAX_RETAINED_SIZE,

@@ -17,13 +17,13 @@ import pytest
 
 from paramserver.config.sections import TlsConfig
 from paramserver.errors import AuthenticationFailed, ConfigurationError, ConnectionLost, Unreachable
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.connection import MAX_IN_FLIGHT
-from paramserver.transport.tcp.dial import connect
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.transport.tcp.tls.credentials import Credentials, load_credentials
-from paramserver.transport.tcp.tls.session import CHUNK_SIZE, MAX_BURST, READ_SIZE
-from paramserver.wire.handshake import ClientHandshake, ServerHandshake
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.connection import MAX_IN_FLIGHT
+from paramserver.rpc.tcp.dial import connect
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.tcp.tls.credentials import Credentials, load_credentials
+from paramserver.rpc.tcp.tls.session import CHUNK_SIZE, MAX_BURST, READ_SIZE
+from paramserver.rpc.wire.handshake import ClientHandshake, ServerHandshake
 from tests.harness.certificates import Authority, invalid_certificates
 from tests.harness.faults.interceptor import ATTACKS, Attack, Interceptor
 from tests.harness.process import environment
@@ -310,9 +310,9 @@ async def test_certificates_are_derived_without_memfd(monkeypatch: pytest.Monkey
 SAME_HOST = """
 import asyncio, sys
 import paramserver.peer.peer
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
 
 async def main():
     network = TcpNetwork(Identity("north", "a", 1), b"s" * 32)
@@ -377,7 +377,7 @@ async def test_requests_beyond_the_limit_stay_in_the_kernel() -> None:
 @both_loops
 async def test_close_sends_the_queued_plaintext(monkeypatch: pytest.MonkeyPatch) -> None:
     """The last chunk is small, so that the kernel accepts it within ``resume_writing``."""
-    monkeypatch.setattr("paramserver.transport.tcp.frame_stream.CLOSE_TIMEOUT", SECONDS)
+    monkeypatch.setattr("paramserver.rpc.tcp.frame_stream.CLOSE_TIMEOUT", SECONDS)
     body = os.urandom(CHUNK_SIZE + 10)
     async with serving(never) as server, raw_client(server.address) as raw:
         (connection,) = server.connections
@@ -395,7 +395,7 @@ async def test_close_sends_the_queued_plaintext(monkeypatch: pytest.MonkeyPatch)
 async def test_large_body_does_not_monopolize_the_event_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("paramserver.transport.tcp.tls.session.MAX_BURST", MAX_BURST // 256)
+    monkeypatch.setattr("paramserver.rpc.tcp.tls.session.MAX_BURST", MAX_BURST // 256)
     async with serving(reply_with_size) as server, connected(server.address) as connection:
         sent = connection._sender.sent
         request = asyncio.create_task(connection.request(Query("x"), [bytes(MIB)], timeout=30))

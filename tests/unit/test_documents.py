@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
-from nodes.recipe.config import Recipe
+from nodes.builtin.recipe.config import Recipe
 from paramserver.config.sections import PeerConfig
 
 ROOT = Path(__file__).resolve().parents[2]

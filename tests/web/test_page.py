@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, Locator, Page, expect
 
-from paramserver.status.server import MAX_CONNECTIONS, StatusServer
+from paramserver.monitor.status.server import MAX_CONNECTIONS, StatusServer
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

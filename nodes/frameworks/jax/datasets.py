@@ -8,8 +8,8 @@ import numpy as np
 
 from nodes.frameworks.description import DataInfo
 from nodes.frameworks.jax import jax
-from nodes.frameworks.probes import probe_dataset
-from nodes.frameworks.sampling import seed_python_and_numpy
+from nodes.frameworks.worker.probes import probe_dataset
+from nodes.frameworks.worker.sampling import seed_python_and_numpy
 from paramserver.errors import UserError
 
 

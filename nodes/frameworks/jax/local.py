@@ -9,8 +9,8 @@ import numpy as np
 import xxhash
 
 from nodes.frameworks.jax import jax
+from paramserver.config.spec.table import Optimizer, optimizer_spec
 from paramserver.errors import UserError
-from paramserver.spec.table import Optimizer, optimizer_spec
 from paramserver_kernels.engine.optimizer import Coefficients, coefficients, state_count
 
 SCHEDULE_STATES = {

@@ -19,12 +19,12 @@ from nodes.frameworks.jax.local import (
     is_transformation,
 )
 from nodes.frameworks.jax.trees import Tree, view_of
-from nodes.frameworks.loop import ScriptRun
-from nodes.frameworks.repetition import check_same_loss, duplicate
-from nodes.frameworks.sampling import Batch, Sampler, seed_python_and_numpy
+from nodes.frameworks.worker.loop import ScriptRun
+from nodes.frameworks.worker.repetition import check_same_loss, duplicate
+from nodes.frameworks.worker.sampling import Batch, Sampler, seed_python_and_numpy
 from paramserver.base.arrays import Floats
+from paramserver.config.spec.table import Optimizer
 from paramserver.errors import UserError
-from paramserver.spec.table import Optimizer
 from paramserver.training.task import MicrobatchInfo, StepResult
 
 
@@ -68,7 +68,7 @@ def prepare(
         validation_dataset: The data that is evaluated after each epoch.
         validation_step: Takes one of its batches, and returns the mean loss under `JaxRun.params`,
             or a dict with "loss", other means, and optionally their "weight".
-        early_stopping: Arguments of `paramserver.spec.run.EarlyStoppingSpec`, such as
+        early_stopping: Arguments of `paramserver.config.spec.run.EarlyStoppingSpec`, such as
             ``{"patience": 3}``.
 
     Returns:

@@ -13,9 +13,9 @@ from torch.nn import functional
 
 from nodes.frameworks.torch.row_sources import RowSource, StoredRows, TableRows
 from paramserver.base.arrays import Floats
+from paramserver.config.spec.models import format_first_error
+from paramserver.config.spec.rows import RowsSpec, SparseOptimizer, ids_of
 from paramserver.errors import UserError
-from paramserver.spec.models import format_first_error
-from paramserver.spec.rows import RowsSpec, SparseOptimizer, ids_of
 
 if TYPE_CHECKING:
     from paramserver.client.sync import SyncSparseTable

@@ -15,8 +15,8 @@ import torch
 from torch.utils import data
 
 from nodes.frameworks.description import DataInfo
-from nodes.frameworks.probes import probe_dataset
-from nodes.frameworks.sampling import Batch, Sampler, seed_python_and_numpy
+from nodes.frameworks.worker.probes import probe_dataset
+from nodes.frameworks.worker.sampling import Batch, Sampler, seed_python_and_numpy
 from paramserver.errors import UserError
 
 Key = tuple[list[int], int] | None

@@ -10,9 +10,9 @@ import torch
 
 from nodes.frameworks.description import USE_DILOCO
 from nodes.frameworks.torch.schedule import Schedule
+from paramserver.config.spec.groups import ParameterGroup
+from paramserver.config.spec.table import Optimizer
 from paramserver.errors import UserError
-from paramserver.spec.groups import ParameterGroup
-from paramserver.spec.table import Optimizer
 from paramserver_kernels.optimizer import OptimizerName
 
 Values = tuple[float, ...]

@@ -10,8 +10,8 @@ import torch
 
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.rows import lookup_rows
+from paramserver.config.spec.rows import Ids, Keys
 from paramserver.errors import UserError
-from paramserver.spec.rows import Ids, Keys
 
 if TYPE_CHECKING:
     from paramserver.client.sync import SyncSparseTable
@@ -38,7 +38,7 @@ class StoredRows:
     """Rows that do not train: none at first, and later those of a finished run or a state dict.
 
     Args:
-        keys: int64 [rows] on the CPU, the bits of the ascending `paramserver.spec.rows.keys_of`.
+        keys: int64 [rows] on the CPU, the bits of the ascending `paramserver.config.spec.rows.keys_of`.
         weights: float32 [rows, dim] on the CPU. Both may be memory-mapped, and are not copied.
 
     Attributes:

@@ -14,8 +14,8 @@ from nodes.frameworks.torch.model import checksum
 from nodes.frameworks.torch.row_sources import Lookup, StoredRows
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.rows import MappedRows
+from paramserver.config.spec.rows import Ids
 from paramserver.errors import UserError
-from paramserver.spec.rows import Ids
 from paramserver.training.task import RowGradient
 
 COMPARED_ROWS = 256

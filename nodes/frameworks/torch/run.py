@@ -9,9 +9,6 @@ from typing import Any, Literal, cast
 import torch
 
 from nodes.frameworks.description import ROW_SLICES, Description
-from nodes.frameworks.loop import ScriptRun
-from nodes.frameworks.repetition import check_same_loss, duplicate
-from nodes.frameworks.sampling import Batch, Sampler
 from nodes.frameworks.step_counts import count_changes, skipped_steps
 from nodes.frameworks.torch.buffers import Buffers, is_normalization
 from nodes.frameworks.torch.hooks import check_hooks
@@ -24,9 +21,12 @@ from nodes.frameworks.torch.row_tables import RowTables
 from nodes.frameworks.torch.schedule import Schedule
 from nodes.frameworks.torch.surroundings import Surroundings
 from nodes.frameworks.torch.switches import Positions, Switches
+from nodes.frameworks.worker.loop import ScriptRun
+from nodes.frameworks.worker.repetition import check_same_loss, duplicate
+from nodes.frameworks.worker.sampling import Batch, Sampler
 from paramserver.base.arrays import Floats
+from paramserver.config.spec.table import Optimizer
 from paramserver.errors import UserError
-from paramserver.spec.table import Optimizer
 from paramserver.training.task import MicrobatchInfo, StepResult
 
 EARLY_CHECKSUMS, CHECKSUM_PERIOD = (10, 100), 1000
@@ -70,7 +70,7 @@ def prepare(
         validation_loader: The data that is evaluated after each epoch.
         validation_step: Takes one of its batches, and returns the mean loss, or a dict with
             "loss", other means, and optionally their "weight". It runs in evaluation mode.
-        early_stopping: Arguments of `paramserver.spec.run.EarlyStoppingSpec`, such as
+        early_stopping: Arguments of `paramserver.config.spec.run.EarlyStoppingSpec`, such as
             ``{"patience": 3}``.
         row_slices: The number of slices of a model with `Embedding` modules, and so the largest
             number of shards that can share its rows. Each slice adds a little time to a step.

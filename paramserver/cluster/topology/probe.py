@@ -13,11 +13,11 @@ from collections.abc import Callable
 
 from paramserver.base.timing import LINK_MEASUREMENT_TIMEOUT
 from paramserver.base.waiting import precise_clock
+from paramserver.cluster.topology.messages import LinkProbe, LinkProbeReply, LinkSample, MeasureLink
 from paramserver.cluster.topology.survey import FAST_LINK, is_reliable
 from paramserver.errors import DeadlineExceeded, NotReady
-from paramserver.transport.network import Channel, Network
-from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
-from paramserver.wire.messages.links import LinkProbe, LinkProbeReply, LinkSample, MeasureLink
+from paramserver.rpc.network import Channel, Network
+from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
 
 PROBE_BYTES = 128 * 1024
 """Takes 1 ms at 1 Gbit/s, and 10 ms at 100 Mbit/s."""

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from pydantic import BaseModel, Field
 
-from paramserver.wire.messages.links import LinkSample
+from paramserver.cluster.topology.messages import LinkSample
 
 FAST_LINK = 0.005
 """Seconds per probe up to which a link is never slow: about 250 Mbit/s, or a round trip of 4 ms."""

@@ -19,14 +19,14 @@ from paramserver.base.timing import (
     PROBE_TIMEOUT,
 )
 from paramserver.base.waiting import Notifier
+from paramserver.cluster.coordination.election import Election, Term
+from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import Member
+from paramserver.cluster.topology.messages import LinkSample, MeasureLink
 from paramserver.cluster.topology.survey import MAX_RECHECK, Check, Link, Survey, Verdict
-from paramserver.cluster.view import LeaderView
 from paramserver.config.address import is_loopback
-from paramserver.coordination.election import Election, Term
 from paramserver.errors import ParamserverError
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.links import LinkSample, MeasureLink
+from paramserver.rpc.pool import ConnectionPool
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,8 @@ replicated and replayed.
 
 from __future__ import annotations
 
-from paramserver.wire.messages.scheduler import (
+from paramserver.rpc.wire.registry import message
+from paramserver.scheduler.messages import (
     BestModelSaved,
     CheckpointDone,
     Heartbeat,
@@ -22,7 +23,6 @@ from paramserver.wire.messages.scheduler import (
     StopRun,
     TakeSnapshot,
 )
-from paramserver.wire.registry import message
 
 
 @message(176)

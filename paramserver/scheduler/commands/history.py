@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from paramserver.errors import BadMessage
+from paramserver.rpc.wire import registry
 from paramserver.scheduler.commands.events import Event
-from paramserver.wire import registry
 
 VERSION = 1
 """Format version of commands. Increase it when an existing event changes its meaning."""

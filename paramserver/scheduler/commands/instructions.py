@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted, ParamserverError
-from paramserver.wire.messages.scheduler import (
+from paramserver.scheduler.messages import (
     Ack,
     CheckpointRequested,
     SnapshotAt,

@@ -9,14 +9,14 @@ from paramserver.base.waiting import Notifier
 from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import Moved, NotReady, WrongAttempt
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc.wire.codec import pack, unpack
 from paramserver.scheduler.commands.history import Command
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
-from paramserver.spec.run import RunSpec
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
-from paramserver.wire.codec import pack, unpack
-from paramserver.wire.messages.replication import ReplicateCommands, ReplicateCommandsReply
+from paramserver.shard.replication.messages import ReplicateCommands, ReplicateCommandsReply
 
 
 class RunReplica:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from paramserver.cluster.chain import Batch, Position, Replica, ReplicaRole
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import BadMessage, InvalidDocument
 from paramserver.scheduler.commands.events import Event
 from paramserver.scheduler.commands.history import Command
@@ -19,7 +20,6 @@ from paramserver.scheduler.commands.instructions import Instruction
 from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.serialization import dumps, loads
-from paramserver.spec.run import RunSpec
 
 
 class CommandOutput(NamedTuple):

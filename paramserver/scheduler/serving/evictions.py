@@ -11,10 +11,10 @@ from paramserver.base.identity import PeerId
 from paramserver.base.timing import EVICTION_TIMEOUT_FRACTION
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import ParamserverError
+from paramserver.rpc.pool import ConnectionPool
 from paramserver.scheduler.commands.events import EvictionConfirmed
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.shard import Evict, SliceRef
+from paramserver.shard.messages import Evict, SliceRef
 
 log = logging.getLogger(__name__)
 

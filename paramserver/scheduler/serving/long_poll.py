@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError
-from paramserver.wire.messages.scheduler import (
+from paramserver.scheduler.messages import (
     Ack,
     CheckpointRequested,
     SnapshotAt,

@@ -22,7 +22,19 @@ from paramserver.base.waiting import Notifier
 from paramserver.cluster.failure_detector import has_exited
 from paramserver.cluster.map import Member
 from paramserver.cluster.map_view import MapView
+from paramserver.cluster.messages import Probe
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import (
+    Handler,
+    HandlerResult,
+    Request,
+    Requester,
+    Response,
+    await_response,
+    collect_handlers,
+    handles,
+)
 from paramserver.scheduler.commands.events import (
     Disconnected,
     EvalStatsReceived,
@@ -42,25 +54,7 @@ from paramserver.scheduler.commands.instructions import (
     SnapshotDue,
     StatusChanged,
 )
-from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
-from paramserver.scheduler.report import build_directive, describe
-from paramserver.scheduler.run import Run
-from paramserver.scheduler.serving.evictions import Evictions
-from paramserver.scheduler.serving.long_poll import LongPolls, Reply
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import (
-    Handler,
-    HandlerResult,
-    Request,
-    Requester,
-    Response,
-    await_response,
-    collect_handlers,
-    handles,
-)
-from paramserver.wire.messages.cluster import Probe
-from paramserver.wire.messages.run_document import RunDocument
-from paramserver.wire.messages.scheduler import (
+from paramserver.scheduler.messages import (
     Ack,
     AwaitDirective,
     AwaitSnapshot,
@@ -88,6 +82,12 @@ from paramserver.wire.messages.scheduler import (
     WatchRun,
     Work,
 )
+from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
+from paramserver.scheduler.report import build_directive, describe
+from paramserver.scheduler.run import Run
+from paramserver.scheduler.run_document import RunDocument
+from paramserver.scheduler.serving.evictions import Evictions
+from paramserver.scheduler.serving.long_poll import LongPolls, Reply
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ import secrets
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.spec.rows import Keys
+from paramserver.config.spec.rows import Keys
 
 Slots = npt.NDArray[np.intp]
 

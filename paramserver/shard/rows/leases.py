@@ -8,12 +8,10 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from paramserver.config.spec.rows import KEY_BYTES, MAX_PUSH_BYTES, Keys, RowBlock
 from paramserver.errors import BadMessage, NotReady
-from paramserver.shard.rows.partition import RowPin
-from paramserver.shard.rows.scan import chunk_rows, sorted_keys
-from paramserver.spec.rows import KEY_BYTES, MAX_PUSH_BYTES, Keys, RowBlock
-from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
-from paramserver.wire.messages.row_checkpoints import (
+from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.shard.rows.messages import (
     CountRows,
     CountRowsReply,
     LeaseReply,
@@ -21,6 +19,8 @@ from paramserver.wire.messages.row_checkpoints import (
     ReadRows,
     RenewLease,
 )
+from paramserver.shard.rows.partition import RowPin
+from paramserver.shard.rows.scan import chunk_rows, sorted_keys
 
 LEASE_TIMEOUTS = 3
 """Multiple of ``cluster.timeout`` after which a silent driver's rows are unpinned."""

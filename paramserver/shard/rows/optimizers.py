@@ -12,8 +12,8 @@ import math
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.spec.rates import rate_at
-from paramserver.spec.rows import Keys, RowBlock, RowsSpec, initial_rows
+from paramserver.config.spec.rates import rate_at
+from paramserver.config.spec.rows import Keys, RowBlock, RowsSpec, initial_rows
 
 _F = np.float32
 

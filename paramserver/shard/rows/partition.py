@@ -15,11 +15,11 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.base.arrays import Floats
+from paramserver.config.spec.rows import Keys, RowBlock, RowsSpec, merge_blocks
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import ShardFull
 from paramserver.shard.rows.index import Slots
 from paramserver.shard.rows.store import Mask, RowStore, is_absent
-from paramserver.spec.rows import Keys, RowBlock, RowsSpec, merge_blocks
-from paramserver.spec.table import TableSpec
 
 COUNTER_WIDTH = 2
 """The columns of a candidate's record: its number of sightings, and a stamp."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from paramserver.config.spec.rows import KEY_BYTES, Rows, read_blocks
 from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected, StepNotOpen
+from paramserver.shard.messages import MAX_PULL_BYTES, PullRows, SliceVersion
 from paramserver.shard.rows.update import read_rows, split_rows
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
-from paramserver.spec.rows import KEY_BYTES, Rows, read_blocks
-from paramserver.wire.messages.shard import MAX_PULL_BYTES, PullRows, SliceVersion
 from paramserver_kernels.engine.magnitude import is_finite
 
 

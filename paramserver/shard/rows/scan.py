@@ -7,8 +7,8 @@ from collections.abc import AsyncGenerator
 
 import numpy as np
 
+from paramserver.config.spec.rows import KEY_BYTES, Keys, RowBlock
 from paramserver.shard.rows.partition import RowPin
-from paramserver.spec.rows import KEY_BYTES, Keys, RowBlock
 
 CHUNK_BYTES = 2 << 20
 """The size of a chunk; reading one takes about 10 ms."""

@@ -16,9 +16,9 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import Floats
+from paramserver.config.spec.rows import KEY_BYTES, Keys, RowBlock, put_rows
 from paramserver.errors import OutOfMemory
 from paramserver.shard.rows.index import MISSING, KeyIndex, Slots
-from paramserver.spec.rows import KEY_BYTES, Keys, RowBlock, put_rows
 
 Mask = npt.NDArray[np.bool_]
 

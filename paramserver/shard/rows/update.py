@@ -12,13 +12,8 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.errors import BadMessage
-from paramserver.shard.rows.index import MISSING, Slots
-from paramserver.shard.rows.optimizers import new_records, optimize
-from paramserver.shard.rows.partition import RowPartition, ages, lacks_row, stamp
-from paramserver.shard.rows.store import Mask, RowStore, is_absent
-from paramserver.spec.rates import rate_at
-from paramserver.spec.rows import (
+from paramserver.config.spec.rates import rate_at
+from paramserver.config.spec.rows import (
     Keys,
     RowBlock,
     Rows,
@@ -27,6 +22,11 @@ from paramserver.spec.rows import (
     put_rows,
     slice_offsets,
 )
+from paramserver.errors import BadMessage
+from paramserver.shard.rows.index import MISSING, Slots
+from paramserver.shard.rows.optimizers import new_records, optimize
+from paramserver.shard.rows.partition import RowPartition, ages, lacks_row, stamp
+from paramserver.shard.rows.store import Mask, RowStore, is_absent
 from paramserver_kernels.engine.magnitude import is_finite
 from paramserver_kernels.errors import NotFinite
 

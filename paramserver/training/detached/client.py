@@ -17,9 +17,9 @@ from paramserver.base.identity import new_identity
 from paramserver.base.timing import MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.base.waiting import gather_or_cancel
 from paramserver.base.wording import echo
+from paramserver.cluster.coordination.connecting import connect_observer
+from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.config.sections import ClusterConfig
-from paramserver.coordination.connecting import connect_observer
-from paramserver.coordination.coordinator import Coordinator
 from paramserver.errors import (
     AuthenticationFailed,
     BlobUnavailable,
@@ -30,19 +30,11 @@ from paramserver.errors import (
     UserError,
     VersionMismatch,
 )
-from paramserver.training.detached.stored import (
-    PART_BYTES,
-    Index,
-    RunState,
-    Submission,
-    parse,
-    part_of,
-    verify,
-)
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.detached import (
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.training.detached.messages import (
     MAX_PART_BYTES,
     DeleteStoredRun,
     Part,
@@ -54,7 +46,15 @@ from paramserver.wire.messages.detached import (
     StoredStates,
     SubmitRun,
 )
-from paramserver.wire.registry import RequestMessage
+from paramserver.training.detached.stored import (
+    PART_BYTES,
+    Index,
+    RunState,
+    Submission,
+    parse,
+    part_of,
+    verify,
+)
 
 NOTICE_AFTER = 3.0
 """Seconds after which a failing request is reported; trying another shard takes less."""

@@ -10,21 +10,12 @@ from collections.abc import Callable, Coroutine
 
 from paramserver.base.timing import POLL_INTERVAL
 from paramserver.base.waiting import Notifier
-from paramserver.durability.calls import StorageCalls
+from paramserver.checkpoint.storage.directory import Directory
+from paramserver.checkpoint.tables.calls import StorageCalls
 from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
-from paramserver.peer.peer import Peer
-from paramserver.storage.directory import Directory
-from paramserver.training.detached.stored import (
-    Claim,
-    RunState,
-    StoredRun,
-    open_runs,
-    recent_states,
-    verify,
-)
-from paramserver.training.driver.ownership import discard, is_member, read_submitted
-from paramserver.transport.requests import Request, Response, collect_handlers, handles
-from paramserver.wire.messages.detached import (
+from paramserver.rpc.requests import Request, Response, collect_handlers, handles
+from paramserver.training.context import PeerContext
+from paramserver.training.detached.messages import (
     DeleteStoredRun,
     PutInput,
     ReadPart,
@@ -34,6 +25,15 @@ from paramserver.wire.messages.detached import (
     StoredStates,
     SubmitRun,
 )
+from paramserver.training.detached.stored import (
+    Claim,
+    RunState,
+    StoredRun,
+    open_runs,
+    recent_states,
+    verify,
+)
+from paramserver.training.driver.ownership import discard, is_member, read_submitted
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class DriverHost:
         start: Runs a driver.
     """
 
-    def __init__(self, peer: Peer, storage: Directory, start: StartDriver) -> None:
+    def __init__(self, peer: PeerContext, storage: Directory, start: StartDriver) -> None:
         self._peer, self._storage, self._start = peer, storage, start
         self._calls = StorageCalls(storage, peer.config.cluster.recovery_timeout)
         self._group = asyncio.TaskGroup()
@@ -70,7 +70,7 @@ class DriverHost:
         self._ownerless: dict[tuple[str, int], float] = {}  # by run and term: since when
         self._errors: set[str] = set()
         self._changes, self._dirty = Notifier(), True
-        peer.requests.add(collect_handlers(self))
+        peer.handlers.update(collect_handlers(self))
 
     def _wake(self) -> None:
         self._dirty = True

@@ -26,12 +26,13 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import AfterValidator, BaseModel, Field, ValidationError
 
 from paramserver.base.files import content_hash
-from paramserver.checkpoint.files import CHECKPOINTS_DIR, STORED_SUFFIX, attempt_and_step
-from paramserver.durability.runs import RunSlices
+from paramserver.checkpoint.messages import RunName
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, STORED_SUFFIX, attempt_and_step
+from paramserver.checkpoint.storage.directory import Directory
+from paramserver.checkpoint.tables.runs import RunSlices
+from paramserver.config.spec.models import FrozenModel
 from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, StorageFailed, UserError
-from paramserver.spec.models import FrozenModel
-from paramserver.storage.directory import Directory
-from paramserver.wire.messages.detached import MAX_LISTED_RUNS, Part, RunName, Term
+from paramserver.training.detached.messages import MAX_LISTED_RUNS, Part, Term
 
 M = TypeVar("M", bound=BaseModel)
 

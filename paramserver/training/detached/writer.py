@@ -15,9 +15,10 @@ from typing import BinaryIO, TypeVar
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.files import open_atomic
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.checkpoint.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints
 from paramserver.errors import LockLost, NotReady, ParamserverError, StorageFailed, TryAgain
-from paramserver.peer.peer import Peer
+from paramserver.training.context import PeerContext
+from paramserver.training.detached.messages import Part
 from paramserver.training.detached.stored import (
     PART_BYTES,
     Index,
@@ -27,9 +28,8 @@ from paramserver.training.detached.stored import (
 )
 from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.ownership import withdraw
-from paramserver.training.events.event_log import EVENTS_FILE
+from paramserver.training.events import EVENTS_FILE
 from paramserver.training.result import RESULT_FILE, Result
-from paramserver.wire.messages.detached import Part
 
 log = logging.getLogger(__name__)
 
@@ -162,7 +162,7 @@ class StoredDriver:
 
     def __init__(
         self,
-        peer: Peer,
+        peer: PeerContext,
         writer: RunWriter,
         result: Result,
         stop: Callable[[str], bool],

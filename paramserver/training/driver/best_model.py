@@ -18,7 +18,7 @@ from safetensors import SafetensorError, safe_open
 
 from paramserver.base.files import open_atomic, regular_file_size
 from paramserver.base.wording import echo
-from paramserver.checkpoint.files import Checkpoint
+from paramserver.checkpoint.runs.files import Checkpoint
 from paramserver.errors import NotReady
 
 BEST_FILE = "best.safetensors"

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from pathlib import Path
 
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import PROBE_TIMEOUT
 from paramserver.base.waiting import root_cause
-from paramserver.base.wording import echo, pluralize
-from paramserver.blobs.server import BlobServer
+from paramserver.base.wording import describe_shortfall, echo, pluralize
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE
-from paramserver.cluster.admission import MAX_QUEUED_RUNS
+from paramserver.cluster.coordination.coordinator import MemberInfo
+from paramserver.cluster.leader.admission import MAX_QUEUED_RUNS
 from paramserver.cluster.map import STARVED
+from paramserver.cluster.messages import Probe
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import (
     BadVersion,
     ParamserverError,
@@ -27,10 +29,12 @@ from paramserver.errors import (
     UnknownTable,
     UserError,
 )
-from paramserver.peer.peer import Peer
 from paramserver.scheduler.advice import microbatches_setting
 from paramserver.scheduler.evaluation import EVAL_RANGE_SIZE
-from paramserver.spec.run import RunSpec
+from paramserver.scheduler.messages import AwaitDirective, FetchEvalStats, StopRun
+from paramserver.scheduler.run_document import RunDocument, epoch_ends
+from paramserver.training.blobs.server import BlobServer
+from paramserver.training.context import PeerContext
 from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.ownership import (
     can_adopt,
@@ -41,12 +45,8 @@ from paramserver.training.driver.ownership import (
 )
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.driver.saver import RunSaver
-from paramserver.training.events.run_page import missing_peers
 from paramserver.training.result import Result
 from paramserver.training.task import RunSolver, Task
-from paramserver.wire.messages.cluster import Probe
-from paramserver.wire.messages.run_document import RunDocument, epoch_ends
-from paramserver.wire.messages.scheduler import AwaitDirective, FetchEvalStats, StopRun
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +79,7 @@ class Driver:
         self,
         plan: Plan[Task],
         spec: RunSpec,
-        peer: Peer,
+        peer: PeerContext,
         output: Path,
         listener: StateListener,
         poll_peers: Callable[[], bool] = lambda: False,
@@ -198,7 +198,7 @@ class Driver:
         peer, spec = self._peer, self._spec
         if blobs := self.plan.task.blobs():
             server = BlobServer(spec, blobs, peer.blob_pool, lambda: peer.runs.address(spec.name))
-            await server.run(peer.requests.handlers)
+            await server.run(peer.handlers)
 
     async def _finish(self, result: Result, state: RunDocument, saver: RunSaver) -> None:
         """Complete the result of a finished run, and save the best weights that it left."""
@@ -529,3 +529,18 @@ class Driver:
             return  # the cluster is gone, or its leader will notice that this driver is
         if not self.plan.term:
             await withdraw(self._peer, self._spec.name, 0, self._spec.attempt)
+
+
+def missing_peers(
+    members: Collection[MemberInfo], run: str, task: str, workers: int, shards: int
+) -> str | None:
+    """Describe the shortfall of `members` against the numbers of workers and shards that a run needs.
+
+    Only the workers that can compute for the run with this name and kind of task count.
+
+    Returns:
+        A text such as "2 workers, has 1", or None if there are enough of both.
+    """
+    has_workers = sum(member.serves(run, task) for member in members)
+    has_shards = sum("shard" in member.roles and not member.leaving for member in members)
+    return describe_shortfall({"worker": (workers, has_workers), "shard": (shards, has_shards)})

@@ -12,15 +12,15 @@ from pathlib import Path
 
 from paramserver.base.timing import MAX_RETRY_DELAY
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE
+from paramserver.cluster.coordination.coordinator import Coordinator
+from paramserver.cluster.coordination.documents import Document
+from paramserver.cluster.coordination.records import Records
+from paramserver.config.spec.run import RunSpec
 from paramserver.config.untrusted import parse_strict
-from paramserver.coordination.coordinator import Coordinator
-from paramserver.coordination.documents import Document
-from paramserver.coordination.records import Records
 from paramserver.errors import InvalidDocument, LockLost, ParamserverError, UserError
-from paramserver.peer.peer import Peer
-from paramserver.spec.run import RunSpec
+from paramserver.scheduler.messages import AwaitDirective
+from paramserver.training.context import PeerContext
 from paramserver.training.driver.best_model import read_validation
-from paramserver.wire.messages.scheduler import AwaitDirective
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ def taken_over(run: str) -> LockLost:
     )
 
 
-async def wait_for_turn(peer: Peer, spec: RunSpec, previous: RunSpec | None) -> None:
+async def wait_for_turn(peer: PeerContext, spec: RunSpec, previous: RunSpec | None) -> None:
     """Return once the driver of ``spec`` may replace the specification ``previous``.
 
     Raises:
@@ -71,7 +71,7 @@ async def wait_for_turn(peer: Peer, spec: RunSpec, previous: RunSpec | None) -> 
 
 
 async def can_adopt(
-    peer: Peer, spec: RunSpec, previous: RunSpec, best_file: Path, needs_best: bool
+    peer: PeerContext, spec: RunSpec, previous: RunSpec, best_file: Path, needs_best: bool
 ) -> bool:
     """Return True if a driver that is about to submit ``spec`` can continue ``previous`` instead.
 
@@ -116,7 +116,7 @@ async def discard(records: Records, document: Document, spec: RunSpec, reason: s
     await records.put_withdrawal(spec.name, spec.attempt, reason)
 
 
-async def withdraw(peer: Peer, run: str, term: int, attempt: int | None = None) -> None:
+async def withdraw(peer: PeerContext, run: str, term: int, attempt: int | None = None) -> None:
     """Remove a run from the cluster, unless another driver than ``peer`` has taken it over.
 
     If the coordinator has lost the specification, ``term`` and ``attempt`` identify the driver. The

@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from paramserver.base.arrays import Floats, aligned
-from paramserver.checkpoint.files import (
+from paramserver.checkpoint.rows import MappedRows
+from paramserver.checkpoint.runs.capture import TableState
+from paramserver.checkpoint.runs.files import (
     CHECKPOINTS_DIR,
     MODEL_FILE,
     Checkpoint,
@@ -20,12 +22,10 @@ from paramserver.checkpoint.files import (
     list_checkpoints,
     next_attempt,
 )
-from paramserver.checkpoint.rows import MappedRows
-from paramserver.client.capture import TableState
-from paramserver.client.row_transfer import RowSource
+from paramserver.checkpoint.runs.row_transfer import RowSource
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint
-from paramserver.spec.run import RunSpec
-from paramserver.spec.table import TableSpec
 from paramserver.training.task import Task
 
 T = TypeVar("T", bound=Task, covariant=True)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from paramserver.base.wording import echo
-from paramserver.checkpoint.files import CHECKPOINTS_DIR, list_checkpoints, load_latest
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, list_checkpoints, load_latest
 from paramserver.errors import BadCheckpoint, SlicesLost
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, Resume

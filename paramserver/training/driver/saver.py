@@ -16,8 +16,10 @@ from paramserver.base.arrays import Floats
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.checkpoint.checkpointer import Checkpointer, Snapshot
-from paramserver.checkpoint.files import (
+from paramserver.checkpoint.rows import dense_part
+from paramserver.checkpoint.runs.capture import CaptureClient, TableState
+from paramserver.checkpoint.runs.checkpointer import Checkpointer, Snapshot
+from paramserver.checkpoint.runs.files import (
     CHECKPOINTS_DIR,
     MODEL_FILE,
     STORED_SUFFIX,
@@ -30,11 +32,10 @@ from paramserver.checkpoint.files import (
     step_of,
     write,
 )
-from paramserver.checkpoint.row_state import write_rows
-from paramserver.checkpoint.rows import dense_part
-from paramserver.client.capture import CaptureClient, TableState
-from paramserver.client.row_transfer import RowLease
+from paramserver.checkpoint.runs.row_state import write_rows
+from paramserver.checkpoint.runs.row_transfer import RowLease
 from paramserver.client.table import PulledTable
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import (
     BadCheckpoint,
     Moved,
@@ -47,8 +48,8 @@ from paramserver.errors import (
     UnknownTable,
     Unsupported,
 )
-from paramserver.peer.peer import Peer
-from paramserver.spec.run import RunSpec
+from paramserver.scheduler.messages import BestModelSaved, BestWeights, CheckpointDone
+from paramserver.training.context import PeerContext
 from paramserver.training.driver import best_model
 from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.directory import run_directory
@@ -57,7 +58,6 @@ from paramserver.training.driver.stored_checkpoints import StoredCheckpoints
 from paramserver.training.result import RESULT_FILE, Result
 from paramserver.training.task import MAX_PROBED_PARAMETERS, RunSolver, SparseTask, Task
 from paramserver.training.worker.rows import RowCall, RowFetcher
-from paramserver.wire.messages.scheduler import BestModelSaved, BestWeights, CheckpointDone
 
 log = logging.getLogger(__name__)
 
@@ -82,7 +82,12 @@ class RunSaver:
     """
 
     def __init__(
-        self, plan: Plan[Task], spec: RunSpec, peer: Peer, output: Path, solver: RunSolver | None
+        self,
+        plan: Plan[Task],
+        spec: RunSpec,
+        peer: PeerContext,
+        output: Path,
+        solver: RunSolver | None,
     ) -> None:
         self._plan, self._spec, self._peer, self._output = plan, spec, peer, output
         self._solver = solver

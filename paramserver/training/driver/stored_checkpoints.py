@@ -1,7 +1,7 @@
 """The driver's side of the checkpoints that a run's shards write to ``cluster.storage``.
 
 The driver chooses the step, and commits the checkpoint with a manifest in the run's directory. The
-slices never pass through it. See `paramserver.durability.runs` for the files.
+slices never pass through it. See `paramserver.checkpoint.tables.runs` for the files.
 """
 
 from __future__ import annotations
@@ -18,17 +18,7 @@ import numpy.typing as npt
 import xxhash
 
 from paramserver.base.arrays import Floats, aligned
-from paramserver.checkpoint.files import StoredSlices, attempt_and_step
-from paramserver.client.retry import Deadline, RetryState, send_to_all
-from paramserver.client.routing import Router, SliceGroup, slice_refs
-from paramserver.cluster.map import TableEntry
-from paramserver.durability.checkpointer import MAX_ABANDONED
-from paramserver.durability.primaries import Primaries
-from paramserver.durability.runs import CheckpointId
-from paramserver.errors import NotReady, OutOfMemory, Rejected, StorageFailed
-from paramserver.peer.peer import Peer
-from paramserver.spec.run import RunSpec
-from paramserver.wire.messages.durability import (
+from paramserver.checkpoint.messages import (
     Acknowledged,
     CheckSlices,
     DeleteCheckpoints,
@@ -36,7 +26,17 @@ from paramserver.wire.messages.durability import (
     ReadStoredWeights,
     WriteSlices,
 )
-from paramserver.wire.registry import RequestMessage
+from paramserver.checkpoint.runs.files import StoredSlices, attempt_and_step
+from paramserver.checkpoint.tables.checkpointer import MAX_ABANDONED
+from paramserver.checkpoint.tables.primaries import Primaries
+from paramserver.checkpoint.tables.runs import CheckpointId
+from paramserver.client.retry import Deadline, RetryState, send_to_all
+from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.cluster.map import TableEntry
+from paramserver.config.spec.run import RunSpec
+from paramserver.errors import NotReady, OutOfMemory, Rejected, StorageFailed
+from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.training.context import PeerContext
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class StoredCheckpoints:
         resumed: The slices that the attempt resumes from, if they are stored.
     """
 
-    def __init__(self, spec: RunSpec, peer: Peer, resumed: StoredSlices | None) -> None:
+    def __init__(self, spec: RunSpec, peer: PeerContext, resumed: StoredSlices | None) -> None:
         self._spec, self._peer = spec, peer
         self._router = Router(peer.maps, spec.table_name, spec.attempt)
         # An attached driver has no term, but must be able to delete what it has resumed from.
@@ -99,7 +99,7 @@ class StoredCheckpoints:
             await last[0].end(last[1])
 
     async def pin(self, step: int | None, *, overdue: Callable[[], bool] = lambda: False) -> Pinned:
-        """Have the primaries pin their slices; a `paramserver.checkpoint.checkpointer.Capture`."""
+        """Have the primaries pin their slices; a `paramserver.checkpoint.runs.checkpointer.Capture`."""
         primaries, writer = self._last = self._primaries(), next(self._writers)
         target = step or 0  # without a solver, each BSP step is one update
         while True:

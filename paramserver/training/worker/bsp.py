@@ -19,26 +19,26 @@ from paramserver.base.spans import Span
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import precise_clock
 from paramserver.client.table import PartialSum, TableClient
-from paramserver.compression.slices import Encoded
+from paramserver.config.spec.groups import MAX_UNUSED_RANGES, Groups, first_difference, intersection
+from paramserver.config.spec.reduction import children, subtrees
+from paramserver.config.spec.rows import Rows, add_blocks
+from paramserver.config.spec.run import OVERFLOW_LOSS, RunSpec
+from paramserver.config.spec.window import Window
 from paramserver.errors import NonFinite, ParamserverError, StepNotOpen, UserError
-from paramserver.spec.groups import MAX_UNUSED_RANGES, Groups, first_difference, intersection
-from paramserver.spec.reduction import children, subtrees
-from paramserver.spec.rows import Rows, add_blocks
-from paramserver.spec.run import OVERFLOW_LOSS, RunSpec
-from paramserver.spec.window import Window
-from paramserver.training.task import MicrobatchInfo, StepResult
-from paramserver.training.worker.compute_thread import ComputeThread
-from paramserver.training.worker.prefetch import WeightPrefetcher
-from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
-from paramserver.training.worker.rows import StepPassed
-from paramserver.training.worker.speed import MAX_SAMPLES, SpeedMeter
-from paramserver.wire.messages.scheduler import (
+from paramserver.scheduler.messages import (
     AssignedWindow,
     Calibrate,
     MicrobatchDone,
     StepPlan,
     StepProgress,
 )
+from paramserver.shard.compression.slices import Encoded
+from paramserver.training.task import MicrobatchInfo, StepResult
+from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.training.worker.prefetch import WeightPrefetcher
+from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
+from paramserver.training.worker.rows import StepPassed
+from paramserver.training.worker.speed import MAX_SAMPLES, SpeedMeter
 
 log = logging.getLogger(__name__)
 

@@ -13,10 +13,10 @@ from typing import Literal, NamedTuple, TypeVar, cast
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.client.table import TableClient
+from paramserver.config.spec.rows import Rows
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import UserError
 from paramserver.scheduler.evaluation import Split
-from paramserver.spec.rows import Rows
-from paramserver.spec.run import RunSpec
 from paramserver.training.task import FULL_BATCH, Compute, MicrobatchInfo, SparseCompute, StepResult
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.results import checked, is_plain

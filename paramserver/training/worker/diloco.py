@@ -25,16 +25,16 @@ from paramserver.base.timing import MIN_REPORT_INTERVAL, report_interval
 from paramserver.base.waiting import Notifier, root_cause
 from paramserver.client.pulled_table import PulledTable
 from paramserver.client.table import TableClient
-from paramserver.compression.slices import Encoded
+from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
 from paramserver.scheduler.leases import MAX_RESERVED
-from paramserver.spec.run import MAX_STEPS_PER_CALL, RunSpec
+from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, TrainRange
+from paramserver.shard.compression.slices import Encoded
+from paramserver.shard.messages import RoundTerms
 from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.local_weights import LocalWeights
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.stopwatch import Stopwatch
-from paramserver.wire.messages.scheduler import RangeDone, SyncProgress, SyncState, TrainRange
-from paramserver.wire.messages.shard import RoundTerms
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
-from paramserver.spec.table import Optimizer
+from paramserver.config.spec.table import Optimizer
 from paramserver.training.task import StepResult
 from paramserver.training.worker.prefetch import WeightPrefetcher
 

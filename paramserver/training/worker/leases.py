@@ -22,17 +22,17 @@ from paramserver.base.spans import Span
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
-from paramserver.compression.slices import Encoded
+from paramserver.config.spec.rows import Rows
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import DeadlineExceeded, NonFinite
-from paramserver.spec.rows import Rows
-from paramserver.spec.run import RunSpec
+from paramserver.scheduler.messages import Ack, RangeDone, TrainRange
+from paramserver.shard.compression.slices import Encoded
 from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.downpour import Downpour
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.stopwatch import Stopwatch
-from paramserver.wire.messages.scheduler import Ack, RangeDone, TrainRange
 
 
 class Minibatch(NamedTuple):

@@ -8,8 +8,8 @@ import numpy as np
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.spans import Span
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NonFinite
-from paramserver.spec.table import TableSpec
 from paramserver.training.task import InPlaceCompute, StepResult
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver_kernels.engine.magnitude import is_finite

@@ -10,11 +10,20 @@ from typing import cast
 from paramserver.base.spans import Span
 from paramserver.base.timing import LEAVE_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.base.waiting import precise_clock, root_cause
-from paramserver.blobs.client import BlobClient
 from paramserver.client.table import TableClient
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import Evicted, NonFinite, ParamserverError, ShardFull, TryAgain
 from paramserver.scheduler.evaluation import Split
-from paramserver.spec.run import RunSpec
+from paramserver.scheduler.messages import (
+    Calibrate,
+    Evaluate,
+    Finished,
+    InitWeights,
+    RangeEvaluated,
+    StepPlan,
+    TrainRange,
+)
+from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp import BspTrainer
 from paramserver.training.worker.compute_thread import ComputeThread
@@ -25,15 +34,6 @@ from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRO
 from paramserver.training.worker.results import checked
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.stopwatch import Stopwatch
-from paramserver.wire.messages.scheduler import (
-    Calibrate,
-    Evaluate,
-    Finished,
-    InitWeights,
-    RangeEvaluated,
-    StepPlan,
-    TrainRange,
-)
 from paramserver_kernels.codec import REFERENCE
 
 log = logging.getLogger(__name__)

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 
 from paramserver.base.arrays import Floats
 from paramserver.client.table import PulledTable, TableClient
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import ParamserverError
-from paramserver.spec.table import TableSpec
 from paramserver.training.worker.stopwatch import Stopwatch
 
 log = logging.getLogger(__name__)

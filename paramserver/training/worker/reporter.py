@@ -12,6 +12,7 @@ from paramserver.base.clock import PauseAwareClock
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.client.push_result import PushResult
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import (
     Moved,
     NotReady,
@@ -21,9 +22,9 @@ from paramserver.errors import (
     Unsupported,
     WrongAttempt,
 )
-from paramserver.spec.run import RunSpec
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.scheduler import (
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.scheduler.messages import (
     Ack,
     Heartbeat,
     Leave,
@@ -41,7 +42,6 @@ from paramserver.wire.messages.scheduler import (
     VersionStaleness,
     Work,
 )
-from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
@@ -55,7 +55,7 @@ TRANSIENT_ERRORS = (RequestFailed, NotReady, Moved, UnknownTable, Unsupported, W
 
 @dataclass(slots=True)
 class PendingReport:
-    """The fields of the next `paramserver.wire.messages.scheduler.Report`; ``measured`` is its body."""
+    """The fields of the next `paramserver.scheduler.messages.Report`; ``measured`` is its body."""
 
     initialized: bool = False
     microbatches: list[MicrobatchDone] = field(default_factory=list)

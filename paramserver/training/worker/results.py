@@ -8,8 +8,7 @@ from typing import Annotated
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-from paramserver.errors import UserError
-from paramserver.spec.groups import (
+from paramserver.config.spec.groups import (
     MAX_WEIGHT,
     BoundedGroups,
     BoundedRanges,
@@ -19,7 +18,8 @@ from paramserver.spec.groups import (
     check_groups,
     check_unused,
 )
-from paramserver.spec.run import RunSpec
+from paramserver.config.spec.run import RunSpec
+from paramserver.errors import UserError
 from paramserver.training.task import StepResult
 
 _FIELDS = ("weight", "unused", "groups")

@@ -13,12 +13,12 @@ from dataclasses import dataclass, replace
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import POLL_INTERVAL
 from paramserver.base.waiting import Notifier, cancel_and_wait
-from paramserver.blobs.client import BlobClient
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import RunEntry
+from paramserver.config.spec.run import RECIPE_TASK, RunSpec, WorkerScope
 from paramserver.errors import Banned, ParamserverError, StoreError, TryAgain
-from paramserver.peer.role import RoleHost
-from paramserver.spec.run import RECIPE_TASK, RunSpec, WorkerScope
+from paramserver.training.blobs.client import BlobClient
+from paramserver.training.context import PeerContext
 from paramserver.training.task import Backend, Compute
 from paramserver.training.worker.loop import RunWorker
 from paramserver.training.worker.reporter import Reporter
@@ -57,7 +57,7 @@ class _Participation:
 
 
 class WorkerRole:
-    """Trains on the cluster's runs, one at a time; implements `paramserver.peer.role.Role`.
+    """Trains on the cluster's runs, one at a time; implements `paramserver.training.context.Role`.
 
     Args:
         backend: The device and the kind of model that this worker computes with.
@@ -125,7 +125,7 @@ class WorkerRole:
                 log.warning("leaving in the middle of a step: it takes over %g s", seconds)
                 return
 
-    async def run(self, peer: RoleHost) -> None:
+    async def run(self, peer: PeerContext) -> None:
         """Work on one run after another until cancelled.
 
         An error in a run only ends this worker's part in that run.
@@ -142,13 +142,13 @@ class WorkerRole:
         finally:
             self._thread.shutdown(wait=False, cancel_futures=True)
 
-    def _allotted(self, peer: RoleHost) -> RunEntry | None:
+    def _allotted(self, peer: PeerContext) -> RunEntry | None:
         """Return the run that the cluster map allots this worker to, unless it is done with it."""
         run = peer.view.map.run_for(peer.me.name, self.scope)
         past = self._history.get((run.name, run.attempt)) if run is not None else None
         return None if past is not None and past.over else run
 
-    async def _work_on_runs(self, peer: RoleHost) -> None:
+    async def _work_on_runs(self, peer: PeerContext) -> None:
         def forget_ended_runs() -> None:
             self._history = {k: v for k, v in self._history.items() if peer.view.map.has_run(*k)}
 
@@ -163,7 +163,7 @@ class WorkerRole:
         finally:
             unsubscribe()
 
-    async def _publish(self, peer: RoleHost) -> None:
+    async def _publish(self, peer: PeerContext) -> None:
         """Register this worker's scope and the runs that it has declined, for the leader."""
         members, (task, run) = peer.coordinator.members, self.scope
         if members.own_info is None:
@@ -174,7 +174,7 @@ class WorkerRole:
             with contextlib.suppress(StoreError):  # the membership task repeats the write
                 await members.register(info)
 
-    async def _work_while_allotted(self, peer: RoleHost, run: RunEntry) -> None:
+    async def _work_while_allotted(self, peer: PeerContext, run: RunEntry) -> None:
         """Work on a run until it ends or this worker is allotted to another.
 
         Raises:
@@ -214,7 +214,7 @@ class WorkerRole:
             for task in (working, moved):
                 await cancel_and_wait(task)
 
-    async def _hand_over(self, peer: RoleHost, spec: RunSpec) -> None:
+    async def _hand_over(self, peer: PeerContext, spec: RunSpec) -> None:
         """Leave a run at the end of the step, while telling the next run to wait for this worker."""
 
         async def announce() -> None:
@@ -235,7 +235,7 @@ class WorkerRole:
             await cancel_and_wait(announcing)
 
     async def _work(
-        self, peer: RoleHost, spec: RunSpec, past: _Participation, is_moved: Callable[[], bool]
+        self, peer: PeerContext, spec: RunSpec, past: _Participation, is_moved: Callable[[], bool]
     ) -> None:
         """Work on one run until it finishes or this worker has left it.
 
@@ -284,7 +284,7 @@ class WorkerRole:
                 await asyncio.sleep(delay)
 
     async def _build(
-        self, peer: RoleHost, spec: RunSpec, blobs: BlobClient
+        self, peer: PeerContext, spec: RunSpec, blobs: BlobClient
     ) -> tuple[Compute, str] | None:
         """Prepare for a run while heartbeats report the progress; None if this worker cannot train."""
         loop = asyncio.get_running_loop()
@@ -304,7 +304,7 @@ class WorkerRole:
         finally:
             await cancel_and_wait(heartbeats)
 
-    def _reporter(self, me: PeerId, peer: RoleHost, spec: RunSpec, fingerprint: str) -> Reporter:
+    def _reporter(self, me: PeerId, peer: PeerContext, spec: RunSpec, fingerprint: str) -> Reporter:
         def address() -> str:
             return peer.runs.address(spec.name)
 
@@ -328,7 +328,7 @@ async def _decline(spec: RunSpec, reporter: Reporter, error: Exception) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _blob_client(peer: RoleHost, spec: RunSpec) -> AsyncIterator[BlobClient]:
+async def _blob_client(peer: PeerContext, spec: RunSpec) -> AsyncIterator[BlobClient]:
     """Yield the client of a run's blobs; its downloads fail once the context is left."""
 
     def driver() -> str | None:

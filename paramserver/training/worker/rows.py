@@ -14,9 +14,17 @@ import numpy as np
 from paramserver.base.arrays import Floats
 from paramserver.base.timing import POLL_INTERVAL
 from paramserver.client.table import TableClient
+from paramserver.config.spec.rows import (
+    Ids,
+    Keys,
+    RowBlock,
+    Rows,
+    coalesce,
+    distinct_keys,
+    put_rows,
+)
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import TryAgain, UserError
-from paramserver.spec.rows import Ids, Keys, RowBlock, Rows, coalesce, distinct_keys, put_rows
-from paramserver.spec.table import TableSpec
 from paramserver.training.task import RowGradient
 from paramserver_kernels.engine.magnitude import is_finite
 

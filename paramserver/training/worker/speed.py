@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from statistics import median_low
 
-from paramserver.wire.messages.scheduler import Speed
+from paramserver.scheduler.messages import Speed
 
 MIN_SAMPLES, MAX_SAMPLES, SAMPLE_SECONDS = 3, 31, 2.0
 """An estimate uses the samples of the last seconds, within these numbers of samples."""

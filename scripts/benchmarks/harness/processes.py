@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager
 from tempfile import TemporaryFile
 from typing import IO, Any
 
-from paramserver.doctor.probe_process import ProbeProcess
 from paramserver.errors import NotReady, from_wire
+from paramserver.monitor.doctor.probe_process import ProbeProcess
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.cpu_load import wait_until_idle
 from scripts.benchmarks.harness.pinning import pinned_command

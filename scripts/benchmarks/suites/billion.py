@@ -21,12 +21,12 @@ import paramserver
 from paramserver.base.timing import MAX_MISSED_PROBES, PROBE_INTERVAL
 from paramserver.client.connect import Client
 from paramserver.client.sparse import SparseTableClient
+from paramserver.config.spec.rows import SparseOptimizer
 from paramserver.errors import NotReady, ParamserverError
-from paramserver.spec.rows import SparseOptimizer
-from paramserver.transport.network import Traffic
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import byte_view
-from paramserver.wire.registry import encode
+from paramserver.rpc.network import Traffic
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import byte_view
+from paramserver.rpc.wire.registry import encode
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.machine import megabytes
 from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started

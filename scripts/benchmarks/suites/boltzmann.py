@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 
-from nodes.data.assemble import from_arrays
-from nodes.data.schema import Schema
-from nodes.models import Model
-from nodes.pretraining.config import PretrainConfig
-from nodes.pretraining.plan import Pretraining
+from nodes.builtin.data.assemble import from_arrays
+from nodes.builtin.data.schema import Schema
+from nodes.builtin.models import Model
+from nodes.builtin.models.pretraining.config import PretrainConfig
+from nodes.builtin.models.pretraining.plan import Pretraining
 from scripts.benchmarks.suites.networks import LEARNING_RATE, initial_tensors, minibatches
 
 NETWORK = "rbm"

@@ -11,9 +11,9 @@ from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
 from paramserver.client.table import PulledTable, TableClient
 from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.config.spec.table import Optimizer
 from paramserver.errors import DeadlineExceeded
 from paramserver.peer.peer import Peer
-from paramserver.spec.table import Optimizer
 from paramserver_kernels.factory import open_optimizer_device
 from scripts.benchmarks.harness.channel import ParentChannel, Workload
 

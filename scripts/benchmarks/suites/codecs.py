@@ -7,7 +7,7 @@ from typing import get_args
 import numpy as np
 
 from paramserver.base.wording import pluralize
-from paramserver.spec.table import DEFAULT_DENSITY
+from paramserver.config.spec.table import DEFAULT_DENSITY
 from paramserver_kernels.codec import REFERENCE, Codec, CodecName, CodecRunner
 from paramserver_kernels.device.selection import select_device
 from scripts.benchmarks.harness.channel import ParentChannel

@@ -11,10 +11,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from nodes.data import load_dataset
-from nodes.driver.task import RecipeTask
-from nodes.recipe.config import TrainConfig
-from nodes.recipe.loading import load_recipe
+from nodes.builtin.data import load_dataset
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.recipe.config import TrainConfig
+from nodes.builtin.recipe.loading import load_recipe
 from paramserver.errors import NotReady, ParamserverError
 from scripts.benchmarks.harness.allocator import keep_freed_memory
 from scripts.benchmarks.harness.channel import ParentChannel

@@ -18,8 +18,8 @@ import numpy as np
 import paramserver
 from paramserver.base.arrays import Floats
 from paramserver.client.table import TableClient
-from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.shard import Push
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.shard.messages import Push
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Measurements, build_row
 from scripts.benchmarks.harness.suite import Settings, Suite

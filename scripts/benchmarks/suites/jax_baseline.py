@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
-from nodes.models import Model
-from nodes.models.layers.convolution import Conv2d
-from nodes.models.layers.dense import Dense
-from nodes.models.layers.pooling import Pool2d
+from nodes.builtin.models import Model
+from nodes.builtin.models.layers.convolution import Conv2d
+from nodes.builtin.models.layers.dense import Dense
+from nodes.builtin.models.layers.pooling import Pool2d
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.frameworks import load
 from scripts.benchmarks.harness.results import Prepared

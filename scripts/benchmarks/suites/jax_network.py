@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes.models import Model
-from nodes.models.graph import INPUT_VERTEX
-from nodes.models.layers.dense import Dense
-from nodes.models.layers.elementwise import Gelu
-from nodes.models.layers.interface import Layer
-from nodes.models.layers.merging import ElementwiseMerge, Slice
-from nodes.models.layers.normalization import LayerNorm
-from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
+from nodes.builtin.models import Model
+from nodes.builtin.models.graph import INPUT_VERTEX
+from nodes.builtin.models.layers.dense import Dense
+from nodes.builtin.models.layers.elementwise import Gelu
+from nodes.builtin.models.layers.interface import Layer
+from nodes.builtin.models.layers.merging import ElementwiseMerge, Slice
+from nodes.builtin.models.layers.normalization import LayerNorm
+from nodes.builtin.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
 from paramserver.errors import ParamserverError
 
 

@@ -16,7 +16,7 @@ import numpy as np
 from paramserver.base.arrays import aligned
 from paramserver.client.connect import Client
 from paramserver.client.table import PulledTable, TableClient
-from paramserver.spec.table import TableSpec
+from paramserver.config.spec.table import TableSpec
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started

@@ -10,7 +10,7 @@ import numpy as np
 from paramserver.base.spans import Span
 from paramserver.client.connect import Client
 from paramserver.client.table import PartialSum, PulledTable
-from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.config.spec.table import Optimizer, TableSpec
 from scripts.benchmarks.harness.machine import megabytes
 from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
 from scripts.benchmarks.harness.reporter import Reporter

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from nodes.models import LayerConfig, Model, ModelConfig
-from nodes.models.layers.sequences import Embedding
+from nodes.builtin.models import LayerConfig, Model, ModelConfig
+from nodes.builtin.models.layers.sequences import Embedding
 
 Floats = npt.NDArray[np.float32]
 

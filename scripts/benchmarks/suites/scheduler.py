@@ -11,12 +11,11 @@ import time
 from collections import Counter, deque
 
 from paramserver.base.identity import PeerId
+from paramserver.config.spec.run import MAX_EPOCHS, RunSpec
+from paramserver.config.spec.table import TableSpec
 from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.handlers import handle
-from paramserver.scheduler.run import Run
-from paramserver.spec.run import MAX_EPOCHS, RunSpec
-from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.scheduler import (
+from paramserver.scheduler.messages import (
     InitWeights,
     MicrobatchDone,
     PushCounts,
@@ -29,6 +28,7 @@ from paramserver.wire.messages.scheduler import (
     VersionStaleness,
     Work,
 )
+from paramserver.scheduler.run import Run
 from scripts.benchmarks.harness.comparison import Budget, compare
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared

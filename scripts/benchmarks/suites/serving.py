@@ -32,8 +32,8 @@ ROUND_SECONDS = 2.0
 
 async def serve_model(channel: ParentChannel) -> None:
     """Run the prediction service."""
-    from nodes.serving.predictor import Predictor
-    from nodes.serving.service import PredictionService
+    from nodes.builtin.inference.serving.predictor import Predictor
+    from nodes.builtin.inference.serving.service import PredictionService
 
     service = PredictionService(Predictor(paramserver.load(channel.settings["model"])))
     async with service.listening("127.0.0.1", 0) as address:

@@ -6,12 +6,12 @@ import secrets
 import time
 from dataclasses import replace
 
-from paramserver.transport.network import Channel
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.measurement import BytesReply, BytesRequest
+from paramserver.monitor.doctor.messages import BytesReply, BytesRequest
+from paramserver.rpc.network import Channel
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Prepared

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import product
 from typing import Any
 
-from nodes.models import Model
+from nodes.builtin.models import Model
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.frameworks import load

@@ -7,19 +7,19 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.models import Model
-from nodes.models.graph import INPUT_VERTEX
-from nodes.models.layers.convolution import Conv2d
-from nodes.models.layers.dense import Dense
-from nodes.models.layers.elementwise import Gelu
-from nodes.models.layers.interface import Layer
-from nodes.models.layers.merging import (
+from nodes.builtin.models import Model
+from nodes.builtin.models.graph import INPUT_VERTEX
+from nodes.builtin.models.layers.convolution import Conv2d
+from nodes.builtin.models.layers.dense import Dense
+from nodes.builtin.models.layers.elementwise import Gelu
+from nodes.builtin.models.layers.interface import Layer
+from nodes.builtin.models.layers.merging import (
     ElementwiseMerge,
     Slice,
 )
-from nodes.models.layers.normalization import LayerNorm
-from nodes.models.layers.pooling import Pool2d
-from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
+from nodes.builtin.models.layers.normalization import LayerNorm
+from nodes.builtin.models.layers.pooling import Pool2d
+from nodes.builtin.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
 from paramserver.errors import ParamserverError
 
 Floats = npt.NDArray[np.float32]

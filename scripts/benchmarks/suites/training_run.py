@@ -13,11 +13,11 @@ from typing import Any
 
 import numpy as np
 
-from nodes.data import load_dataset
-from nodes.data.config import DataConfig
-from nodes.data.text.shakespeare import DIRECTORY, FILE
+from nodes.builtin.data import load_dataset
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.text.shakespeare import DIRECTORY, FILE
 from paramserver.errors import NotReady
-from paramserver.training.events.event_log import EVENTS_FILE
+from paramserver.training.events import EVENTS_FILE
 from scripts.benchmarks.harness.pinning import pinned_command
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings

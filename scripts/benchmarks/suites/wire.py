@@ -13,10 +13,10 @@ from paramserver.base.arrays import aligned
 from paramserver.base.spans import Span
 from paramserver.client.connect import Client
 from paramserver.client.table import PartialSum, PulledTable, TableClient
-from paramserver.doctor.payloads import receive
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import ConnectionLost
-from paramserver.spec.table import TableSpec
-from paramserver.transport.tcp.tls.credentials import load_credentials
+from paramserver.monitor.doctor.payloads import receive
+from paramserver.rpc.tcp.tls.credentials import load_credentials
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from nodes.data import load_dataset
-from nodes.driver.task import RecipeTask
-from nodes.recipe.loading import load_recipe
+from nodes.builtin.data import load_dataset
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.recipe.loading import load_recipe
 from scripts.benchmarks.suites.scaling.emulated import seconds_per_step
 from scripts.benchmarks.suites.steady_run import Job, Period, Periods, seconds_per_example
 from scripts.benchmarks.suites.train import workloads

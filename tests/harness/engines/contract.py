@@ -16,7 +16,7 @@ from typing import Protocol
 import psutil
 import pytest
 
-from paramserver.launch.local_runs import MEMFD_NAME
+from paramserver.peer.launch.local_runs import MEMFD_NAME
 from tests.harness.engines.sandbox import Sandbox, wait_for
 from tests.harness.process import ROOT, Running, run
 

@@ -11,8 +11,8 @@ import sys
 import numpy as np
 
 from paramserver.client.connect import connect
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer
 
 TABLE, SIZE = "churn", 1 << 16
 CONCURRENCY = 8

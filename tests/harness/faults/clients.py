@@ -10,16 +10,16 @@ from typing import Any, Protocol
 from aiozk import ZKClient, protocol
 from aiozk.states import States
 
-from paramserver.config.sections import ClusterConfig, ZooKeeperConfig
-from paramserver.coordination.coordinator import Coordinator, MemberInfo
-from paramserver.coordination.store.ensemble import open_zookeeper
-from paramserver.coordination.store.interface import (
+from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
+from paramserver.cluster.coordination.store.ensemble import open_zookeeper
+from paramserver.cluster.coordination.store.interface import (
     ANY,
     Check,
     CoordinationStore,
     Create,
     SessionState,
 )
+from paramserver.config.sections import ClusterConfig, ZooKeeperConfig
 from paramserver.errors import Unavailable
 
 SESSION_TIMEOUT = 3.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Literal, NamedTuple
 
-from paramserver.wire.frames import HEADER_SIZE, Flags, Limits, parse_header
+from paramserver.rpc.wire.frames import HEADER_SIZE, Flags, Limits, parse_header
 from tests.harness.faults.proxy import Proxy
 
 Part = Literal["header", "meta", "body"]

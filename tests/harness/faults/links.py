@@ -19,17 +19,17 @@ from typing import Any
 
 import numpy as np
 
-from nodes.data import load_dataset
-from nodes.driver.task import RecipeTask
-from nodes.inference.trained import load
-from nodes.recipe.config import Recipe
+from nodes.builtin.data import load_dataset
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.inference.trained import load
+from nodes.builtin.recipe.config import Recipe
 from paramserver.base.identity import Consistency, new_identity
 from paramserver.base.timing import HEARTBEATS_PER_TIMEOUT, IDLE_TIMEOUT_FRACTION
 from paramserver.client.connect import Client, connect
 from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer
 from paramserver.peer.peer import Peer
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, new_run_name
 from paramserver.training.result import Result

@@ -28,7 +28,7 @@ from typing import Any, Literal
 from safetensors.numpy import load_file
 from xxhash import xxh3_128_hexdigest
 
-from paramserver.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from tests.harness.process import ROOT, peers_of, signal_all
 
 START_TIMEOUT = 60.0

@@ -22,14 +22,14 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-from nodes.models.file import MODEL_FILE
-from nodes.recipe.loading import RECIPE_FILE, RECIPE_HEADER
+from nodes.builtin.models.file import MODEL_FILE
+from nodes.builtin.recipe.loading import RECIPE_FILE, RECIPE_HEADER
 from paramserver.base.identity import PeerId
 from paramserver.client.connect import Client, open_client
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.errors import ParamserverError
-from paramserver.launch.local_runs import find_local_run
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.training.events.event_log import EVENTS_FILE
+from paramserver.peer.launch.local_runs import find_local_run
+from paramserver.training.events import EVENTS_FILE
 from tests.harness.process import ROOT, peers_of
 
 REPLICAS = 2

@@ -16,12 +16,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from nodes.builtin.inference.trained import TrainedModel
+from nodes.builtin.interop.keras.config import major_version, parse
+from nodes.builtin.interop.keras.container import KerasFile, read
+from nodes.builtin.interop.keras.importer import from_keras
+from nodes.builtin.models.file import SavedModel
 from nodes.errors import ModelError
-from nodes.inference.trained import TrainedModel
-from nodes.interop.keras_import.config import major_version, parse
-from nodes.interop.keras_import.container import KerasFile, read
-from nodes.interop.keras_import.importer import from_keras
-from nodes.models.file import SavedModel
 from tests.harness.keras_import.reference import OPEN_SIZE, example, flat, model_files
 
 TOLERANCE = 1e-4

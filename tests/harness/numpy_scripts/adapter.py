@@ -6,10 +6,10 @@ from collections.abc import Generator, Iterator
 from typing import Any
 
 from nodes.frameworks.description import DataInfo, Description, TensorInfo
-from nodes.frameworks.loop import ScriptRun
-from nodes.frameworks.sampling import Batch, Sampler
+from nodes.frameworks.worker.loop import ScriptRun
+from nodes.frameworks.worker.sampling import Batch, Sampler
 from paramserver.base.arrays import Floats
-from paramserver.spec.table import Optimizer
+from paramserver.config.spec.table import Optimizer
 from paramserver.training.task import MicrobatchInfo, StepResult
 
 

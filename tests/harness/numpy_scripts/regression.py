@@ -16,7 +16,7 @@ import numpy as np
 
 from nodes.frameworks.description import DataInfo
 from paramserver.base.arrays import Floats
-from paramserver.spec.table import Optimizer
+from paramserver.config.spec.table import Optimizer
 from tests.harness.numpy_scripts.adapter import NumpyRun
 
 EXAMPLES, BATCH_SIZE, RATE, EPOCHS = 60, 12, 2.0**-9, 80

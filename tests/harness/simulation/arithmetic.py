@@ -22,11 +22,11 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
-from paramserver.blobs.client import BlobClient
+from paramserver.config.spec.groups import ParameterGroup, complement
+from paramserver.config.spec.rows import Ids
+from paramserver.config.spec.run import RunSpec
 from paramserver.scheduler.evaluation import Split
-from paramserver.spec.groups import ParameterGroup, complement
-from paramserver.spec.rows import Ids
-from paramserver.spec.run import RunSpec
+from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import (
     FULL_BATCH,
     BlobFetcher,

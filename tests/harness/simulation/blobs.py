@@ -9,9 +9,9 @@ from random import Random
 from typing import Any
 
 from paramserver.base.files import content_hash
-from paramserver.blobs.client import BlobClient
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import TryAgain
-from paramserver.spec.run import RunSpec
+from paramserver.training.blobs.client import BlobClient
 from tests.harness.simulation.loop import InvariantViolation, WouldBlock
 
 

@@ -10,17 +10,17 @@ from typing import Any
 
 from paramserver.base.identity import PeerId
 from paramserver.base.waiting import cancel_and_wait
+from paramserver.checkpoint.storage.directory import Directory
+from paramserver.cluster.coordination.store.embedded import EmbeddedStore
+from paramserver.cluster.coordination.store.interface import Op
+from paramserver.cluster.coordination.store.messages import Transact
+from paramserver.cluster.coordination.store.tree import Tree
 from paramserver.config.sections import ClusterConfig, PeerConfig
-from paramserver.coordination.store.embedded import EmbeddedStore
-from paramserver.coordination.store.interface import Op
-from paramserver.coordination.store.messages import Transact
-from paramserver.coordination.store.tree import Tree
 from paramserver.errors import NoNode, ParamserverError
 from paramserver.peer.peer import Peer
-from paramserver.storage.directory import Directory
+from paramserver.rpc.tcp.liveness import idle_timeout_for
+from paramserver.rpc.wire.handshake import Identity
 from paramserver.training.worker.role import WorkerRole
-from paramserver.transport.tcp.liveness import idle_timeout_for
-from paramserver.wire.handshake import Identity
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.simulation.arithmetic import ArithmeticBackend
 from tests.harness.simulation.loop import Process

@@ -12,9 +12,9 @@ from paramserver.base.identity import PeerId
 from paramserver.client.operator import Operator
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.errors import ParamserverError
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.tcp.liveness import idle_timeout_for
-from paramserver.wire.handshake import Identity
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.tcp.liveness import idle_timeout_for
+from paramserver.rpc.wire.handshake import Identity
 from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import FIRST_INCARNATION, Cluster
 from tests.harness.simulation.loop import InvariantViolation

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paramserver.planning.traffic import Cluster, Cost, Exchange, exchange_of, traffic
-from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.monitor.planning.traffic import Cluster, Cost, Exchange, exchange_of, traffic
 from paramserver_kernels.engine.optimizer import OptimizerName
 from tests.harness.simulation.network import MAX_LATENCY, MIN_LATENCY
 
@@ -23,7 +23,7 @@ class Setup:
         microbatches: Microbatches per step.
         size: Elements of the table.
         optimizer: The name of the optimizer.
-        min_slice_bytes: See `paramserver.spec.table.TableSpec`.
+        min_slice_bytes: See `paramserver.config.spec.table.TableSpec`.
     """
 
     workers: int

@@ -15,13 +15,14 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from paramserver.checkpoint.files import MANIFEST, MODEL_FILE, STORED_SUFFIX, StoredSlices
-from paramserver.durability.runs import ROOT as SLICES_ROOT
-from paramserver.durability.runs import RunSlices
+from paramserver.checkpoint.runs.files import MANIFEST, MODEL_FILE, STORED_SUFFIX, StoredSlices
+from paramserver.checkpoint.storage.directory import Content
+from paramserver.checkpoint.tables.runs import ROOT as SLICES_ROOT
+from paramserver.checkpoint.tables.runs import RunSlices
+from paramserver.config.spec.run import RunSpec
 from paramserver.errors import LockLost, ParamserverError
 from paramserver.peer.peer import Peer
-from paramserver.spec.run import RunSpec
-from paramserver.storage.directory import Content
+from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.detached.client import StoredRuns
 from paramserver.training.detached.host import DriverHost
 from paramserver.training.detached.stored import RunState, StoredRun, open_runs
@@ -30,7 +31,6 @@ from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive, latest_resume
 from paramserver.training.result import Result
-from paramserver.wire.messages.run_document import RunDocument
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.durability import MemoryDirectory, virtual_wall_clock
 from tests.harness.simulation.faults import Fault, inject

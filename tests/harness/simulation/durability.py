@@ -19,20 +19,20 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.identity import PeerId
+from paramserver.checkpoint.storage.directory import Content, Directory
+from paramserver.checkpoint.tables.checkpointer import KEPT_CHECKPOINTS
+from paramserver.checkpoint.tables.files import decode_manifest, decode_slice
 from paramserver.client.connect import Client
 from paramserver.client.sparse import SparseTableClient
 from paramserver.client.table import TableClient
 from paramserver.cluster.map_view import RemoteMap
-from paramserver.durability.checkpointer import KEPT_CHECKPOINTS
-from paramserver.durability.files import decode_manifest, decode_slice
+from paramserver.config.spec.rows import SparseOptimizer
+from paramserver.config.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer
 from paramserver.errors import NotReady, ParamserverError, RequestFailed, RolledBack, StorageFailed
-from paramserver.spec.rows import SparseOptimizer
-from paramserver.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer
-from paramserver.storage.directory import Content, Directory
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.tcp.liveness import idle_timeout_for
-from paramserver.wire.handshake import Identity
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.tcp.liveness import idle_timeout_for
+from paramserver.rpc.wire.handshake import Identity
 from tests.harness.simulation.cluster import FIRST_INCARNATION, Cluster, Member
 from tests.harness.simulation.loop import InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric, SimulatedNetwork
@@ -50,7 +50,7 @@ ROWS_PER_SLICE, ADAGRAD_RATE = 16, 16.0
 SMALL_PARTS = (
     ("paramserver.shard.rows.scan.CHUNK_BYTES", 64),
     ("paramserver.shard.rows.scan.MAX_INLINE_SORT", 0),
-    ("paramserver.durability.transfer.PART_BYTES", 128),
+    ("paramserver.checkpoint.tables.transfer.PART_BYTES", 128),
 )
 """Limits under which a slice's few rows are stored in several files, while pushes go on."""
 FAULTS = ("kill_all", "restart", "shutdown", "kill_some", "freeze", "replace", "full_disk", "join")

@@ -7,8 +7,8 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from paramserver.coordination.store.interface import ANY, Create, Delete, Set
-from paramserver.coordination.store.messages import Transact
+from paramserver.cluster.coordination.store.interface import ANY, Create, Delete, Set
+from paramserver.cluster.coordination.store.messages import Transact
 from paramserver.errors import StoreError
 from tests.harness.simulation.cluster import Cluster, Member
 

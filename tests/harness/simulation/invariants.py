@@ -7,13 +7,13 @@ import math
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.coordination.store.messages import Transact, TransactReply
+from paramserver.cluster.coordination.store.messages import Transact, TransactReply
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.table import RUN_TABLE_SUFFIX
+from paramserver.scheduler.messages import PullPermit, RequestPull
+from paramserver.shard.messages import Pull, PullReply, PushSums, PushSumsReply
+from paramserver.shard.replication.messages import ReplicateSlices
 from paramserver.shard.table import ShardTable
-from paramserver.spec.run import RunSpec
-from paramserver.spec.table import RUN_TABLE_SUFFIX
-from paramserver.wire.messages.replication import ReplicateSlices
-from paramserver.wire.messages.scheduler import PullPermit, RequestPull
-from paramserver.wire.messages.shard import Pull, PullReply, PushSums, PushSumsReply
 from tests.harness.simulation import rows
 from tests.harness.simulation.arithmetic import counts, row_history
 from tests.harness.simulation.cluster import Cluster

@@ -20,19 +20,19 @@ from paramserver.errors import (
     ParamserverError,
     Unreachable,
 )
-from paramserver.transport.incoming import IncomingRequests
-from paramserver.transport.receive_budget import ReceiveBuffer
-from paramserver.transport.requests import Buffer, Request, Response, byte_view, from_failure
-from paramserver.transport.tcp.liveness import (
+from paramserver.rpc.incoming import IncomingRequests
+from paramserver.rpc.receive_budget import ReceiveBuffer
+from paramserver.rpc.requests import Buffer, Request, Response, byte_view, from_failure
+from paramserver.rpc.tcp.liveness import (
     CLIENT_IDLE_TICKS,
     SERVER_IDLE_TICKS,
     TICKS_PER_IDLE_TIMEOUT,
     Liveness,
     LivenessAction,
 )
-from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.handshake import Failure, Ping, Progress
-from paramserver.wire.registry import RequestMessage, decode, encode, reply_kinds
+from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc.wire.messages import Failure, Ping, Progress
+from paramserver.rpc.wire.registry import RequestMessage, decode, encode, reply_kinds
 from tests.harness.simulation.loop import Process
 
 if TYPE_CHECKING:
@@ -237,7 +237,7 @@ class _Pending:
 
 
 class ClientEnd(End):
-    """The client endpoint: a `paramserver.transport.network.Channel`."""
+    """The client endpoint: a `paramserver.rpc.network.Channel`."""
 
     def __init__(self, link: Link, process: Process, remote: Identity) -> None:
         super().__init__(link, process, CLIENT_IDLE_TICKS)
@@ -264,7 +264,7 @@ class ClientEnd(End):
         attempt: int = 0,
         on_progress: Callable[[int], None] | None = None,
     ) -> A:
-        """Send a request; see `paramserver.transport.network.Channel.request`."""
+        """Send a request; see `paramserver.rpc.network.Channel.request`."""
         if self.closed:
             raise self._lost()
         self.mark_active()
@@ -360,7 +360,7 @@ class ClientEnd(End):
 
 
 class ServerEnd(End):
-    """The server endpoint: a `paramserver.transport.requests.Requester`."""
+    """The server endpoint: a `paramserver.rpc.requests.Requester`."""
 
     def __init__(self, link: Link, listener: SimulatedListener, remote: Identity) -> None:
         super().__init__(link, listener.process, SERVER_IDLE_TICKS)

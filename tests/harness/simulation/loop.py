@@ -16,7 +16,7 @@ from contextvars import Context, ContextVar, copy_context
 from random import Random
 from typing import Any, TypeVar
 
-from paramserver.transport.network import Traffic
+from paramserver.rpc.network import Traffic
 
 T = TypeVar("T")
 

@@ -14,13 +14,13 @@ from paramserver.client.sparse import SparseTableClient
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import Chain
 from paramserver.cluster.map_view import RemoteMap
+from paramserver.config.spec.rows import SparseOptimizer
+from paramserver.config.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer
 from paramserver.errors import ParamserverError, UnknownTable
-from paramserver.spec.rows import SparseOptimizer
-from paramserver.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.tcp.liveness import idle_timeout_for
-from paramserver.wire.handshake import Identity
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.tcp.liveness import idle_timeout_for
+from paramserver.rpc.wire.handshake import Identity
 from tests.harness.simulation.cluster import FIRST_INCARNATION, Cluster
 from tests.harness.simulation.loop import InvariantViolation
 from tests.harness.simulation.network import SimulatedNetwork

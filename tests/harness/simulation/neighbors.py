@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from paramserver.base.identity import Consistency
 from paramserver.cluster.map import ClusterMap
+from paramserver.config.spec.run import RunSpec
 from paramserver.peer.peer import Peer
-from paramserver.spec.run import RunSpec
 from tests.harness.simulation.arithmetic import DIVERGING_RUN
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import InvariantViolation

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from paramserver.errors import AddressInUse, ConnectionLost, Unreachable
-from paramserver.transport.network import Traffic
-from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.requests import Handler
-from paramserver.wire.handshake import Identity
+from paramserver.rpc.network import Traffic
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Handler
+from paramserver.rpc.wire.handshake import Identity
 from tests.harness.simulation.links import ClientEnd, Link
 from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.trace import Trace
@@ -175,7 +175,7 @@ class SimulatedListener:
 
 
 class SimulatedNetwork:
-    """The `paramserver.transport.network.Network` of one simulated process."""
+    """The `paramserver.rpc.network.Network` of one simulated process."""
 
     def __init__(
         self, fabric: Fabric, process: Process, identity: Identity, idle_timeout: float

@@ -11,11 +11,11 @@ from typing import Any
 from unittest import mock
 
 from paramserver.base.arrays import Floats
-from paramserver.replication.replicated_table import ReplicatedTable
-from paramserver.replication.rounds import Replay
 from paramserver.shard.jobs import Job
-from paramserver.shard.rounds import RoundWork
-from paramserver.wire.messages.replication import SliceBatch
+from paramserver.shard.replication.messages import SliceBatch
+from paramserver.shard.replication.replicated_table import ReplicatedTable
+from paramserver.shard.replication.rounds import Replay
+from paramserver.shard.rounds.state import RoundWork
 
 FAULT_RATES = 0.0, 0.0, 0.1, 0.1, 1.0
 """A seed's fraction of the replays that start from a wrong weight or momentum."""

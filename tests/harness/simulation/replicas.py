@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from paramserver.shard.replication.messages import ReplicateSlices, ReplicateSlicesReply, SliceBatch
 from paramserver.shard.rows.partition import RowPartition, lacks_row
 from paramserver.shard.rows.store import is_absent
-from paramserver.wire.messages.replication import ReplicateSlices, ReplicateSlicesReply, SliceBatch
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import Process
 

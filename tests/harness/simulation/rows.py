@@ -21,9 +21,8 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import Floats
-from paramserver.shard.rows.optimizers import new_records, optimize
-from paramserver.spec.rates import rate_at
-from paramserver.spec.rows import (
+from paramserver.config.spec.rates import rate_at
+from paramserver.config.spec.rows import (
     Ids,
     RowsSpec,
     SparseOptimizer,
@@ -32,8 +31,9 @@ from paramserver.spec.rows import (
     keys_of,
     slice_offsets,
 )
-from paramserver.spec.run import RunSpec
-from paramserver.spec.table import TableSpec
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.table import TableSpec
+from paramserver.shard.rows.optimizers import new_records, optimize
 from tests.harness.simulation.loop import InvariantViolation
 
 Numbers = npt.NDArray[np.intp]
@@ -49,14 +49,14 @@ TOLERANCE = 0.01
 """The rounding error of a count, which is added to a random initial value."""
 OPTIMIZERS: tuple[SparseOptimizerName, ...] = ("sgd", "adagrad", "rowwise_adagrad", "adam", "ftrl")
 SMALL_LIMITS = {
-    "paramserver.replication.rows.MAX_INLINE_BYTES": (200, 600, 600),
+    "paramserver.shard.replication.rows.MAX_INLINE_BYTES": (200, 600, 600),
     "paramserver.shard.rows.scan.CHUNK_BYTES": (300, 1000),
     "paramserver.shard.rows.scan.MAX_INLINE_SORT": (0,),
     "paramserver.shard.rows.partition.MAX_BACKLOG_BYTES": (0, 1000),
     "paramserver.client.rows.MAX_PULL_BYTES": (1000,),
     "paramserver.client.rows.MAX_REQUEST_BYTES": (200,),
-    "paramserver.client.row_transfer.CHUNK_BYTES": (500,),
-    "paramserver.durability.transfer.PART_BYTES": (500,),
+    "paramserver.checkpoint.runs.row_transfer.CHUNK_BYTES": (500,),
+    "paramserver.checkpoint.tables.transfer.PART_BYTES": (500,),
     "paramserver.client.steps.MAX_SUMS_BYTES": (1,),
 }
 """Values for limits that only large tables would reach: beyond them, rows travel in pieces."""

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.base.wording import suppress_echo
-from paramserver.wire.messages.run_document import RunDocument
+from paramserver.scheduler.run_document import RunDocument
 from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from paramserver.base.identity import Consistency
-from paramserver.cluster.admission import checkpoint_bytes, table_bytes
-from paramserver.spec.run import RunSpec
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.cluster.leader.admission import checkpoint_bytes, table_bytes
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer, TableSpec
 from tests.harness.simulation.arithmetic import OVERRIDDEN_RATE
 from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.faults import KINDS, Fault

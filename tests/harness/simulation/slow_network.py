@@ -23,14 +23,14 @@ from paramserver.base.arrays import Floats
 from paramserver.client.compressed import ViewClient
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
-from paramserver.compression.slices import Encoded, SliceCodec
-from paramserver.compression.views import NO_VIEW, SliceViews, view_bytes
-from paramserver.shard import rounds
+from paramserver.config.spec.run import DilocoSpec, RunSpec
+from paramserver.config.spec.table import CodecName, Compression, Optimizer, view_bytes
+from paramserver.shard.compression.slices import Encoded, SliceCodec
+from paramserver.shard.compression.views import NO_VIEW, SliceViews
 from paramserver.shard.jobs import Job, Merge
+from paramserver.shard.messages import RoundTerms
+from paramserver.shard.rounds import state as rounds
 from paramserver.shard.slice import Round, Slice
-from paramserver.spec.run import DilocoSpec, RunSpec
-from paramserver.spec.table import CodecName, Compression, Optimizer
-from paramserver.wire.messages.shard import RoundTerms
 from tests.harness.simulation.arithmetic import INITIAL_WEIGHT
 from tests.harness.simulation.controls import RATE_UNIT
 from tests.harness.simulation.faults import TERMINATE, Fault
@@ -75,8 +75,8 @@ def generate_slow_network(seed: int) -> Scenario:
     if rng.random() < 0.25 and not scenario.resizes and not scenario.neighbors:
         at, target = rng.uniform(1.0, 2.0 + 10 * scenario.work), f"peer-{rng.choice(names)}"
         faults = (*faults, Fault(TERMINATE, at, rng.uniform(0.1, 3.0), target, "host"))
-    views = ("paramserver.compression.views.MAX_VIEWS", rng.choice((1, 32, 32)))
-    inline = ("paramserver.compression.slices.MAX_INLINE_SIZE", rng.choice((0, 1 << 17)))
+    views = ("paramserver.shard.compression.views.MAX_VIEWS", rng.choice((1, 32, 32)))
+    inline = ("paramserver.shard.compression.slices.MAX_INLINE_SIZE", rng.choice((0, 1 << 17)))
     scenario = replace(
         scenario,
         spec=spec,

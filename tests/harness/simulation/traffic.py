@@ -11,9 +11,9 @@ from pathlib import Path
 
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import suppress_echo
-from paramserver.planning.traffic import Cost, total
-from paramserver.spec.run import RunSpec
-from paramserver.wire.messages.shard import PushSums
+from paramserver.config.spec.run import RunSpec
+from paramserver.monitor.planning.traffic import Cost, total
+from paramserver.shard.messages import PushSums
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.cost_model import Setup
 from tests.harness.simulation.loop import MAX_CALLBACKS, InvariantViolation, SimulatedLoop

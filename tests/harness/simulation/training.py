@@ -9,20 +9,20 @@ from typing import Any
 
 from safetensors.numpy import load_file, save_file
 
-from nodes.driver.solving.objective import RunObjective
+from nodes.builtin.solvers.distributed.objective import RunObjective
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.files import MODEL_FILE, Checkpoint
 from paramserver.checkpoint.rows import MappedRows
+from paramserver.checkpoint.runs.files import MODEL_FILE, Checkpoint
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS
-from paramserver.peer.peer import Peer
-from paramserver.spec.run import RunSpec
+from paramserver.config.spec.run import RunSpec
+from paramserver.scheduler.run_document import JournalEvent, RunDocument
+from paramserver.training.context import PeerContext
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive, latest_resume
 from paramserver.training.result import Result
 from paramserver.training.task import RunSolver, SolverOutcome
-from paramserver.wire.messages.run_document import JournalEvent, RunDocument
 from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.rows import IDS, SavedRows
 
@@ -64,7 +64,9 @@ class ArithmeticTask:
         """Return no details."""
         return {}
 
-    def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> RunSolver | None:
+    def solver(
+        self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None
+    ) -> RunSolver | None:
         """Return a solver if the run needs one."""
         return SgdSolver(spec, peer) if spec.uses_solver else None
 
@@ -72,7 +74,7 @@ class ArithmeticTask:
 class SgdSolver:
     """Computes what SGD with learning rate 1 would, using vector operations on the shards."""
 
-    def __init__(self, spec: RunSpec, peer: Peer) -> None:
+    def __init__(self, spec: RunSpec, peer: PeerContext) -> None:
         self._spec, self._peer = spec, peer
         self.outcome = SolverOutcome()
         self.weights: Floats | None = None
@@ -132,7 +134,7 @@ class SimulatedRun:
         events: The journal's events that it has received, by attempt and sequence number.
     """
 
-    def __init__(self, peer: Peer, spec: RunSpec, output: Path, interval: float) -> None:
+    def __init__(self, peer: PeerContext, spec: RunSpec, output: Path, interval: float) -> None:
         self._peer, self._spec, self._output = peer, spec, output
         self._plan = Plan(ArithmeticTask(spec, output), spec.name, interval, keep_checkpoints=2)
         self._driver: Driver | None = None

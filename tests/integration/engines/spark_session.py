@@ -35,15 +35,15 @@ from pyspark.sql import functions as sql
 from sklearn.metrics import log_loss, roc_auc_score
 
 import paramserver
-from nodes.data.readers.tabular import spark as reader
+from nodes.builtin.data.readers.tabular import spark as reader
+from nodes.builtin.inference.trained import TrainedModel
 from nodes.errors import DataError, ModelError
-from nodes.inference.trained import TrainedModel
 from paramserver.config.launch import LaunchConfig
 from paramserver.errors import ConfigurationError, NotReady, UserError
-from paramserver.launch.bootstrap import BootstrapInfo
-from paramserver.launch.engines.spark import SparkLauncher
-from paramserver.launch.launcher import Command, Job, PeerStatus
-from paramserver.launch.logs import peer_error
+from paramserver.peer.launch.bootstrap import BootstrapInfo
+from paramserver.peer.launch.engines.spark import SparkLauncher
+from paramserver.peer.launch.launcher import Command, Job, PeerStatus
+from paramserver.peer.launch.logs import peer_error
 from paramserver.spark import SparkClassifier, SparkModel, SparkRegressor
 from tests.harness.engines.contract import START_TIMEOUT
 from tests.harness.engines.sandbox import wait_for

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from paramserver import __version__
-from paramserver.launch.engines.ray.placement import largest_cluster
+from paramserver.peer.launch.engines.ray.placement import largest_cluster
 from tests.harness.engines.contract import (
     CLEANUP_TIMEOUT,
     COMMON,

@@ -12,7 +12,7 @@ import numpy as np
 import paramserver.jax
 from nodes.frameworks.description import DataInfo
 from nodes.frameworks.jax.run import random_key
-from nodes.frameworks.sampling import Sampler
+from nodes.frameworks.worker.sampling import Sampler
 from paramserver.base.spans import Span
 from paramserver.training.task import MicrobatchInfo
 from tests.harness.gate import gate

@@ -20,7 +20,7 @@ from huggingface_hub import snapshot_download
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from nodes.data.text.shakespeare import find_shakespeare
+from nodes.builtin.data.text.shakespeare import find_shakespeare
 from tests.harness.gate import Gate
 from tests.harness.process import Running
 from tests.harness.scripts import PATIENCE, THREADS

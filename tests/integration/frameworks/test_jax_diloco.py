@@ -13,8 +13,8 @@ from safetensors.numpy import load_file
 
 from nodes.frameworks.jax.local import BuiltinOptimizer, OptaxOptimizer
 from paramserver import Optimizer
+from paramserver.config.spec.table import optimizer_spec
 from paramserver.errors import UserError
-from paramserver.spec.table import optimizer_spec
 from paramserver_kernels.optimizer import Update, state_count
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 from tests.harness.scripts import in_process, outer_momenta

@@ -23,12 +23,12 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paramserver.torch
 from nodes.frameworks.description import Description
-from nodes.frameworks.loop import ScriptRun
 from nodes.frameworks.torch.embedding import row_modules
+from nodes.frameworks.worker.loop import ScriptRun
 from paramserver import SparseOptimizer
 from paramserver.checkpoint.rows import MappedRows
+from paramserver.config.spec.rows import initial_rows, keys_of
 from paramserver.errors import BadCheckpoint, Rejected, UserError
-from paramserver.spec.rows import initial_rows, keys_of
 from paramserver.torch import Embedding, EmbeddingBag, load_model
 from tests.harness.cluster import SECRET, cluster
 from tests.harness.process import ROOT, run

@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paramserver.torch
 from nodes.frameworks.description import DataInfo
-from nodes.frameworks.sampling import Sampler
 from nodes.frameworks.torch.loading import seed_globally
+from nodes.frameworks.worker.sampling import Sampler
 from paramserver.base.spans import Span
 from paramserver.training.task import MicrobatchInfo
 from tests.harness.gate import gate

@@ -2,8 +2,8 @@
 
 import pytest
 
-from nodes.recipe.config import TrainConfig
-from paramserver.spec.table import Optimizer, optimizer_spec
+from nodes.builtin.recipe.config import TrainConfig
+from paramserver.config.spec.table import Optimizer, optimizer_spec
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.optimizer import OPTIMIZERS, OptimizerSpec, state_count
 

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import psutil
 
 from paramserver.errors import NotReady
-from paramserver.training.events.event_log import EVENTS_FILE
+from paramserver.training.events import EVENTS_FILE
 from scripts.benchmarks.harness.environments import for_baseline
 from scripts.benchmarks.harness.frameworks import is_installed
 from scripts.benchmarks.harness.reporter import Reporter

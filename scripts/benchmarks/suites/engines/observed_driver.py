@@ -1,7 +1,7 @@
 """Runs ``python -m nodes``, but logs every step that the driver sees, not one per second."""
 
 from paramserver.__main__ import node
-from paramserver.training.events import event_log
+from paramserver.monitor.events import event_log
 
 if __name__ == "__main__":
     event_log.PROGRESS_INTERVAL = 0.0

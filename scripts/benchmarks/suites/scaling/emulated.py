@@ -18,10 +18,10 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import NotReady
 from paramserver.peer.peer import Peer
+from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, new_run_name
 from paramserver.training.result import Result
-from paramserver.wire.messages.run_document import RunDocument
 from scripts.benchmarks.harness.comparison import Budget, Pairing, compare_pairings
 from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
 from scripts.benchmarks.harness.reporter import Reporter

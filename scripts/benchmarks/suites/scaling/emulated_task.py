@@ -18,11 +18,12 @@ from safetensors.numpy import load_file, save_file
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import new_identity
 from paramserver.base.spans import Span
-from paramserver.checkpoint.files import Checkpoint
+from paramserver.checkpoint.runs.files import Checkpoint
 from paramserver.config.sections import PeerConfig
+from paramserver.config.spec.run import MAX_EXAMPLES, RunSpec
+from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.peer.peer import Peer
-from paramserver.spec.run import MAX_EXAMPLES, RunSpec
-from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.training.context import PeerContext
 from paramserver.training.task import (
     FULL_BATCH,
     BlobFetcher,
@@ -98,7 +99,7 @@ class EmulatedTask:
         """Return no metrics: there is no test data."""
         return {}
 
-    def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> None:
+    def solver(self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None) -> None:
         """Return None: the shards update the weights."""
 
 

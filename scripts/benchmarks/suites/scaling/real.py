@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from nodes.recipe.loading import load_recipe
+from nodes.builtin.recipe.loading import load_recipe
 from scripts.benchmarks.harness.comparison import Pairing, compare_pairings
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case

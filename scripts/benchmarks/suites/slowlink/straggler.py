@@ -7,11 +7,11 @@ from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from functools import partial
 
-from nodes.recipe.config import DilocoConfig
+from nodes.builtin.recipe.config import DilocoConfig
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
-from paramserver.spec.run import RunSpec
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import TableSpec
 from scripts.benchmarks.harness.results import Case, Measurements, build_row
 from scripts.benchmarks.suites.scaling.emulated import Cluster, Scenario
 from scripts.benchmarks.suites.scaling.emulated_task import (

@@ -14,9 +14,9 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from nodes.data import load_dataset
-from nodes.driver.task import RecipeTask
-from nodes.recipe.loading import load_recipe
+from nodes.builtin.data import load_dataset
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.recipe.loading import load_recipe
 from scripts.benchmarks.harness.allocator import keep_freed_memory
 from scripts.benchmarks.harness.frameworks import load
 from scripts.benchmarks.suites.ddp import TIMEOUT, fused_optimizer

@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pyarrow as pa
 from pyarrow import csv, parquet
 
-from paramserver.spec.rows import keys_of
+from paramserver.config.spec.rows import keys_of
 
 CARDINALITIES = (
     *[64] * 13,

@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from nodes.data.blocks.cache import DIRECTORY_VARIABLE
+from nodes.builtin.data.blocks.cache import DIRECTORY_VARIABLE
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness.frameworks import is_installed
 from scripts.benchmarks.harness.processes import BenchProcess, spawn

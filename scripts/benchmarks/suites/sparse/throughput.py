@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import numpy as np
 
 from paramserver.client.connect import Client
-from paramserver.spec.rows import SparseOptimizer
+from paramserver.config.spec.rows import SparseOptimizer
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.frameworks import is_installed
 from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started

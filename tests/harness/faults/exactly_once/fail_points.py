@@ -14,8 +14,8 @@ from inspect import iscoroutinefunction
 from typing import Any, NamedTuple
 
 from paramserver.__main__ import main
-from paramserver.replication.replicated_table import ReplicatedTable
-from paramserver.replication.replicator import Replicator
+from paramserver.shard.replication.replicated_table import ReplicatedTable
+from paramserver.shard.replication.replicator import Replicator
 
 
 class FailPoint(NamedTuple):

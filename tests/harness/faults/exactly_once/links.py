@@ -8,13 +8,13 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from paramserver.cluster.messages import GetMap
 from paramserver.errors import ConnectionLost, ParamserverError
-from paramserver.transport.network import Network
-from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Buffer
-from paramserver.wire.messages.cluster import GetMap
-from paramserver.wire.messages.shard import Push
-from paramserver.wire.registry import RequestMessage
+from paramserver.rpc.network import Network
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Buffer
+from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.shard.messages import Push
 
 A = TypeVar("A")
 

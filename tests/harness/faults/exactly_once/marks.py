@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import Floats
-from paramserver.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 
 BITS = 3
 """Bits per counter."""

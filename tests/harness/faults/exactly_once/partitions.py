@@ -12,9 +12,9 @@ import contextlib
 from collections.abc import AsyncIterator, Coroutine, Iterable
 from typing import Any
 
-from paramserver.wire.frames import HANDSHAKE_LIMITS, HEADER_SIZE, parse_header
-from paramserver.wire.messages.handshake import Hello
-from paramserver.wire.registry import decode
+from paramserver.rpc.wire.frames import HANDSHAKE_LIMITS, HEADER_SIZE, parse_header
+from paramserver.rpc.wire.messages import Hello
+from paramserver.rpc.wire.registry import decode
 from tests.harness.faults.proxy import Proxy
 from tests.harness.zookeeper.server import free_ports
 

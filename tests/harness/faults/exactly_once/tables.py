@@ -10,9 +10,9 @@ import numpy.typing as npt
 from paramserver.client.connect import Client
 from paramserver.client.sparse import SparseTableClient
 from paramserver.client.table import TableClient
-from paramserver.spec.rows import SparseOptimizer
-from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import Optimizer
+from paramserver.config.spec.rows import SparseOptimizer
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Optimizer
 from tests.harness.faults.exactly_once.marks import Marks
 
 TABLE = "sums"

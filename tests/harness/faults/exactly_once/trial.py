@@ -29,10 +29,10 @@ from paramserver.client.connect import Client, connect
 from paramserver.cluster.map import Member
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.errors import NotReady, ParamserverError, RequestFailed
-from paramserver.transport.tcp.liveness import idle_timeout_for
-from paramserver.transport.tcp.network import TcpNetwork
-from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.shard import Push
+from paramserver.rpc.tcp.liveness import idle_timeout_for
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.wire.handshake import Identity
+from paramserver.shard.messages import Push
 from tests.harness.faults.exactly_once.cluster import ShardCluster, open_cluster
 from tests.harness.faults.exactly_once.fail_points import POINTS
 from tests.harness.faults.exactly_once.links import LossyLinks

@@ -1,0 +1,1 @@
+"""The built-in models, whose workers compute in OpenCL kernels."""

@@ -1,0 +1,253 @@
+"""Analyzes a table of any size in two passes: one draws a sample, and one counts."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nodes.builtin.data.analysis.leaks import Leak, find_leaks
+from nodes.builtin.data.analysis.report import BINS, Analysis, ColumnSummary
+from nodes.builtin.data.blocks.cache import Cache
+from nodes.builtin.data.config import DataConfig, drop_columns_option
+from nodes.builtin.data.pipeline.fitted import FittedPipeline
+from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
+from nodes.builtin.data.pipeline.inference import infer_column
+from nodes.builtin.data.pipeline.inputs import Input, plain_array
+from nodes.builtin.data.pipeline.values import Ragged, Report, Strings, Tokens, Value
+from nodes.builtin.data.progress import Progress
+from nodes.builtin.data.readers.tabular.cells import cast_numbers, is_missing_token, without_missing
+from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.readers.tabular.source import TableSource
+from nodes.builtin.data.tables.image_paths import ImagePaths
+from nodes.builtin.data.tables.labels import count_labels, only_numbers
+from nodes.builtin.data.tables.selection import choose_features, find_column
+from nodes.builtin.data.tables.training import open_split
+from nodes.errors import DataError
+from paramserver.base.arrays import Doubles
+from paramserver.base.wording import pluralize
+
+SAMPLE_ROWS = 50_000
+SAMPLE_BYTES = 32 << 20
+MIN_SAMPLE_ROWS = 1000
+TOP_VALUES = 5
+MOSTLY_MISSING = 0.5
+
+
+def analyze_table(config: DataConfig, *, choose_sparse: bool = False) -> Analysis:
+    """Analyze `data.path`. Invalid values are counted instead of rejected.
+
+    Args:
+        config: A recipe's `data` section.
+        choose_sparse: Decide by the data instead of by `data.sparse`, as training without a model does.
+
+    Raises:
+        DataError: The table cannot be parsed, or lacks a column that ``config`` names.
+        NotReady: The disk is full.
+    """
+    assert config.path is not None
+    classes = config.task == "classification"
+    with Cache.default().scratch() as scratch, Progress(f"reading {config.path}") as progress:
+        options = ReadOptions(config, scratch=scratch, progress=progress.update)
+        source = open_split(config, config.path, options)
+        label = find_column(source, config.label, "data.label")
+        features = choose_features(source, label, config)
+        text = [*text_columns(config.pipeline, features), *([label] if classes else [])]
+        with source.select(text=text, lossless=True) as table:
+            sample = _sample(table)
+            analysis = Analysis(table.name, table.rows, len(sample), config.task, label)
+            sparse = None if choose_sparse else config.sparse
+            inputs = _describe_training(analysis, config, sample, features, sparse)
+            values = {n: one.read(sample[n], Report(strict=False)) for n, one in inputs.items()}
+            for column in analysis.columns:
+                if column.name in values:
+                    _describe_sample(column, values[column.name])
+            _count(analysis, table, inputs)
+            if classes:
+                labels = (batch[label] for batch in table.batches())
+                _set_classes(analysis, count_labels(table, label, labels))
+    for column in analysis.columns:
+        analysis.warnings += _column_warnings(column, analysis.rows)
+    analysis.leaks = _find_leaks(analysis, values, label)
+    analysis.warnings[:0] = [_describe_leak(leak, source.named) for leak in analysis.leaks]
+    return analysis
+
+
+def _sample(table: TableSource) -> pa.Table:
+    """Return all rows of a small table, and a uniform sample of a large one."""
+    first = next(table.batches())
+    size = min(SAMPLE_ROWS, max(SAMPLE_BYTES * len(first) // max(first.nbytes, 1), MIN_SAMPLE_ROWS))
+    chosen = np.sort(np.random.default_rng(0).choice(table.rows, min(size, table.rows), False))
+    batches, seen = [], 0
+    for batch in table.batches():
+        start, stop = np.searchsorted(chosen, [seen, seen + len(batch)])
+        batches.append(batch.take(chosen[start:stop] - seen))
+        seen += len(batch)
+    return pa.Table.from_batches(batches).combine_chunks()
+
+
+def _as_in_training(sample: pa.Table, config: DataConfig) -> pa.Table:
+    """Convert codes such as 02134 to numbers, as training does unless a step or a query says not to."""
+    exact = text_columns(config.pipeline, sample.column_names)
+    for index, name in enumerate(sample.column_names):
+        if pa.types.is_string(sample[name].type) and name not in exact and config.sql is None:
+            present = without_missing(plain_array(sample[name]))
+            if (numbers := cast_numbers(present, integers=True)) is not None:
+                sample = sample.set_column(index, name, numbers)
+    return sample
+
+
+def _describe_training(
+    analysis: Analysis,
+    config: DataConfig,
+    sample: pa.Table,
+    features: Sequence[str],
+    sparse: bool | None,
+) -> dict[str, Input]:
+    """Add the columns with what the pipeline makes of them; return how to read each."""
+    pipeline: FittedPipeline | None = None
+    try:
+        selected, paths = _as_in_training(sample.select(features), config), ImagePaths(config.path)
+        selected = paths.resolve(selected, paths.find_columns(selected, config.pipeline))
+        pipeline = fit_pipeline(
+            config.pipeline,
+            selected,
+            rows=analysis.rows,
+            scaling=config.standardize,
+            sparse=sparse,
+        )
+        analysis.shape, analysis.sparse = (pipeline.width,), pipeline.sparse
+        analysis.warnings += pipeline.notes
+    except DataError as error:
+        analysis.warnings.append(f"training would fail: {error}")
+    used = {source.name: source for source in pipeline.inputs} if pipeline else {}
+    inputs, columns = {}, {}
+    for name in sample.column_names:
+        use = "feature"
+        if name in used:
+            is_id = used[name].kind == "id"  # summarized by its values, not by their hashes
+            inputs[name] = Input(name=name, kind="category") if is_id else used[name]
+        elif name == analysis.label and config.task == "classification":
+            inputs[name], use = Input(name=name, kind="category"), "label"
+        else:
+            inferred = infer_column(name, sample[name])
+            use = (inferred.unusable if name in features else None) or "dropped"
+            use = "label" if name == analysis.label else use
+            if inferred.unusable == "unsupported":
+                columns[name] = ColumnSummary(name, str(sample[name].type).partition("<")[0], use)
+                continue
+            inputs[name] = inferred.input
+        columns[name] = ColumnSummary(name, inputs[name].kind, use)
+    for made in pipeline.schemas[-1].values() if pipeline else ():
+        column = columns[made.source]
+        column.features += made.width
+        steps = (vars(step)["type"] for step in made.steps)
+        column.steps = list(dict.fromkeys((*column.steps, *steps)))
+    analysis.columns = list(columns.values())
+    nested = [n for n in features if n not in inputs and pa.types.is_nested(sample[n].type)]
+    if nested:
+        analysis.warnings.append(f"training would fail without {drop_columns_option(nested)}")
+    return inputs
+
+
+def _describe_sample(column: ColumnSummary, value: Value) -> None:
+    """Fill in a column's distribution from its sampled values."""
+    if isinstance(value, Strings):
+        strings = value.distinct()
+        counts = np.bincount(strings.codes[~strings.missing])
+        column.distinct = int(np.count_nonzero(counts))
+        if column.type == "text":
+            lengths = pc.utf8_length(strings.decode()).drop_null().to_numpy()
+            column.describe_numbers(lengths.astype(np.float64))
+            return
+        frequent = np.argsort(-counts, kind="stable")[: min(BINS, column.distinct)]
+        column.histogram = counts[frequent].tolist()
+        names = strings.dictionary.take(frequent[:TOP_VALUES]).to_pylist()
+        shares = (counts[frequent] / len(strings.codes)).tolist()
+        column.top = dict(zip(names, shares, strict=False))
+    elif isinstance(value, Tokens | Ragged):
+        column.describe_numbers(np.bincount(value.rows, minlength=value.row_count).astype(float))
+    elif isinstance(value, np.ndarray):
+        column.distinct = len(np.unique(value[~np.isnan(value)]))
+        column.describe_numbers(value.astype(np.float64))
+
+
+def _count(analysis: Analysis, table: TableSource, inputs: Mapping[str, Input]) -> None:
+    """Count missing and invalid values, and replace the sample's mean and range by the table's."""
+    totals: dict[str, float] = dict.fromkeys(inputs, 0.0)
+    absent: Counter[str] = Counter()
+    report = Report(strict=False)
+    numeric = [column for column in analysis.columns if column.type in ("number", "date")]
+    names = {column.name for column in numeric}
+    for batch in table.batches():
+        for name in batch.schema.names:
+            absent[name] += batch[name].null_count if name not in names else 0
+        for column in numeric:
+            values = inputs[column.name].read(batch[column.name], report)
+            assert isinstance(values, np.ndarray)
+            known = values[~np.isnan(values)]
+            absent[column.name] += len(values) - len(known)
+            totals[column.name] += float(known.sum())
+            if column.quantiles is not None:
+                column.quantiles["min"] = float(known.min(initial=column.quantiles["min"]))
+                column.quantiles["max"] = float(known.max(initial=column.quantiles["max"]))
+    for column in analysis.columns:
+        name = column.name
+        column.invalid = report.counts.get("invalid", {}).get(name, 0)
+        column.missing = absent[name] - column.invalid
+        if name in names and column.mean is not None:
+            column.mean = totals[name] / (table.rows - absent[name])
+
+
+def _set_classes(analysis: Analysis, counts: Counter[str]) -> None:
+    """Set the class counts. As in training, "NA" among numbers is a missing label."""
+    tokens = [text for text in counts if is_missing_token(text)] if only_numbers(counts) else []
+    (column,) = (column for column in analysis.columns if column.use == "label")
+    column.missing += sum(counts.pop(text) for text in tokens)
+    analysis.set_classes(counts)
+
+
+def _column_warnings(column: ColumnSummary, rows: int) -> list[str]:
+    lines, name = [], f"column {column.name!r}"
+    if column.use in ("feature", "label") and column.invalid:
+        lines.append(f"{name} is not a {column.type} in {pluralize(column.invalid, 'row')}")
+    if column.use == "label" and column.missing:
+        lines.append(f"the label is missing in {pluralize(column.missing, 'row')}")
+    elif column.use == "feature" and column.missing > MOSTLY_MISSING * rows:
+        lines.append(f"{name} is missing in {math.floor(100 * column.missing / rows)}% of the rows")
+    return lines
+
+
+def _find_leaks(analysis: Analysis, values: Mapping[str, Value], label: str) -> list[Leak]:
+    """Return the leaks among the columns that training uses."""
+    target, classes = _as_numbers(values.get(label)), analysis.task == "classification"
+    if target is None:
+        return []
+    labeled = ~np.isnan(target)
+    numbers: dict[str, Doubles] = {}
+    categories: dict[str, Doubles] = {}
+    for column in analysis.columns:
+        if column.use == "feature" and (found := _as_numbers(values[column.name])) is not None:
+            group = numbers if column.type in ("number", "date") else categories
+            group[column.name] = found[labeled]
+    return find_leaks(numbers, categories, target[labeled], classes=classes)
+
+
+def _as_numbers(value: Value | None) -> Doubles | None:
+    """Return numbers, or the codes of strings, with NaN if missing; None for lists."""
+    if isinstance(value, Strings):
+        return np.where(value.missing, np.nan, value.distinct().codes)
+    return value.astype(np.float64) if isinstance(value, np.ndarray) else None
+
+
+def _describe_leak(leak: Leak, named: bool) -> str:
+    cause = leak.formula or f"column {leak.columns[0]!r}"
+    option = drop_columns_option(name if named else int(name) for name in leak.columns)
+    return (
+        f"likely leak: the label follows from {cause} ({leak.score:.1%} explained). If that is "
+        f"unknown when predicting, train with {option}"
+    )

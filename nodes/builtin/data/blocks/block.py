@@ -1,0 +1,146 @@
+"""A block of examples, and its file format.
+
+A block is a safetensors file (https://github.com/huggingface/safetensors#format) with the tensors
+``dense`` and ``labels``, and ``indptr``, ``indices`` and ``values`` if it has sparse features.
+Ids are dictionary-encoded: ``ids`` lists the block's distinct ones, so that those of a minibatch are
+found without sorting or hashing, and ``values`` is absent if all are 1. A block of training text has
+only ``text``. The library is not used here, because it copies tensors instead of mapping them.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import mmap
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data.blocks.manifest import Manifest
+from nodes.builtin.data.encoded import Encoded, IdBatch, Rows, Sparse, take
+from nodes.builtin.data.transforms.scaling import Transform
+from paramserver.base.arrays import Floats
+
+Tensors = Mapping[str, npt.NDArray[Any]]
+
+_DTYPES = {"F32": "<f4", "U8": "u1", "U16": "<u2", "I32": "<i4", "I64": "<i8"}
+_DTYPE_NAMES = {np.dtype(code): name for name, code in _DTYPES.items()}
+_ALIGNMENT = 64
+
+
+@dataclass(frozen=True, eq=False)
+class Block:
+    """Examples in their stored form. ``block[rows]`` selects rows.
+
+    Attributes:
+        x: The features.
+        y: Class indices [rows] or [rows, positions], or unscaled float32 targets [rows, targets].
+        ids: In a block that was read from its file, the id of each column of ``x.sparse``.
+    """
+
+    x: Encoded
+    y: npt.NDArray[Any]
+    ids: npt.NDArray[np.int64] | None = None
+
+    def __len__(self) -> int:
+        return len(self.y)
+
+    def __getitem__(self, rows: Rows) -> Block:
+        return Block(self.x[rows], take(self.y, rows), self.ids)
+
+    @property
+    def nbytes(self) -> int:
+        """The stored size of the rows in bytes; the sum over any division of them."""
+        sparse = self.x.sparse
+        entries = 0 if sparse is None else len(sparse) + len(sparse.values)
+        return self.x.dense.nbytes + self.y.nbytes + 8 * entries
+
+    @staticmethod
+    def concatenate(parts: Sequence[Block]) -> Block:
+        """Stack the rows of one or more blocks, which have no dictionary of `ids`."""
+        x = Encoded.concatenate([part.x for part in parts])
+        return Block(x, np.concatenate([part.y for part in parts]))
+
+    def features(self, transform: Transform, out: Floats | None = None) -> Floats:
+        """Return the model's inputs [rows, features]; ``transform`` applies only to integers."""
+        if self.ids is not None:
+            return Encoded(self.x.dense).to_dense(out)
+        if self.x.dense.dtype == np.float32:
+            return self.x.to_dense(out)
+        if transform.mean is not None:
+            return transform.apply(self.x.dense, out)
+        return self.x.to_dense(out, transform.scale)
+
+    def id_batch(self) -> IdBatch | None:
+        """Return the ids of rows that were read from a file, if they have any."""
+        if self.ids is None or self.x.sparse is None:
+            return None
+        return IdBatch.compact(self.ids, self.x.sparse)
+
+    def tensors(self) -> Tensors:
+        """Return the tensors of the block's file."""
+        tensors = {"dense": self.x.dense, "labels": self.y}
+        if (sparse := self.x.sparse) is not None:
+            tensors["indptr"] = sparse.indptr.astype(np.int64, copy=False)
+            if sparse.width is None:
+                tensors["ids"], tensors["indices"] = _dictionary_encode(sparse.indices)
+            else:
+                tensors["indices"] = sparse.indices.astype(np.int32, copy=False)
+            if sparse.width is not None or (sparse.values != 1).any():
+                tensors["values"] = sparse.values
+        return tensors
+
+    @staticmethod
+    def from_tensors(tensors: Tensors, manifest: Manifest) -> Block:
+        """Return the examples in a block's file, without copying them."""
+        if "text" in tensors:  # one window, and the characters that follow, for every offset
+            views, context = np.lib.stride_tricks.sliding_window_view, manifest.data_schema.features
+            text = tensors["text"]
+            return Block(Encoded(views(text[:-1], context)), views(text[1:], context))
+        sparse, ids = None, tensors.get("ids")
+        if "indptr" in tensors:
+            indices, width = tensors["indices"], manifest.sparse_width if ids is None else len(ids)
+            values = tensors.get("values", np.broadcast_to(np.float32(1), indices.shape))
+            sparse = Sparse(tensors["indptr"], indices, values, width)
+        return Block(Encoded(tensors["dense"], sparse), tensors["labels"], ids)
+
+
+def _dictionary_encode(ids: npt.NDArray[Any]) -> tuple[npt.NDArray[np.int64], npt.NDArray[Any]]:
+    """Return the distinct ids in ascending order, and the position of each id among them."""
+    import pyarrow as pa  # slow to import, and workers only read blocks
+
+    encoded = pa.array(ids, pa.int64()).dictionary_encode()  # hashing is faster than `np.unique`
+    distinct = encoded.dictionary.to_numpy()
+    order = np.argsort(distinct)
+    position = np.empty(len(order), np.uint16 if len(order) <= 1 << 16 else np.int32)
+    position[order] = np.arange(len(order))
+    return distinct[order], position.take(encoded.indices.to_numpy())
+
+
+def serialize(tensors: Tensors) -> bytes:
+    """Return tensors as a safetensors file, which depends on nothing else."""
+    header, parts, offset = {}, [], 0
+    # Wider types come first, so that every tensor is aligned.
+    for name in sorted(tensors, key=lambda name: (-tensors[name].itemsize, name)):
+        array = np.ascontiguousarray(tensors[name])
+        span = [offset, offset := offset + array.nbytes]
+        dtype = _DTYPE_NAMES[array.dtype]
+        header[name] = {"dtype": dtype, "shape": array.shape, "data_offsets": span}
+        parts.append(array.reshape(-1).view(np.uint8).data)
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-(8 + len(text)) % _ALIGNMENT)
+    return b"".join([len(text).to_bytes(8, "little"), text, *parts])
+
+
+def deserialize(content: bytes | mmap.mmap) -> Tensors:
+    """Return read-only views of the tensors in the result of `serialize`."""
+    start = 8 + int.from_bytes(content[:8], "little")
+    return {
+        name: np.frombuffer(
+            content, _DTYPES[t["dtype"]], math.prod(t["shape"]), start + t["data_offsets"][0]
+        ).reshape(t["shape"])
+        for name, t in json.loads(content[8:start]).items()
+    }

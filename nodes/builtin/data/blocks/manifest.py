@@ -1,0 +1,119 @@
+"""The manifest of a prepared dataset. Its content hash identifies the data."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from nodes.builtin.data.schema import Schema
+from nodes.errors import DataError
+
+FORMAT = "paramserver-data/2"
+HASH_PATTERN = r"^[0-9a-f]{64}$"
+
+SplitName = Literal["train", "validation", "test"]
+SPLITS: tuple[SplitName, ...] = ("train", "validation", "test")
+
+
+class _Record(BaseModel):
+    """A part of a manifest."""
+
+    model_config = ConfigDict(
+        frozen=True,
+        extra="forbid",
+        defer_build=True,
+        ser_json_bytes="base64",
+        val_json_bytes="base64",
+        ser_json_inf_nan="constants",
+    )
+
+
+class BlockInfo(_Record):
+    """One block file.
+
+    Attributes:
+        hash: Its `content_hash`, which is checked when it arrives from another machine.
+        checksum: Its XXH3-128 hash, which is fast enough to check whenever a process first uses it.
+        size: Its size in bytes.
+        rows: Its number of examples.
+    """
+
+    hash: Annotated[str, Field(pattern=HASH_PATTERN)]
+    checksum: str
+    size: Annotated[int, Field(gt=0)]
+    rows: Annotated[int, Field(gt=0)]
+
+
+class SplitInfo(_Record):
+    """The training, validation or test split.
+
+    Attributes:
+        blocks: Its blocks, in the order of their rows.
+        class_counts: The number of rows of each class; empty in a regression.
+    """
+
+    blocks: tuple[BlockInfo, ...] = ()
+    class_counts: tuple[int, ...] = ()
+
+
+class TargetSummary(_Record):
+    """Statistics of each regression target over the training split, as the model sees them."""
+
+    minimum: tuple[float, ...] = ()
+    maximum: tuple[float, ...] = ()
+    variance: tuple[float, ...] = ()
+
+
+class Manifest(_Record):
+    """Everything that a worker needs to train on a dataset, except for the blocks themselves.
+
+    It has no names of files, so it does not depend on where the data came from.
+
+    Attributes:
+        format: The version of the manifest and of the blocks.
+        data_schema: The shapes, class names and fitted preprocessing.
+        splits: The blocks of each split.
+        dtype: The type of the stored dense features.
+        sparse_width: The number of sparse features, which follow the dense ones. Ids do not count.
+        feature_range: The least and the greatest preprocessed feature value in the training split.
+        targets: Statistics of the regression targets.
+        reconstruct: The targets are the preprocessed features, instead of the stored labels.
+        windows: For a text, the number of training windows that are sampled per epoch.
+    """
+
+    format: Literal["paramserver-data/2"] = "paramserver-data/2"
+    data_schema: Schema
+    splits: dict[SplitName, SplitInfo] = Field(min_length=len(SPLITS))
+    dtype: Literal["float32", "uint8", "uint16"]
+    sparse_width: Annotated[int, Field(ge=0)] = 0
+    feature_range: tuple[float, float]
+    targets: TargetSummary = Field(default_factory=TargetSummary)
+    reconstruct: bool = False
+    windows: Annotated[int, Field(gt=0)] | None = None
+
+    @property
+    def blocks(self) -> list[BlockInfo]:
+        """The blocks of all splits."""
+        return [block for split in SPLITS for block in self.splits[split].blocks]
+
+    def to_bytes(self) -> bytes:
+        """Return the manifest as JSON."""
+        return self.model_dump_json().encode()
+
+    @staticmethod
+    def from_bytes(content: bytes) -> Manifest:
+        """Parse the result of `to_bytes`.
+
+        Raises:
+            DataError: It is not a manifest of this version.
+        """
+        try:
+            return Manifest.model_validate_json(content)
+        except ValidationError as error:
+            first = error.errors(include_url=False)[0]
+            raise DataError(
+                f"the data's manifest is not in the format {FORMAT} "
+                f"({'.'.join(map(str, first['loc']))}: {first['msg']}): install the same version "
+                "of paramserver on every machine"
+            ) from None

@@ -1,0 +1,174 @@
+"""An external shuffle: puts any number of rows into a random order in bounded memory.
+
+Like an external merge sort, it first writes shuffled runs to disk. Each group of the output then
+takes an equal share of every run, so it is a stratified sample of the whole input, however that was
+sorted. The runs shrink as they are read, so the shuffle needs no more disk space than its result.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data.blocks.block import Block
+from nodes.builtin.data.encoded import Encoded, Sparse, offsets
+from nodes.run.sampling import SCATTER_STREAM, shuffle
+
+PIECE_BYTES = 2 << 20
+"""A run is written in pieces, because touching fresh memory costs more than copying."""
+
+
+class RowBuffer:
+    """Regroups rows into parts of about ``size`` bytes, whatever batches they arrive in."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._parts: list[Block] = []
+        self._bytes = 0
+
+    def add(self, rows: Block) -> Iterator[Block]:
+        """Add rows, and yield the parts that they complete."""
+        while self._bytes + rows.nbytes >= self._size:
+            count = _rows_to_reach(rows, self._size - self._bytes)
+            self._parts.append(rows[:count])
+            rows = rows[count:]
+            yield from self.drain()
+        if len(rows):
+            self._parts.append(rows)
+            self._bytes += rows.nbytes
+
+    def drain(self) -> Iterator[Block]:
+        """Yield the remaining rows as one part, if there are any."""
+        if self._parts:
+            yield self._take_all()
+
+    def _take_all(self) -> Block:
+        parts, self._parts, self._bytes = self._parts, [], 0
+        return Block.concatenate(parts)
+
+
+def _rows_to_reach(rows: Block, size: int) -> int:
+    """Return the least number of leading rows that have at least ``size`` bytes."""
+    if rows.x.sparse is None:
+        return math.ceil(size / (rows.nbytes // len(rows)))
+    entries = rows.x.sparse.indptr.astype(np.int64)
+    fixed = (rows.nbytes - 8 * int(entries[-1])) // len(rows)
+    return int(np.searchsorted(8 * entries + fixed * np.arange(len(entries)), size))
+
+
+class Scatter:
+    """Shuffles rows through files in ``directory``, holding a few times ``run_bytes`` in memory.
+
+    The order depends only on the sequence of the rows.
+
+    Attributes:
+        rows: The number of rows that were added.
+    """
+
+    def __init__(self, directory: Path, run_bytes: int) -> None:
+        self.rows = 0
+        self._directory = directory
+        self._buffer = RowBuffer(run_bytes)
+        self._runs: list[_Run] = []
+
+    def add(self, rows: Block) -> None:
+        """Add rows; raises `OSError` if they cannot be written."""
+        self.rows += len(rows)
+        for run in self._buffer.add(rows):
+            self._spill(run)
+
+    def groups(self) -> Iterator[tuple[Block, npt.NDArray[np.int64]]]:
+        """Yield all rows in groups, each with the order in which to take its rows."""
+        if not self._runs:
+            for rows in self._buffer.drain():
+                yield rows, shuffle(0, SCATTER_STREAM, 0, len(rows))
+            return
+        for rest in self._buffer.drain():
+            self._spill(rest)
+        count = len(self._runs)
+        for group in reversed(range(count)):
+            # Each run rounds differently, or those with few rows would fill the same groups.
+            keep = [(run.rows * group + number) // count for number, run in enumerate(self._runs)]
+            rows = _Run.pop(self._runs, keep)
+            if len(rows):
+                yield rows, shuffle(0, SCATTER_STREAM, count + group, len(rows))
+
+    def _spill(self, rows: Block) -> None:
+        number = len(self._runs)
+        order = shuffle(0, SCATTER_STREAM, number, len(rows))
+        self._runs.append(_Run(self._directory / f"run-{number}", rows, order))
+
+
+class _Run:
+    """Rows on disk, which are read once, from the end."""
+
+    def __init__(self, path: Path, rows: Block, order: npt.NDArray[np.int64]) -> None:
+        self.rows = self._left = len(rows)
+        self._dense = _Stack(path.with_suffix(".dense"), rows.x.dense)
+        self._labels = _Stack(path.with_suffix(".labels"), rows.y)
+        self._sparse: list[_Stack] = []
+        if (sparse := rows.x.sparse) is not None:
+            self._width = sparse.width
+            arrays = sparse.indptr, sparse.indices, sparse.values
+            self._sparse = [_Stack(path.with_suffix(f".{n}"), a) for n, a in enumerate(arrays)]
+        for indices in np.array_split(order, math.ceil(rows.nbytes / PIECE_BYTES)):
+            piece = rows[indices]
+            self._dense.push(piece.x.dense)
+            self._labels.push(piece.y)
+            if (sparse := piece.x.sparse) is not None:
+                arrays = np.diff(sparse.indptr), sparse.indices, sparse.values
+                for stack, array in zip(self._sparse, arrays, strict=True):
+                    stack.push(array)
+
+    @staticmethod
+    def pop(runs: Sequence[_Run], keep: Sequence[int]) -> Block:
+        """Remove and return all but the first ``keep`` rows of each run."""
+        counts = [run._left - left for run, left in zip(runs, keep, strict=True)]
+        for run, left in zip(runs, keep, strict=True):
+            run._left = left
+        sparse = None
+        if runs[0]._sparse:
+            lengths, indices, values = zip(*(run._sparse for run in runs), strict=True)
+            indptr = offsets(_Stack.pop(lengths, counts))
+            entries = np.diff(indptr[offsets(np.array(counts))]).tolist()
+            columns = _Stack.pop(indices, entries)
+            sparse = Sparse(indptr, columns, _Stack.pop(values, entries), runs[0]._width)
+        dense = _Stack.pop([run._dense for run in runs], counts)
+        return Block(Encoded(dense, sparse), _Stack.pop([run._labels for run in runs], counts))
+
+
+class _Stack:
+    """An array in a file that shrinks as its last rows are taken."""
+
+    def __init__(self, path: Path, like: npt.NDArray[Any]) -> None:
+        self._path, self._dtype, self._shape = path, like.dtype, like.shape[1:]
+        self._size = 0
+
+    def push(self, rows: npt.NDArray[Any]) -> None:
+        with self._path.open("ab") as file:
+            array = np.ascontiguousarray(rows, self._dtype)
+            self._size += file.write(array.reshape(-1).view(np.uint8).data)
+
+    @staticmethod
+    def pop(stacks: Sequence[_Stack], counts: Sequence[int]) -> npt.NDArray[Any]:
+        """Remove the last ``counts`` rows of each stack, and return them as one array."""
+        array = np.empty((sum(counts), *stacks[0]._shape), stacks[0]._dtype)
+        for stack, part in zip(
+            stacks, np.split(array, offsets(np.array(counts))[1:-1]), strict=True
+        ):
+            if part.nbytes:
+                stack._read_tail(part.reshape(-1).view(np.uint8).data)
+        return array
+
+    def _read_tail(self, out: memoryview) -> None:
+        self._size -= len(out)
+        with self._path.open("r+b") as file:
+            file.seek(self._size)
+            if file.readinto(out) != len(out):
+                raise OSError(f"{self._path.name} was truncated")
+            file.truncate(self._size)

@@ -1,0 +1,28 @@
+"""The files of a prepared dataset, as a driver offers them to its workers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from nodes.builtin.data.blocks.store import BlockStore
+
+
+class BlockFiles(Mapping[str, Path]):
+    """The manifest's and the blocks' files by content hash; a lookup verifies or repairs its file."""
+
+    def __init__(self, store: BlockStore) -> None:
+        self._store = store
+        self._digests = dict.fromkeys([store.digest, *(b.hash for b in store.manifest.blocks)])
+
+    def __getitem__(self, digest: str) -> Path:
+        if digest not in self._digests:
+            raise KeyError(digest)
+        self._store.read(digest)
+        return self._store.path(digest)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._digests)
+
+    def __len__(self) -> int:
+        return len(self._digests)

@@ -1,0 +1,54 @@
+"""Statistics of regression targets that are accumulated block by block."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data.blocks.manifest import TargetSummary
+from nodes.builtin.data.transforms.target import TargetScale
+from paramserver.base.arrays import Doubles
+
+
+@dataclass(frozen=True, eq=False)
+class Moments:
+    """The count, and each column's mean, variance, minimum and maximum, of some rows."""
+
+    count: int
+    mean: Doubles
+    variance: Doubles
+    low: Doubles
+    high: Doubles
+
+    @staticmethod
+    def of(values: npt.NDArray[Any]) -> Moments:
+        """Return the moments of values [rows, columns]."""
+        mean, variance = values.mean(axis=0, dtype=np.float64), values.var(axis=0, dtype=np.float64)
+        low, high = values.min(axis=0), values.max(axis=0)
+        return Moments(len(values), mean, variance, low.astype(np.float64), high.astype(np.float64))
+
+    def merge(self, other: Moments) -> Moments:
+        """Return the moments of both sets of rows (Chan, Golub and LeVeque 1979)."""
+        count = self.count + other.count
+        share, delta = other.count / count, other.mean - self.mean
+        variance = (1 - share) * (self.variance + share * delta**2) + share * other.variance
+        low, high = np.minimum(self.low, other.low), np.maximum(self.high, other.high)
+        return Moments(count, self.mean + share * delta, variance, low, high)
+
+    def scale(self) -> TargetScale:
+        """Return the standardization of the columns; a constant one maps to exactly 0."""
+        constant = self.low == self.high
+        mean = np.where(constant, self.low, self.mean)
+        std = np.where(constant, 1.0, np.sqrt(self.variance))
+        return TargetScale(tuple(mean.tolist()), tuple(std.tolist()))
+
+    def summary(self, scale: TargetScale | None) -> TargetSummary:
+        """Return the statistics of the columns after ``scale`` is applied."""
+        low, high, variance = self.low.tolist(), self.high.tolist(), self.variance
+        if scale is not None:
+            low, high = scale.apply(self.low).tolist(), scale.apply(self.high).tolist()
+            variance = variance / np.square(scale.std)
+        return TargetSummary(minimum=low, maximum=high, variance=variance.tolist())

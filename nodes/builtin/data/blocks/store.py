@@ -1,0 +1,215 @@
+"""Reads the blocks of one prepared dataset: verifies, maps, fetches and prefetches them."""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import re
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import xxhash
+
+from nodes.builtin.data.blocks.block import Block, deserialize
+from nodes.builtin.data.blocks.cache import Cache, Reservation
+from nodes.builtin.data.blocks.manifest import HASH_PATTERN, BlockInfo, Manifest
+from nodes.errors import DataError
+from paramserver.base.files import content_hash
+from paramserver_kernels.device.cache import write_atomic
+
+MANIFEST_FILE = "manifest.json"
+BLOCK_SUFFIX = ".safetensors"
+MAX_OPEN_BLOCKS = 64
+"""The number of blocks that stay mapped. Each takes a file descriptor."""
+MIN_MAPPED_BYTES = 1 << 20
+"""Smaller blocks are read into memory."""
+
+Fetch = Callable[[str], bytes]
+"""Returns the block or manifest with a given content hash, or raises an error.
+
+It blocks for a bounded time, and is called from several threads. Its result is not trusted.
+"""
+
+
+def checksum(content: bytes | mmap.mmap) -> str:
+    """Return the `BlockInfo.checksum` of a block."""
+    return xxhash.xxh3_128(content).hexdigest()
+
+
+class BlockStore:
+    """The blocks of one dataset in the cache, which keeps them while this object exists.
+
+    No block is used before its checksum is verified. All methods are thread-safe.
+
+    Args:
+        cache: This machine's cache.
+        digest: The content hash of the manifest.
+        fetch: Provides the manifest and the blocks that are missing or damaged.
+
+    Attributes:
+        digest: The content hash of the manifest.
+        manifest: The manifest.
+        fetch: As above; it may be replaced.
+
+    Raises:
+        DataError: The manifest is invalid, or is not available.
+        NotReady: The cache is not writable.
+    """
+
+    def __init__(self, cache: Cache, digest: str, fetch: Fetch | None = None) -> None:
+        if not re.fullmatch(HASH_PATTERN, digest):
+            raise DataError(f"{digest!r:.80} is not the hash of a dataset's manifest")
+        self.digest, self.fetch = digest, fetch
+        self._cache, self._room = cache, Reservation(cache)
+        self._lease = cache.lease(digest)
+        self.manifest = Manifest.from_bytes(self._read_manifest())
+        self._infos = {info.hash: info for info in self.manifest.blocks}
+        self._loading = {name: threading.Lock() for name in self._infos}
+        self._verified: dict[str, tuple[int, int]] = {}
+        self._lock = threading.Lock()  # guards the following
+        self._open: OrderedDict[str, Block] = OrderedDict()
+        self._wanted: deque[BlockInfo] = deque()
+        self._prefetcher: threading.Thread | None = None
+
+    def path(self, digest: str) -> Path:
+        """Return the file of the manifest or of a block."""
+        return self._lease.path / (
+            MANIFEST_FILE if digest == self.digest else digest + BLOCK_SUFFIX
+        )
+
+    def __contains__(self, digest: str) -> bool:
+        """Return True if ``digest`` is the hash of the manifest or of one of its blocks."""
+        return digest == self.digest or digest in self._infos
+
+    def read(self, digest: str) -> bytes:
+        """Return the verified content of the manifest or of a block, to send it to another peer.
+
+        Raises:
+            DataError: The hash is not part of this dataset, or the file is not available.
+        """
+        if digest not in self:
+            raise DataError(f"{digest!r:.80} is not a block of dataset {self.digest[:12]}")
+        if digest == self.digest:
+            return self._read_manifest()
+        with self._loading[digest]:
+            return self._content(self._infos[digest])[:]
+
+    def block(self, info: BlockInfo) -> Block:
+        """Return a block's examples, as read-only views of its file.
+
+        Raises:
+            DataError: The block is missing or damaged, and cannot be fetched.
+        """
+        with self._loading[info.hash]:
+            with self._lock:
+                if info.hash in self._open:
+                    self._open.move_to_end(info.hash)
+                    return self._open[info.hash]
+            block = Block.from_tensors(deserialize(self._content(info)), self.manifest)
+            with self._lock:
+                self._open[info.hash] = block
+                if len(self._open) > MAX_OPEN_BLOCKS:
+                    self._open.popitem(last=False)
+            return block
+
+    def is_complete(self, verify: bool) -> bool:
+        """Return True if every block has a file of its size and, if ``verify``, of its checksum."""
+        try:
+            return all(
+                self._map(info) is not None
+                if verify
+                else self.path(name).stat().st_size == info.size
+                for name, info in self._infos.items()
+            )
+        except OSError:
+            return False
+
+    def prefetch(self, blocks: Iterable[BlockInfo]) -> None:
+        """Load some blocks in the background, instead of those that were requested before.
+
+        The thread ends when they are loaded, or after `close`.
+        """
+        with self._lock:
+            self._wanted = deque(info for info in blocks if info.hash not in self._open)
+            if self._wanted and self._prefetcher is None:
+                self._prefetcher = threading.Thread(
+                    target=self._prefetch, name="prefetch", daemon=True
+                )
+                self._prefetcher.start()
+
+    def close(self) -> None:
+        """Stop prefetching, unmap the blocks, and allow the cache to evict them."""
+        with self._lock:
+            self._wanted.clear()
+            self._open.clear()
+        self._lease.release()
+
+    def _prefetch(self) -> None:
+        while True:
+            with self._lock:
+                if not self._wanted:
+                    self._prefetcher = None
+                    return
+                info = self._wanted.popleft()
+            try:
+                self.block(info)
+            except Exception:  # `block` retries on demand, and raises the error then
+                with self._lock:
+                    self._wanted.clear()
+
+    def _read_manifest(self) -> bytes:
+        with contextlib.suppress(OSError):
+            content = self.path(self.digest).read_bytes()
+            if content_hash(content) == self.digest:
+                return content
+        return self._restore(self.digest)
+
+    def _content(self, info: BlockInfo) -> bytes | mmap.mmap:
+        content = self._map(info)
+        return content if content is not None else self._restore(info.hash)
+
+    def _map(self, info: BlockInfo) -> bytes | mmap.mmap | None:
+        """Return a block's file; None if it is missing or damaged."""
+        try:
+            with self.path(info.hash).open("rb") as file:
+                status = os.fstat(file.fileno())
+                if status.st_size != info.size:
+                    return None
+                if info.size < MIN_MAPPED_BYTES:
+                    small = file.read()
+                    return small if checksum(small) == info.checksum else None
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_WILLNEED)
+                content = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        except OSError:
+            return None
+        # Text is sampled from all blocks at once, so it would be verified again for every row. For
+        # other data, verification is also what reads a block from disk ahead of its use.
+        version = status.st_ino, status.st_ctime_ns
+        if self.manifest.windows is None or self._verified.get(info.hash) != version:
+            if checksum(content) != info.checksum:
+                return None
+            self._verified[info.hash] = version
+        return content
+
+    def _restore(self, digest: str) -> bytes:
+        """Fetch a missing or damaged file, verify it, and store it if there is room.
+
+        Otherwise it is fetched again in the next epoch. Evicting this dataset's other blocks would
+        gain nothing, because every epoch reads all of them.
+        """
+        path = self.path(digest)
+        if self.fetch is None:
+            with contextlib.suppress(OSError):
+                path.unlink()  # so that the next run sees at once that it must prepare the data
+            raise DataError(f"{path}: missing or damaged: run again to prepare the data anew")
+        content = self.fetch(digest)
+        if content_hash(content) != digest:
+            raise DataError(f"block {digest[:12]} of the data arrived damaged: its hash differs")
+        if self._room.add(len(content)):
+            with contextlib.suppress(OSError):
+                path.parent.mkdir(parents=True, exist_ok=True)  # the user may have deleted it
+                write_atomic(path, content)
+        return content

@@ -1,0 +1,274 @@
+"""A prepared dataset, and minibatch extraction from it."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data.blocks.cache import Cache
+from nodes.builtin.data.blocks.manifest import Manifest
+from nodes.builtin.data.blocks.order import EpochOrder
+from nodes.builtin.data.blocks.split import Split
+from nodes.builtin.data.blocks.store import BlockStore, Fetch
+from nodes.builtin.data.config import Task
+from nodes.builtin.data.encoded import IdBatch
+from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.transforms.scaling import Transform
+from nodes.builtin.data.types import Features, Labels
+from paramserver.base.arrays import Doubles, Floats
+from paramserver.base.wording import pluralize
+
+PIXEL_SCALE = 1.0 / 255.0
+MAX_CACHED_EPOCH_ORDERS = 3
+
+Augment = Callable[[Floats, int, int, npt.NDArray[np.int64]], None]
+"""Changes preprocessed training features [rows, features] in place.
+
+Its other arguments are the seed, the epoch and each row's index in the training split. A row's
+result must depend on nothing else, so that it is the same on whichever worker computes it.
+"""
+
+
+@dataclass(frozen=True, repr=False, eq=False)
+class Dataset:
+    """Training, validation and test splits, read on demand from blocks in the data cache.
+
+    All values are finite and all labels in range. Labels are int32 class indices [rows], or [rows,
+    positions] for sequences. Regression targets are float32 [rows, outputs], standardized if
+    `schema.target` is set. In a text, there is a training row for every offset, and the label at
+    each position is the next character. If `schema.ids` is set, the methods that copy examples also
+    return their ids; otherwise they return None.
+
+    `train_x`, `train_y` and their like read a whole split into memory. The features are then
+    [rows, features]: either float32 and preprocessed, or integers that still need `transform`.
+    Training rows that fill more than one block are not in the order of the source.
+
+    Attributes:
+        name: The name used in messages.
+        schema: The shapes, class names and preprocessing.
+        store: The blocks.
+        augment: Applied to every training minibatch.
+    """
+
+    name: str
+    schema: Schema
+    store: BlockStore
+    augment: Augment | None = None
+    _orders: OrderedDict[tuple[int, int], EpochOrder] = field(
+        default_factory=OrderedDict, init=False
+    )
+
+    @staticmethod
+    def open(digest: str, fetch: Fetch | None = None, name: str = "data") -> Dataset:
+        """Open a dataset that was prepared on this or on another machine.
+
+        Args:
+            digest: Its `fingerprint`.
+            fetch: Provides the manifest and the blocks that this machine's cache lacks.
+            name: The name used in messages.
+
+        Raises:
+            DataError: The manifest is invalid, or is not available.
+            NotReady: The cache is not writable.
+        """
+        store = BlockStore(Cache.default(), digest, fetch)
+        return Dataset(name, store.manifest.data_schema, store)
+
+    def __repr__(self) -> str:
+        train, validation, test = len(self.train), len(self.validation), len(self.test)
+        if self.manifest.windows is not None:
+            sizes = (("validation", validation), ("test", test))
+            return (
+                f"<Dataset {self.name}: {train + self.features:,} training characters, "
+                f"vocabulary size {self.outputs:,}, {pluralize(self.examples, 'window')} of "
+                f"{self.features} per epoch{''.join(f', {n:,} for {s}' for s, n in sizes if n)}>"
+            )
+        nouns = ("class", "classes") if self.task == "classification" else ("target",)
+        middle = f", {validation:,} validation" if validation else ""
+        inputs = pluralize(self.features, "feature")
+        if (ids := self.schema.ids) is not None:
+            sparse = pluralize(ids.fields, "id field") if ids.fields else "sparse features"
+            inputs = sparse + (
+                f" and {pluralize(self.features, 'dense feature')}" * (self.features > 0)
+            )
+        return (
+            f"<Dataset {self.name}: {train:,} training{middle} and {test:,} test rows, "
+            f"{inputs}, {pluralize(self.outputs, *nouns)}>"
+        )
+
+    @property
+    def manifest(self) -> Manifest:
+        """The list of the blocks, and statistics of the data."""
+        return self.store.manifest
+
+    @cached_property
+    def train(self) -> Split:
+        """The training split."""
+        return Split(self.store, "train")
+
+    @cached_property
+    def validation(self) -> Split:
+        """The validation split; may have no rows."""
+        return Split(self.store, "validation")
+
+    @cached_property
+    def test(self) -> Split:
+        """The test split; may have no rows."""
+        return Split(self.store, "test")
+
+    @property
+    def train_x(self) -> Features:
+        """All training features, read into memory."""
+        return self.train.features()
+
+    @property
+    def train_y(self) -> Labels:
+        """All training labels or targets, read into memory."""
+        return self.train.labels()
+
+    @property
+    def validation_x(self) -> Features:
+        """All validation features, read into memory."""
+        return self.validation.features()
+
+    @property
+    def validation_y(self) -> Labels:
+        """All validation labels or targets, read into memory."""
+        return self.validation.labels()
+
+    @property
+    def test_x(self) -> Features:
+        """All test features, read into memory."""
+        return self.test.features()
+
+    @property
+    def test_y(self) -> Labels:
+        """All test labels or targets, read into memory."""
+        return self.test.labels()
+
+    @property
+    def task(self) -> Task:
+        """Classification or regression."""
+        return self.schema.task
+
+    @property
+    def features(self) -> int:
+        """The number of features per example."""
+        return self.schema.features
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of one example before flattening."""
+        return self.schema.shape
+
+    @property
+    def outputs(self) -> int:
+        """The number of classes or regression targets."""
+        return self.schema.outputs
+
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        """The class names; empty if the classes are integers from 0."""
+        return self.schema.class_names
+
+    @property
+    def transform(self) -> Transform:
+        """The feature preprocessing, applied at load time, or per minibatch for uint8 features."""
+        return self.schema.transform
+
+    @property
+    def examples(self) -> int:
+        """The number of training examples per epoch."""
+        return self.manifest.windows or len(self.train)
+
+    @property
+    def test_targets(self) -> Labels | Doubles:
+        """The test labels, or the test regression targets in their original units."""
+        target = self.schema.target
+        return self.test_y if target is None else target.inverse(self.test_y)
+
+    @property
+    def scale(self) -> float:
+        """The factor applied to the stored features per minibatch; 1 unless they are uint8."""
+        return self.train.scale
+
+    def class_counts(self) -> npt.NDArray[np.int64]:
+        """Return the number of training examples per class."""
+        return self.train.class_counts()
+
+    def order(self, seed: int, epoch: int) -> npt.NDArray[np.int64]:
+        """Return the indices of all of an epoch's training rows, in the order of `minibatch`."""
+        return self._order(seed, epoch).rows(0, self.examples)
+
+    def buffers(self, rows: int) -> tuple[Floats, Labels]:
+        """Allocate zeroed feature and label arrays for a minibatch of ``rows`` examples.
+
+        Returns:
+            float32 features [rows, features], and labels or targets with the dtype and trailing
+            shape described in `Dataset`.
+        """
+        return self.train.buffers(rows)
+
+    def minibatch(
+        self, seed: int, epoch: int, start: int, stop: int, x: Floats, y: npt.NDArray[Any]
+    ) -> IdBatch | None:
+        """Copy the training rows at positions ``[start, stop)`` of an epoch into ``x`` and ``y``.
+
+        The result depends only on the arguments and the manifest, and takes the same time at any
+        position. The blocks that follow are loaded in the background.
+
+        Raises:
+            DataError: A block is missing or damaged, and cannot be fetched.
+            IndexError: A position is beyond the epoch.
+        """
+        order = self._order(seed, epoch)
+        rows, blocks = order.rows(start, stop), self.train.blocks
+        if len(blocks) > 1 and (ahead := order.take_blocks_ahead()):
+            self.store.prefetch(blocks[number] for number in ahead)
+        ids = self.train.gather(rows, x, y)
+        if self.augment is not None:
+            self.augment(x, seed, epoch, rows)
+            if self.manifest.reconstruct:
+                y[...] = x
+        return ids
+
+    def batch(
+        self, indices: npt.NDArray[np.int64], x: Floats, y: npt.NDArray[Any]
+    ) -> IdBatch | None:
+        """Copy the training rows ``indices``, preprocessed but not augmented, into ``x`` and ``y``.
+
+        Raises:
+            IndexError: An index is out of range.
+        """
+        return self.train.gather(indices, x, y)
+
+    def validation_batch(
+        self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]
+    ) -> IdBatch | None:
+        """Copy the preprocessed validation rows ``[start, stop)`` into ``x`` and ``y``."""
+        return self.validation.read(start, stop, x, y)
+
+    def test_batch(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> IdBatch | None:
+        """Copy the preprocessed test rows ``[start, stop)`` into ``x`` and ``y``."""
+        return self.test.read(start, stop, x, y)
+
+    def fingerprint(self) -> str:
+        """Return the manifest's content hash, which covers the schema and every row."""
+        return self.store.digest
+
+    def _order(self, seed: int, epoch: int) -> EpochOrder:
+        order = self._orders.get((seed, epoch))
+        if order is None:
+            sizes = [block.rows for block in self.train.blocks]
+            order = self._orders[seed, epoch] = EpochOrder(
+                seed, epoch, sizes, self.manifest.windows
+            )
+            if len(self._orders) > MAX_CACHED_EPOCH_ORDERS:
+                self._orders.popitem(last=False)
+        return order

@@ -1,0 +1,245 @@
+"""How an image or video becomes a fixed number of features; fitted once, and stored in the model."""
+
+from __future__ import annotations
+
+import math
+import os
+import warnings
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Annotated, Any, Literal, Self, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+from pydantic import Field, Strict, model_validator
+
+from nodes.builtin.data.images import decoding
+from nodes.builtin.data.images.decoding import Encoded, Pixels, UnreadableError
+from nodes.builtin.data.images.video import decode_video
+from nodes.builtin.data.pipeline.config import (
+    Corner,
+    Deviations,
+    Direction,
+    Frames,
+    GrayLevel,
+    Means,
+    ResizeMode,
+    Size,
+    Step,
+    StepConfig,
+)
+from nodes.builtin.data.transforms.scaling import Transform
+from paramserver.config.sections import Section
+
+MAX_THREADS = 8
+"""Each thread holds one decoded image at its full size."""
+BATCH_VALUES = 1 << 22
+"""The number of pixel values to decode at a time."""
+MAX_BATCH_ROWS = 256
+
+T = TypeVar("T")
+
+
+class Resize(Section):
+    """Scales an image to `size`; `StepConfig` describes the modes."""
+
+    type: Literal["resize"] = "resize"
+    size: Size
+    mode: ResizeMode = "stretch"
+
+    def apply(self, pixels: Pixels) -> Pixels:
+        """Return the resized image."""
+        if self.mode == "stretch":
+            return decoding.resize(pixels, *self.size)
+        own, size = np.array(pixels.shape[:2]), np.array(self.size)
+        if self.mode == "crop":
+            window = np.maximum(np.rint(size * (own / size).min()), 1).astype(int)
+            return decoding.resize(_cut(pixels, (own - window) // 2, window), *self.size)
+        inner = np.maximum(np.rint(own * (size / own).min()), 1).astype(int)
+        margins = [(extra // 2, extra - extra // 2) for extra in size - inner]
+        return np.pad(decoding.resize(pixels, *inner.tolist()), [*margins, (0, 0)], mode="edge")
+
+
+class Crop(Section):
+    """Cuts a window of `size` out of an image, at `corner` or in the center."""
+
+    type: Literal["crop"] = "crop"
+    size: Size
+    corner: Corner | None = None
+
+    def apply(self, pixels: Pixels) -> Pixels:
+        """Return the window, or raise `UnreadableError` if it does not fit."""
+        spare = np.subtract(pixels.shape[:2], self.size)
+        if (spare < (self.corner or 0)).any():
+            raise UnreadableError(
+                f"[height, width] is {list(pixels.shape[:2])}, too small to crop {list(self.size)}"
+            )
+        return _cut(pixels, self.corner or spare // 2, self.size)
+
+
+class Flip(Section):
+    """Mirrors an image."""
+
+    type: Literal["flip"] = "flip"
+    direction: Direction = "horizontal"
+
+    def apply(self, pixels: Pixels) -> Pixels:
+        """Return the mirrored image."""
+        return np.flip(pixels, {"vertical": 0, "horizontal": 1}.get(self.direction, (0, 1)))
+
+
+def _cut(pixels: Pixels, corner: Any, size: Any) -> Pixels:
+    return pixels[corner[0] : corner[0] + size[0], corner[1] : corner[1] + size[1]]
+
+
+Edit = Annotated[Resize | Crop | Flip, Field(discriminator="type")]
+
+
+class ImageFormat(Section):
+    """The decoding, the geometry and the normalization of a model's images or videos.
+
+    Attributes:
+        channels: 1 for grayscale, or 3 for RGB.
+        background: The gray level behind transparent pixels.
+        frames: The frames per video, or None for still images.
+        deep: Keep fractions of a gray level, as 16-bit and floating-point images have them.
+        edits: What is done to each decoded image or frame, in order.
+        mean: The mean of each color channel, or one for all, on a scale of 0 to 1.
+        std: The standard deviations, likewise.
+    """
+
+    channels: Literal[1, 3]
+    background: GrayLevel = 255
+    frames: Frames | None = None
+    deep: bool = False
+    edits: Annotated[tuple[Edit, ...], Strict(False), Field(max_length=64)] = ()
+    mean: Means = (0.0,)
+    std: Deviations = (1.0,)
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if not {len(self.mean), len(self.std)} <= {1, self.channels}:
+            raise ValueError("needs one mean and one std, or one per channel")
+        return self
+
+    @property
+    def size(self) -> tuple[int, int] | None:
+        """The (height, width) after the edits, or None if it still depends on the file."""
+        sizes = [edit.size for edit in self.edits if not isinstance(edit, Flip)]
+        return sizes[-1] if sizes else None
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """[height, width] for one gray image, otherwise [frames * channels, height, width]."""
+        assert self.size is not None
+        planes = (self.frames or 1) * self.channels
+        return self.size if planes == 1 else (planes, *self.size)
+
+    @property
+    def batch_rows(self) -> int:
+        """The number of files to decode at a time, which bounds memory."""
+        return min(max(BATCH_VALUES // math.prod(self.shape), 1), MAX_BATCH_ROWS)
+
+    @property
+    def transform(self) -> Transform:
+        """The transform that normalizes the rows of `read`."""
+        if (self.mean, self.std) == ((0.0,), (1.0,)):
+            return Transform(scale=1 / 255)
+        planes, area = (self.frames or 1) * self.channels, math.prod(self.shape[-2:])
+        mean, std = (np.resize(v, planes).repeat(area) * 255.0 for v in (self.mean, self.std))
+        return Transform(mean=mean, factor=1 / std)
+
+    @property
+    def steps(self) -> tuple[StepConfig, ...]:
+        """Pipeline steps that give this format for any data."""
+        keys = {"channels": self.channels, "background": self.background}
+        first = (
+            Step("decode_video", frames=self.frames, channels=self.channels)
+            if self.frames
+            else Step("decode_image", **keys)
+        )
+        edits = (Step(**edit.model_dump(exclude_none=True)) for edit in self.edits)
+        return (first, *edits, Step("normalize", mean=self.mean, std=self.std))
+
+    def describe(self) -> str:
+        """Return the steps on one line, each with what it produces."""
+        colors = "grayscale" if self.channels == 1 else "RGB"
+        parts = [
+            f"decode {self.frames} frames as {colors}" if self.frames else f"decode as {colors}"
+        ]
+        parts[0] += " with more than 8 bits" if self.deep else ""
+        parts[0] += f" on gray level {self.background}" if self.background != 255 else ""
+        for edit in self.edits:
+            result = edit.direction if isinstance(edit, Flip) else f"to {list(edit.size)}"
+            parts.append(f"{edit.type} {result}")
+        if (self.mean, self.std) != ((0.0,), (1.0,)):
+            mean, std = (" ".join(f"{x:.3g}" for x in values) for values in (self.mean, self.std))
+            parts.append(f"normalize by mean {mean} and std {std}")
+        return ", ".join(parts)
+
+    def then(self, edit: Resize | Crop | Flip) -> ImageFormat:
+        """Return this format with one more edit."""
+        return self.model_copy(update={"edits": (*self.edits, edit)})
+
+    def read(self, sources: Sequence[Encoded]) -> tuple[npt.NDArray[Any], dict[int, str]]:
+        """Decode files in parallel.
+
+        Returns:
+            The pixels [files, features] on a scale of 0 to 255, float32 if `deep` and otherwise
+            uint8; and what is wrong with each unusable file, by its index. Its row is zeros.
+
+        Raises:
+            NotReady: Pillow or PyAV is not installed.
+        """
+        x = np.zeros((len(sources), math.prod(self.shape)), np.float32 if self.deep else np.uint8)
+        images, problems = decode_all(self._read_one, sources)
+        for row, image in images.items():
+            x[row] = image.reshape(-1)
+        return x, problems
+
+    def _read_one(self, source: Encoded) -> npt.NDArray[Any]:
+        first = self.edits[0]
+        planes = []
+        for pixels in decode(
+            source, self.frames, max(first.size) if type(first) is Resize else None
+        ):
+            pixels = decoding.flatten_alpha(pixels, self.background)
+            if self.channels == 1:
+                pixels = decoding.with_channels(pixels, 1)
+            for edit in self.edits:
+                pixels = edit.apply(pixels)
+            planes.append(np.moveaxis(decoding.with_channels(pixels, self.channels), 2, 0))
+        image = np.concatenate(planes)
+        return image if self.deep or image.dtype == np.uint8 else np.rint(image).clip(0, 255)
+
+
+def decode(source: Encoded, frames: int | None, min_side: int | None = None) -> Any:
+    """Return an iterable of the image, or of a video's frames; see `decoding.decode_image`."""
+    if frames is None:
+        return [decoding.decode_image(source, min_side)]
+    return decode_video(source, frames)
+
+
+def decode_all(
+    function: Callable[[Encoded], T], sources: Sequence[Encoded]
+) -> tuple[dict[int, T], dict[int, str]]:
+    """Call a decoding function on threads; return its results and its errors, each by index."""
+
+    def attempt(source: Encoded) -> T | UnreadableError:
+        try:
+            return function(source)
+        except UnreadableError as error:
+            return UnreadableError(str(error))  # the traceback would keep the pixels alive
+
+    decoding.pillow().init()  # registering the formats is not thread-safe
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", module="PIL")  # about defects that it works around
+        pool = ThreadPoolExecutor(min(len(os.sched_getaffinity(0)), MAX_THREADS))
+        try:
+            outcomes = list(enumerate(pool.map(attempt, sources)))
+        finally:
+            pool.shutdown(cancel_futures=True)
+    return (
+        {index: value for index, value in outcomes if not isinstance(value, UnreadableError)},
+        {index: str(value) for index, value in outcomes if isinstance(value, UnreadableError)},
+    )

@@ -1,0 +1,204 @@
+"""Streams a directory of images or videos: into the cache for training, or through a model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
+from nodes.builtin.data.encoded import Encoded
+from nodes.builtin.data.images.file_types import is_video
+from nodes.builtin.data.images.fitting import fit_steps
+from nodes.builtin.data.images.folders import LabeledFiles, Split, find_classes, list_media
+from nodes.builtin.data.images.format import ImageFormat, Resize
+from nodes.builtin.data.images.unusable import report_unusable
+from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
+from nodes.builtin.data.pipeline.config import DECODING_STEPS, Step
+from nodes.builtin.data.progress import Progress
+from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.splitting import SPLIT_CODES, TRAIN, Splitter
+from nodes.builtin.data.writer import BlockWriter
+from nodes.errors import DataError
+from paramserver.base.wording import echo, pluralize
+
+Batch = tuple[npt.NDArray[np.intp], npt.NDArray[Any]]
+"""The indices [rows] of some files, and their pixels [rows, features]."""
+
+
+def load_images(config: DataConfig) -> Dataset:
+    """Prepare the directory `data.path`, which has one subdirectory per class.
+
+    Pixels are stored as bytes and normalized per minibatch, unless they have more than 8 bits.
+
+    Raises:
+        DataError: The layout is invalid, there are fewer than two classes, or files are unusable
+            and `data.on_error` is "error".
+        NotReady: Pillow or PyAV is not installed, or the cache cannot be written.
+    """
+    assert config.path is not None
+    splits = _find_splits(config)
+    train = splits["train"]
+    if len(classes := set(train.labels)) < 2:
+        raise DataError(
+            f"{config.path}: found only one class, {train.labels[0]!r}: put each class in its own "
+            "subdirectory"
+        )
+    encoder = fit_label_encoder(list(map(label_key, classes)), str(config.path), config.classes)
+    labels = [encode_labels(split, encoder) for split in splits.values()]
+    name, counts = config.path.name, np.bincount(labels[0])
+    splitter = Splitter(
+        name, config, counts, test="test" not in splits, validation="validation" not in splits
+    )
+    codes = [np.full(len(s.files), SPLIT_CODES[key], np.uint8) for key, s in splits.items()]
+    codes[0] = splitter.assign(labels[0])
+    image = _fit(config, [train.files[row] for row in np.flatnonzero(codes[0] == TRAIN)])
+    transform, outputs = image.transform, len(encoder.names)
+    schema = Schema("classification", image.shape, outputs, encoder.names, transform, image=image)
+    files = [file for split in splits.values() for file in split.files]
+    y, split_of = np.concatenate(labels), np.concatenate(codes)
+    with BlockWriter(name, config, schema) as writer:
+        for rows, x in _read(config.path, files, image, skip=config.on_error == "skip"):
+            stored = transform.apply(x) if image.deep or config.reconstruct else x
+            writer.add(split_of[rows], Encoded(stored), y[rows])
+        return writer.finish()
+
+
+def _find_splits(config: DataConfig) -> dict[Split, LabeledFiles]:
+    """Return the files of each split that the data has, the training split first."""
+    assert config.path is not None
+    decoders = [step.type for step in config.pipeline if step.type in DECODING_STEPS]
+    splits = find_classes(config.path, video=decoders[0] == "decode_video" if decoders else None)
+    if "train" not in splits:
+        raise DataError(f"{config.path}: has no training split with class subdirectories")
+    video = is_video(splits["train"].files[0])
+    paths: dict[Split, Path | None] = {
+        "test": config.test_path,
+        "validation": config.validation_path,
+    }
+    for split, path in paths.items():
+        if path is not None:
+            splits[split] = find_split(path, split, video=video)
+    return {split: splits[split] for split in SPLIT_CODES if split in splits}
+
+
+def find_split(directory: Path, split: Split, *, video: bool) -> LabeledFiles:
+    """Return a directory's ``split`` if it has that, and otherwise its nearest substitute."""
+    splits = find_classes(directory, video=video)
+    order: tuple[Split, ...] = (split, "validation", "test", "train")
+    chosen = next(name for name in order if name in splits)
+    if len(splits) > 1:
+        echo(f"{directory}: using its {chosen} split")
+    return splits[chosen]
+
+
+def _fit(config: DataConfig, files: Sequence[str]) -> ImageFormat:
+    """Fit the pipeline to the training files, and print the result."""
+    steps = list(config.pipeline)
+    if config.image_size is not None:
+        position = int(bool(steps) and steps[0].type in DECODING_STEPS)
+        steps.insert(position, Step("resize", size=config.image_size))
+    # An autoencoder's loss may need its targets between 0 and 1.
+    normalize = config.standardize is True and not config.rescale_pixels and not config.reconstruct
+    image = fit_steps(steps, files, video=is_video(files[0]), normalize=normalize)
+    is_default = not any(step.size for step in steps)
+    hint = "; --set data.image_size=[HEIGHT,WIDTH] changes the size" if is_default else ""
+    echo(f"{config.path}: {image.describe()}{hint}")
+    return image
+
+
+def encode_labels(split: LabeledFiles, encoder: LabelEncoder) -> npt.NDArray[np.int32]:
+    """Return the class index of each file.
+
+    Raises:
+        DataError: A directory name is not a known class.
+    """
+    indices = {name: encoder.find(label_key(name)) for name in dict.fromkeys(split.labels)}
+    for name, index in indices.items():
+        if index is None:
+            raise DataError(
+                f"{split.files[split.labels.index(name)]}: directory name {name!r} is not one of "
+                f"the {len(encoder.names)} classes ({encoder.listed})"
+            )
+    return np.array([indices[name] for name in split.labels], np.int32)
+
+
+def model_format(path: Path, schema: Schema) -> ImageFormat:
+    """Return how a model reads image files, also if it was trained on arrays of pixels.
+
+    Raises:
+        DataError: The model was not trained on images.
+    """
+    if schema.image is not None:
+        return schema.image
+    channels, height, width = (1, 1, *schema.shape)[-3:]
+    if len(schema.shape) not in (2, 3) or channels not in (1, 3) or schema.transform.scale == 1:
+        raise DataError(
+            f"{path}: the model was not trained on images: pass data in its training format"
+        )
+    return ImageFormat(channels=3 if channels == 3 else 1, edits=(Resize(size=(height, width)),))
+
+
+def list_labeled(path: Path, schema: Schema) -> tuple[list[str], npt.NDArray[np.int32]]:
+    """Return the files of a directory's test split, or its only one, and a model's class indices.
+
+    Raises:
+        DataError: The files have no classes, or not the model's.
+    """
+    video = model_format(path, schema).frames is not None
+    if schema.task != "classification" or not path.is_dir():
+        raise DataError(f"{path}: has no labels: pass a directory of images by class")
+    split = find_split(path, "test", video=video)
+    return split.files, encode_labels(split, LabelEncoder(schema.labels, accept_indices=True))
+
+
+def list_inputs(path: Path, schema: Schema) -> list[str]:
+    """Return the files under ``path`` that a model can read: images, or else videos.
+
+    Raises:
+        DataError: There are none, or the model was not trained on images.
+    """
+    video, media = model_format(path, schema).frames is not None, list_media(path)
+    noun = "videos" if video else "images"
+    if not (files := [file for file in media if is_video(file) == video]):
+        raise DataError(f"{path}: the model was trained on {noun}, but there are none")
+    if len(files) < len(media):
+        echo(f"{path}: skipped {pluralize(len(media) - len(files), 'file')} other than {noun}")
+    return files
+
+
+def read_for_model(
+    path: Path, files: Sequence[str], schema: Schema, *, skip: bool | None
+) -> Iterator[Batch]:
+    """Yield batches of the files under ``path`` as a model's raw features.
+
+    Raises:
+        DataError: The model was not trained on images; or, after the last file, some were unusable
+            and ``skip`` is not True.
+    """
+    scale = schema.transform.scale
+    for rows, x in _read(path, files, model_format(path, schema), skip=skip):
+        # Arrays of pixels can have a maximum other than 255.
+        yield rows, x if scale in (1, PIXEL_SCALE) else x * (PIXEL_SCALE / scale)
+
+
+def _read(
+    path: Path, files: Sequence[str], image: ImageFormat, *, skip: bool | None
+) -> Iterator[Batch]:
+    """Decode files in batches. Without ``skip``, files after a bad one are only checked."""
+    problems: dict[str, str] = {}
+    with Progress(f"decoding {path.name}", len(files), "files") as progress:
+        for start in range(0, len(files), image.batch_rows):
+            x, failed = image.read(files[start : start + image.batch_rows])
+            problems |= {files[start + index]: problem for index, problem in failed.items()}
+            good = np.delete(np.arange(len(x)), list(failed))
+            if len(good) and (skip or not problems):
+                yield start + good, x[good]
+            progress.advance(len(x))
+    if problems:
+        named = [(file.removeprefix(f"{path}/"), problem) for file, problem in problems.items()]
+        report_unusable(str(path), named, len(named), len(files), skip=skip)

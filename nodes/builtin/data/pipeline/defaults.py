@@ -1,0 +1,161 @@
+"""Chooses the steps for columns that no explicit step turned into features."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+import pyarrow.compute as pc
+
+from nodes.builtin.data.pipeline.config import DatePart, Step
+from nodes.builtin.data.pipeline.fitted import Column
+from nodes.builtin.data.pipeline.inference import FEW_VALUES
+from nodes.builtin.data.pipeline.operations.dates import DAY, DateParts
+from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE
+from nodes.builtin.data.pipeline.operations.numbers import is_constant
+from nodes.builtin.data.pipeline.values import Ragged, Strings, Value
+from paramserver.base.arrays import Doubles
+
+Scaling = bool | Literal["min_max"]
+
+MARGIN = 2.0
+"""Standard deviations beyond the training range up to which a number is extrapolated."""
+LONG_TAIL = 1.5
+"""A column is long-tailed if its standard deviation is this many times what its quartiles suggest."""
+MAX_LEVELS = 32
+"""Integers with up to this many distinct values, such as hours, are also one-hot encoded."""
+ROWS_PER_LEVEL = 30
+"""Training rows that such a value needs on average."""
+ROWS_PER_BIN = 250
+"""Training rows for each interval of a piecewise linear encoding; more intervals would overfit."""
+MIN_BINS, MAX_BINS = 4, 48
+MAX_EXTRA_FEATURES = 512
+MAX_EXTRA_CELLS = 1 << 26
+"""Limits on the piecewise linear features of a table, and on their number times its rows."""
+MAX_LEVEL_FEATURES = 1024
+"""The limit on the one-hot features of all integer columns together."""
+WIDE_TABLE = 256
+"""With more numeric columns, a long-tailed one gets its quantile instead of a second feature."""
+MAX_CATEGORIES = 1000
+MAX_CATEGORY_FEATURES = 8192
+"""Limits on the one-hot features of one categorical column, and of all together."""
+MAX_TOKENS = 4096
+WORD_NGRAMS, CHAR_NGRAM = (1, 2), 4
+MAX_SHORT_TEXT = 300
+"""A sparse model reads words and their pairs, and character n-grams up to this mean size in bytes."""
+
+
+@dataclass(frozen=True)
+class Defaults:
+    """The rules for one table. They depend on its size, but never on its labels.
+
+    Attributes:
+        rows: The number of training rows, of which the fitted rows may be a sample.
+        numbers: The number of numeric columns, which share a budget of features.
+        categories: Likewise for categorical columns.
+        scaling: `data.standardize`. Unless it is True, each number becomes exactly one feature.
+        sparse: `data.sparse`: make ids instead of vocabularies.
+    """
+
+    rows: int
+    numbers: int
+    categories: int
+    scaling: Scaling = True
+    sparse: bool = False
+
+    def steps(self, name: str, column: Column, value: Value) -> list[Step]:
+        """Return steps that bring a column closer to features; their results get defaults too."""
+        if (self.sparse or column.kind == "id") and (steps := self._ids(name, column, value)):
+            return steps
+        match column.kind, value:
+            case "number", np.ndarray():
+                calendar = any(isinstance(step, DateParts) for step in column.steps)
+                max_levels = MAX_LEVELS if calendar else MAX_LEVEL_FEATURES // self.numbers
+                return self._number(
+                    name, np.asarray(value, np.float64), min(max_levels, MAX_LEVELS)
+                )
+            case "date", np.ndarray():
+                return _date(name, np.asarray(value, np.float64))
+            case "category", Strings():
+                few = len(value.distinct().dictionary) <= FEW_VALUES
+                min_count = 1 if few else max(3, len(value.codes) // 5000)
+                share = max(
+                    FEW_VALUES, min(MAX_CATEGORIES, MAX_CATEGORY_FEATURES // self.categories)
+                )
+                return [Step("one_hot", name, min_count=min_count, max_features=share)]
+            case "text", _:
+                return [
+                    Step("tfidf", name, min_count=2, max_features=MAX_TOKENS),
+                ]
+            case "image", _:
+                return [Step("normalize", name)]
+            case "tokens", _:
+                return [Step("one_hot", name, min_count=2, max_features=MAX_TOKENS)]
+            case "list", Ragged():
+                lengths = np.unique(np.diff(value.indptr))
+                return [Step("vector" if np.count_nonzero(lengths) == 1 else "summarize", name)]
+        return [Step("sparse", name)]
+
+    def _ids(self, name: str, column: Column, value: Value) -> list[Step]:
+        """Return the steps that make ids of a column; none if it has numbers, dates or images."""
+        match column.kind, value:
+            case "category" | "id", _:
+                return [Step("ids", name)]
+            case "text", Strings():
+                words = Step("tokenize", name, ngrams=WORD_NGRAMS)
+                if (pc.mean(pc.binary_length(value.decode())).as_py() or 0) > MAX_SHORT_TEXT:
+                    return [words]
+                chars = Step("tokenize", name, unit="char", ngrams=CHAR_NGRAM, output="{}:chars")
+                return [chars, words]
+            case "tokens", _:  # so that long texts do not outweigh short ones
+                return [Step("ids", name, scale="l2")]
+            case "sparse", Ragged():
+                large = bool(self.scaling and (np.abs(value.values) > MAX_SCORE).any())
+                return [Step("ids", name, scale="log" if large else "none")]
+        return []
+
+    def _number(self, name: str, value: Doubles, max_levels: int) -> list[Step]:
+        known = np.sort(value[~np.isnan(value)])
+        if not len(known) or (self.scaling and is_constant(known) and len(known) == len(value)):
+            return [Step("drop", name)]
+        if self.scaling is not True:
+            scale = Step("min_max" if self.scaling else "passthrough", name)
+            return [Step("impute", name, strategy="mean", indicator=False), scale]
+        impute = Step("impute", name)
+        if is_constant(known):  # only its presence says something
+            return [impute, Step("drop", name)]
+        distinct = known[np.append(True, known[1:] != known[:-1])]
+        low, high = float(distinct[0]), float(distinct[-1])
+        if len(distinct) == 2:  # standardizing would blow up a rare flag
+            return [impute, Step("clip", name, min=low, max=high), Step("min_max", name)]
+        steps = []
+        levels = len(distinct) <= min(max_levels, len(known) // ROWS_PER_LEVEL)
+        if levels and (distinct == np.floor(distinct)).all():
+            steps.append(Step("one_hot", name, output="{}:value"))
+        elif (bins := self._bins) >= MIN_BINS:
+            steps.append(Step("piecewise_linear", name, output="{}:bins", bins=bins))
+        steps.append(impute)
+        mean, std = float(known.mean()), float(known.std())
+        first, third = known[len(known) // 4], known[-1 - len(known) // 4]
+        if std > LONG_TAIL * (third - first) / 1.349 and not levels:
+            if self.numbers > WIDE_TABLE:
+                return [*steps, Step("quantile", name)]
+            steps.append(Step("quantile", name, output="{}:quantile"))
+        low = max(low - MARGIN * std, mean - MAX_SCORE * std)
+        high = min(high + MARGIN * std, mean + MAX_SCORE * std)
+        return [*steps, Step("clip", name, min=low, max=high), Step("standardize", name)]
+
+    @property
+    def _bins(self) -> int:
+        features = min(MAX_EXTRA_FEATURES, MAX_EXTRA_CELLS // self.rows)
+        return min(MAX_BINS, self.rows // ROWS_PER_BIN, features // self.numbers)
+
+
+def _date(name: str, seconds: Doubles) -> list[Step]:
+    """Extract the calendar cycles that training covers; a later date would be new to the others."""
+    known = seconds[~np.isnan(seconds)]
+    days = np.ptp(known) / DAY if len(known) else 0.0
+    cycles: dict[DatePart, float] = {"month": 360, "weekday": 6, "hour": 0}
+    parts = ["elapsed", *(part for part, length in cycles.items() if days >= length)]
+    return [Step("date_parts", name, parts=parts)]

@@ -1,0 +1,342 @@
+"""Fits the steps of `data.pipeline`, and then the default steps, to training rows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+
+import numpy as np
+import pyarrow as pa
+from pydantic import ValidationError
+
+from nodes.builtin.data.error_messages import join_first
+from nodes.builtin.data.pipeline import inference, sparse_choice
+from nodes.builtin.data.pipeline.config import IMAGE_STEPS, Step, StepConfig, StepType
+from nodes.builtin.data.pipeline.defaults import Defaults, Scaling
+from nodes.builtin.data.pipeline.fitted import (
+    ID_KINDS,
+    Column,
+    Drop,
+    FittedPipeline,
+    Stage,
+    advance,
+    apply_operation,
+)
+from nodes.builtin.data.pipeline.inputs import Input, is_string, plain_array, read_strings
+from nodes.builtin.data.pipeline.operations import (
+    categories,
+    dates,
+    ids,
+    images,
+    lists,
+    numbers,
+    text,
+)
+from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.values import FEATURE_KINDS, Kind, Report, Strings, Value
+from nodes.errors import DataError
+from paramserver.base.wording import did_you_mean
+
+ID_SAMPLE_ROWS = 1000
+"""The rows of a text or category by which its default steps in a sparse model are chosen."""
+
+FITTERS: dict[StepType, type[Operation]] = {
+    "drop": Drop,
+    "impute": numbers.Impute,
+    "log": numbers.Log,
+    "clip": numbers.Clip,
+    "standardize": numbers.Scale,
+    "min_max": numbers.Scale,
+    "robust_scale": numbers.Scale,
+    "passthrough": numbers.Scale,
+    "quantile": numbers.Quantile,
+    "bucketize": numbers.Bucketize,
+    "piecewise_linear": numbers.PiecewiseLinear,
+    "one_hot": categories.OneHot,
+    "hash": categories.Hash,
+    "date_parts": dates.DateParts,
+    "tokenize": text.Tokenize,
+    "tfidf": text.TfIdf,
+    "vector": lists.Vector,
+    "summarize": lists.Summarize,
+    "sparse": lists.SelectSparse,
+    "ids": ids.MakeIds,
+    **dict.fromkeys(IMAGE_STEPS, images.EditImages),
+    "normalize": images.Normalize,
+}
+"""The operation of each step type. `cast` has none: it changes how a column is read."""
+_ALSO_SELECTED: dict[StepType, tuple[Kind, ...]] = {"tfidf": ("text",), "ids": ("tokens", "sparse")}
+
+
+def text_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> list[str]:
+    """Return the columns among ``names`` that must stay text, for a cast or to build paths."""
+    patterns = [
+        pattern
+        for step in steps
+        if step.type == "cast" or step.path != "{}"
+        for pattern in step.columns or ()
+    ]
+    return [name for name in names if any(name == p or fnmatchcase(name, p) for p in patterns)]
+
+
+def fit_pipeline(
+    steps: Sequence[StepConfig],
+    sample: pa.Table,
+    *,
+    rows: int | None = None,
+    scaling: Scaling = True,
+    date_formats: Mapping[str, str] | None = None,
+    sparse: bool | None = False,
+) -> FittedPipeline:
+    """Fit a pipeline. The same arguments always give the same result.
+
+    Invalid cells count as missing here; `FittedPipeline.transform` rejects them.
+
+    Args:
+        steps: The explicit steps. Whatever they leave unencoded gets the default steps.
+        sample: Training rows, or a uniform sample of them, without the label.
+        rows: The number of training rows, if ``sample`` has fewer. Large tables get fewer features.
+        scaling: `data.standardize`, for numbers that no step scales.
+        date_formats: The formats from which the source parsed dates, to read later ones alike.
+        sparse: Make ids for a sparse model, as an `ids` step also implies. None decides by the data.
+
+    Raises:
+        DataError: A step names no column or one of another type, or no usable column remains.
+    """
+    fitter = _Fitter(sample, date_formats or {})
+    stages = []
+    with np.errstate(all="ignore"):
+        for index, step in enumerate(steps):
+            try:
+                for name in fitter.select(step):
+                    fitter.add(step, name)
+            except DataError as error:
+                raise DataError(f"data.pipeline[{index}] ({step.type}): {error}") from None
+            stages.append((f"{index} {step.type}", fitter.take_operations()))
+        rows = max(rows or len(sample), 1)
+        if any(column.kind == "ids" for column in fitter.schema.values()):
+            sparse = True
+        elif sparse is None:
+            sparse = fitter.needs_sparse(rows)
+        fitter.add_defaults(rows, scaling, sparse=sparse)
+    stages.append(("defaults", fitter.take_operations()))
+    if not any(column.width or column.kind == "ids" for column in fitter.schema.values()):
+        reasons = f": {join_first(fitter.left_out, 5)}" if fitter.left_out else ""
+        raise DataError(f"no usable feature column remains{reasons}")
+    if sparse and not any(column.kind in ID_KINDS for column in fitter.schema.values()):
+        raise DataError(
+            "a sparse model needs categories, text or sparse rows, but the columns are numbers: if "
+            'some are ids, add { type = "ids", columns = [...] } to data.pipeline'
+        )
+    try:
+        return FittedPipeline(
+            inputs=tuple(
+                fitter.inputs[name] for name in sample.column_names if name in fitter.inputs
+            ),
+            stages=tuple(Stage.model_validate({"name": n, "operations": o}) for n, o in stages),
+            notes=tuple(fitter.notes),
+            sparse=sparse,
+        )
+    except ValidationError as error:
+        raise DataError(f"data.pipeline: {error.errors()[0]['msg']}") from None
+
+
+class _Fitter:
+    """The training rows as they pass through the steps.
+
+    A source column becomes an input when a step first reads it, so that the step can decide its type
+    and prediction needs no column that training left out.
+    """
+
+    def __init__(self, sample: pa.Table, date_formats: Mapping[str, str]) -> None:
+        self._date_formats = date_formats
+        self._sample = sample
+        self._names = frozenset(sample.column_names)
+        self._unread = {
+            name: inference.infer_column(name, sample[name]) for name in sample.column_names
+        }
+        self._values: dict[str, Value] = {}
+        self._operations: list[Operation] = []
+        self.notes: list[str] = []
+        self.inputs: dict[str, Input] = {}
+        self.schema: dict[str, Column] = {}
+        self.left_out: list[str] = []
+
+    def take_operations(self) -> tuple[Operation, ...]:
+        """Return the operations added since the last call."""
+        operations, self._operations = self._operations, []
+        return tuple(operations)
+
+    def select(self, step: StepConfig) -> list[str]:
+        """Return the columns that a step reads."""
+        if step.columns is None:
+            kinds = {name: column.kind for name, column in self.schema.items()}
+            kinds |= {name: t.input.kind for name, t in self._unread.items() if not t.unusable}
+            wanted = {FITTERS[step.type].accepts[0], *_ALSO_SELECTED.get(step.type, ())}
+            if selected := [name for name, kind in kinds.items() if kind in wanted]:
+                return selected
+            raise DataError(f"no column has the type {min(wanted)}: name some in `columns`")
+        names = [*self._unread, *self.schema]
+        selected = []
+        for pattern in step.columns:
+            found = [pattern] if pattern in names else [n for n in names if fnmatchcase(n, pattern)]
+            if not found:
+                listed = f" (the feature columns here are {join_first(list(map(repr, names)))})"
+                raise DataError(f"no column {pattern!r}{did_you_mean(pattern, names) or listed}")
+            selected += found
+        return list(dict.fromkeys(selected))
+
+    def add(self, step: StepConfig, name: str) -> None:
+        """Fit a step to a column and apply it."""
+        if step.type == "cast":
+            if name not in self._unread:
+                raise DataError(f"an earlier step reads column {name!r}: cast it first")
+            self._read(self._cast(name, step))
+            return
+        fitter = FITTERS[step.type]
+        if name in self._unread:
+            if step.type == "drop":
+                del self._unread[name]
+                return
+            self._read_for(name, step)
+        kind = self.schema[name].kind
+        output = (step.output or "{}").replace("{}", name)
+        if (step.type, kind) in (("tfidf", "text"), ("tfidf", "category"), ("ids", "text")):
+            self.add(Step("tokenize", name, output=output), name)
+            name, kind = output, "tokens"
+        while kind == "image" and (needed := images.prerequisite(step, self._values[name])):
+            self.add(needed.model_copy(update={"output": output}), name)
+            name = output
+        if kind not in fitter.accepts:
+            raise DataError(f"column {name!r} has the type {kind}, not {fitter.accepts[0]}")
+        operation = fitter.fit(step, self._values[name], name, output)
+        try:
+            outputs = advance(self.schema, operation)
+            for result in outputs:
+                if result != name and result in self._names:
+                    raise ValueError(f"a column named {result!r} exists already")
+        except ValueError as error:
+            raise DataError(f"{error}: rename it, or choose another output") from None
+        if isinstance(operation, images.Normalize):  # no step needs the sample's pixels
+            self._values[output] = np.zeros((0, operation.width), np.float32)
+        else:
+            apply_operation(operation, self._values, Report(strict=False))
+        self._operations.append(operation)
+
+    def needs_sparse(self, rows: int) -> bool:
+        """Return True if the columns so far call for a sparse model; ``rows`` is the table's size."""
+        columns = [(column.kind, self._values[name]) for name, column in self.schema.items()]
+        for name, inferred in self._with_ids(rows).items():
+            if not inferred.unusable:
+                value = inferred.input.read(self._sample[name], Report(strict=False))
+                columns.append((inferred.input.kind, value))
+        return sparse_choice.needs_sparse(columns, rows)
+
+    def _with_ids(self, rows: int) -> dict[str, inference.ColumnType]:
+        unread = self._unread.items()
+        return {name: sparse_choice.with_ids(t, self._sample[name], rows) for name, t in unread}
+
+    def add_defaults(self, rows: int, scaling: Scaling, *, sparse: bool) -> None:
+        """Turn every remaining column into ids, or into features without missing values."""
+        if sparse:
+            self._unread = self._with_ids(rows)
+        identifiers = [repr(n) for n, t in self._unread.items() if t.is_plain_identifier]
+        if len(identifiers) > 1:
+            self.left_out.append(
+                f"columns {join_first(identifiers)} look like IDs or names (their values rarely repeat)"
+            )
+        for name, inferred in list(self._unread.items()):
+            # Unscaled numbers keep their positions, since they may be pixels, ids or a mask.
+            kept = not scaling and (inferred.unusable, inferred.input.kind) == (
+                "constant",
+                "number",
+            )
+            if sparse and not inferred.unusable and inferred.input.kind == "category":
+                self._read(Input(name=name, kind="id"))
+            elif not inferred.unusable or kept:
+                self._read_inferred(name)
+            elif len(identifiers) == 1 or not inferred.is_plain_identifier:
+                self.left_out.append(f"column {name!r} {inferred.remark}")
+        if self.left_out:
+            basis = f", judging by {len(self._sample):,} rows" if rows > len(self._sample) else ""
+            self.notes.insert(0, f"left out{basis}: {join_first(self.left_out)}")
+        while kinds := [c.kind for c in self.schema.values() if c.kind not in FEATURE_KINDS]:
+            defaults = Defaults(
+                rows, kinds.count("number"), kinds.count("category"), scaling, sparse
+            )
+            # Numbers come last, since dates, lists and sparse rows add to those that share a budget.
+            ready = set(kinds) - {"number"} or {"number"}
+            for name, column in list(self.schema.items()):
+                if column.kind in ready:
+                    if sparse and isinstance(value := self._values[name], Strings):
+                        # Ids need no fitting, and the tokens of all rows would take gigabytes.
+                        stride = len(value.codes) // ID_SAMPLE_ROWS + 1
+                        self._values[name] = Strings(value.codes[::stride], value.dictionary)
+                    for step in defaults.steps(name, column, self._values[name]):
+                        self.add(step, name)
+        for name, column in list(self.schema.items()):
+            last = column.steps[-1]
+            if column.kind == "feature":
+                # Prediction can meet a missing value even if training did not.
+                if not any(isinstance(step, numbers.Impute) for step in column.steps):
+                    self.add(Step("impute", name), name)
+            elif (isinstance(last, categories.OneHot) and not last.categories) or (
+                isinstance(last, text.TfIdf) and not last.vocabulary
+            ):
+                self.notes.append(f"column {name!r} has no value frequent enough for a feature")
+            elif isinstance(last, lists.SelectSparse) and last.width == Step("sparse").max_features:
+                self.notes.append(
+                    f"column {name!r} has features for only its {last.width:,} most frequent "
+                    "indices: a sparse model (data.sparse) would read all"
+                )
+
+    def _read(self, source: Input) -> None:
+        del self._unread[source.name]
+        if source.kind == "date" and source.name in self._date_formats:
+            source = source.model_copy(update={"format": self._date_formats[source.name]})
+        self.inputs[source.name] = source
+        self.schema[source.name] = Column(source.kind, source.name)
+        self._values[source.name] = source.read(self._sample[source.name], Report(strict=False))
+
+    def _read_inferred(self, name: str) -> None:
+        inferred = self._unread[name]
+        if inferred.remark and not inferred.unusable:
+            self.notes.append(f"column {name!r} {inferred.remark}")
+        self._read(inferred.input)
+
+    def _read_for(self, name: str, step: StepConfig) -> None:
+        """Read a column as its inferred type if the step accepts that, else as the step needs."""
+        fitter = FITTERS[step.type]
+        wanted = "text" if fitter is text.TfIdf else fitter.accepts[0]
+        kind = self._unread[name].input.kind
+        if kind == "list" and "tokens" in fitter.accepts:  # the numbers are codes
+            self._read(Input(name=name, kind="tokens"))
+        elif step.type == "ids" and kind in ("number", "category", "date") and step.output is None:
+            self._read(Input(name=name, kind="id"))  # which keeps all 64 bits, and is faster
+        elif step.type == "ids" and kind == "text":
+            self._read_inferred(name)
+        elif wanted == "image":
+            self._read(Input(name=name, kind="image", path=step.path))
+        elif kind in fitter.accepts or wanted not in ("number", "category", "text", "date"):
+            self._read_inferred(name)
+        else:
+            self._read(self._cast(name, Step("cast", name, to=wanted)))
+
+    def _cast(self, name: str, step: StepConfig) -> Input:
+        """Return how to read a column as the type ``step.to``."""
+        assert step.to is not None
+        source = Input(name=name, kind=step.to)
+        array = plain_array(self._sample[name])
+        if step.format is not None:
+            source = source.model_copy(update={"format": step.format})
+        elif is_string(array.type) and step.to in ("number", "date"):
+            cells = read_strings(array).dictionary.drop_null()[: inference.MAX_EXAMINED]
+            if step.to == "number":
+                source = inference.infer_number_format(name, cells)
+            elif (inferred := inference.infer_date_format(name, cells)) is not None:
+                source = inferred.input
+        values = source.read(array, Report(strict=False))
+        if isinstance(values, np.ndarray) and np.isnan(values).all():
+            hint = ": set the format in a cast step" if step.to == "date" else ""
+            raise DataError(f"column {name!r} has no {step.to} in any training row{hint}")
+        return source.model_copy(update={"invalid": step.invalid})

@@ -1,0 +1,258 @@
+"""Infers what a column holds: numbers, categories, dates, free text, identifiers and so on."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass, replace
+from typing import Literal
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nodes.builtin.data.images.file_types import (
+    is_encoded_image,
+    is_encoded_video,
+    is_image,
+    is_video,
+)
+from nodes.builtin.data.pipeline import inputs, parsing
+from nodes.builtin.data.pipeline.inputs import Input, quote
+from nodes.builtin.data.pipeline.operations.text import UNSPACED_SCRIPTS
+from nodes.builtin.data.pipeline.values import InputKind, Ints, Report
+from nodes.builtin.data.readers.tabular.cells import (
+    find_date_formats,
+    parse_dates,
+    swap_day_and_month,
+)
+from paramserver.base.arrays import Doubles, Floats
+from paramserver.base.wording import pluralize
+
+FEW_VALUES = 20
+"""Up to this many distinct values are never identifiers, free text or malformed numbers."""
+MAX_MALFORMED = 0.1
+"""If fewer of a column's distinct strings are not numbers (or not dates), those are errors."""
+MAX_EXAMINED = 2000
+"""Distinct strings that the rules look at."""
+MAX_DATES_EXAMINED = 200
+"""Distinct strings on which every date format is tried."""
+REPEATED = 5
+"""Occurrences from which a value counts as a category that can be learned from."""
+MIN_HASH_SPREAD = 2.0**61
+"""Half the interquartile range of 63-bit hashes. For times in nanoseconds, it would be 73 years."""
+
+_IDENTIFIER = "looks like an ID or a name"
+_MULTIPLIERS = frozenset({"k", "K", "M", "B", "mn", "bn", "Mio"})
+ID_NAME = re.compile(
+    r"(?i:(^|[\W_])(id|uuid|guid|key|serial|zip|(zip|post|postal)[_ ]?code)_*$"
+    r"|^id[\W_]|^(index|idx|row[_ ]?(id|num|number)?|uid|sku)$"
+    r"|^(user|customer|item|product|movie|film|song|artist|ad|session)(id)?$)"
+    r"|[a-z](Id|ID)$|^(Unnamed: \d+|__index_level_\d+__|)$"
+)
+
+Unusable = Literal["empty", "constant", "identifier", "unsupported"]
+
+
+@dataclass(frozen=True)
+class ColumnType:
+    """What a column holds.
+
+    Attributes:
+        input: How to read it; `input.kind` is its type.
+        unusable: Why the default pipeline leaves it out, if it does.
+        remark: What a user should know, as a predicate: "is empty in every row".
+    """
+
+    input: Input
+    unusable: Unusable | None = None
+    remark: str = ""
+
+    @property
+    def is_plain_identifier(self) -> bool:
+        """True if it is left out as an identifier, and there is no more to say about it."""
+        return self.remark.startswith(_IDENTIFIER)
+
+
+def infer_column(name: str, array: pa.Array | pa.ChunkedArray) -> ColumnType:
+    """Infer the type of a column from its name and a sample of its rows. Never raises for bad cells."""
+    array = inputs.plain_array(array)
+    kind = array.type
+    if array.null_count == len(array):
+        read_as: InputKind = "category" if inputs.is_string(kind) else "number"
+        return ColumnType(Input(name=name, kind=read_as), "empty", "is empty in every row")
+    if inputs.is_string(kind) and (files := media_files(array)):
+        if any(map(os.path.isfile, files)):
+            return ColumnType(Input(name=name, kind="image"))
+        inferred = _infer_strings(name, array)
+        remark = (
+            f"names files such as {quote(files[0])} that are not beside the table: the path of a "
+            "decode_image step can say where they are"
+        )
+        return replace(inferred, remark=remark) if inferred.unusable else inferred
+    if inputs.is_string(kind):
+        return _infer_strings(name, array)
+    if inputs.is_binary(kind):
+        first = array.drop_null()[:FEW_VALUES].to_pylist()
+        if any(is_encoded_image(content) or is_encoded_video(content) for content in first):
+            return ColumnType(Input(name=name, kind="image"))
+    if inputs.is_moment(kind):
+        return ColumnType(Input(name=name, kind="date"))
+    if inputs.is_sparse(kind):
+        return ColumnType(Input(name=name, kind="sparse"))
+    if _is_number(kind):
+        return _infer_numbers(Input(name=name, kind="number"), array)
+    if inputs.is_list(kind) and _is_number(kind.value_type):
+        return ColumnType(Input(name=name, kind="list"))
+    if inputs.is_list(kind) and inputs.is_string(kind.value_type):
+        return ColumnType(Input(name=name, kind="tokens"))
+    remark = f"has the unsupported type {kind}"
+    return ColumnType(Input(name=name, kind="category"), "unsupported", remark)
+
+
+def media_files(strings: pa.Array | pa.ChunkedArray) -> list[str]:
+    """Return the first names of images or videos in a column, if that is what it mostly has."""
+    first = strings[:MAX_EXAMINED].drop_null()[:FEW_VALUES].to_pylist()
+    files = [cell for cell in first if is_image(cell) or is_video(cell)]
+    return files if 2 * len(files) > len(first) else []
+
+
+def _is_number(kind: pa.DataType) -> bool:
+    tests = ("is_integer", "is_floating", "is_decimal", "is_boolean", "is_duration")
+    return any(getattr(pa.types, test)(kind) for test in tests)
+
+
+def _infer_numbers(source: Input, array: pa.Array) -> ColumnType:
+    values = source.read(array, Report(strict=False))
+    assert isinstance(values, np.ndarray)
+    present = values[~np.isnan(values)]
+    if not len(present):
+        return ColumnType(source, "empty", "has no finite number")
+    low, high = present.min(), present.max()
+    if low == high and len(present) == len(values):
+        return ColumnType(source, "constant", f"is {low:g} in every row")
+    if len(present) > FEW_VALUES and (present == np.floor(present)).all():
+        counts = np.unique(present, return_counts=True)[1]
+        distinct = len(counts)
+        is_named = ID_NAME.search(source.name) and distinct > FEW_VALUES
+        if is_named or _are_hashes(present, array.type):  # codes, whose order means nothing
+            if _rarely_repeat(counts):
+                return ColumnType(source, "identifier", _identifier_remark(distinct, len(values)))
+            return ColumnType(Input(name=source.name, kind="category"))
+        if distinct == len(values) and high - low < 1.5 * distinct and 0 <= low <= FEW_VALUES:
+            return ColumnType(
+                source, remark="looks like a row number: if it is, add it to data.drop"
+            )
+    return ColumnType(source)
+
+
+def _are_hashes(integers: Doubles | Floats, stored: pa.DataType) -> bool:
+    """Return True if integers are scattered over 63 or 64 bits, as no count or measurement is."""
+    if pa.types.is_floating(stored) or not MIN_HASH_SPREAD < np.abs(integers).max() <= 2.0**64:
+        return False
+    low, high = np.quantile(np.unique(integers), [0.25, 0.75])
+    return bool(high - low > MIN_HASH_SPREAD)
+
+
+def _identifier_remark(distinct: int, rows: int) -> str:
+    return f"{_IDENTIFIER} ({distinct:,} distinct values in {pluralize(rows, 'row')})"
+
+
+def _infer_strings(name: str, array: pa.Array) -> ColumnType:
+    strings = inputs.read_strings(array).distinct()
+    valid = parsing.to_mask(strings.dictionary.is_valid())
+    counts = np.bincount(strings.codes, minlength=len(valid))[valid]
+    distinct = strings.dictionary.filter(valid)
+    category = Input(name=name, kind="category")
+    cells = distinct.filter(~parsing.missing_tokens(distinct))
+    if not len(cells) and len(distinct) <= 1 and counts.sum() in (0, len(array)):
+        return ColumnType(category, "empty", "is empty in every row")
+    if len(cells) > MAX_EXAMINED:
+        cells = cells.take(np.linspace(0, len(cells) - 1, MAX_EXAMINED).astype(np.int64))
+    unique = len(distinct) > FEW_VALUES and _rarely_repeat(counts)
+    if len(cells):
+        if (number := _number_format(name, cells, unique=unique)) is not None:
+            inferred = _infer_numbers(number, array)
+            signs = pc.unique(pc.extract_regex(cells, r"(?P<sign>\p{Sc})").drop_null().field(0))
+            if len(signs) > 1:
+                remark = (
+                    f"mixes currencies ({' '.join(signs.to_pylist())}), which are not converted"
+                )
+                return replace(inferred, remark=remark)
+            return inferred
+        if (date := infer_date_format(name, cells)) is not None:
+            return date
+    if len(distinct) == 1 and counts[0] == len(array):
+        return ColumnType(category, "constant", f"is {quote(distinct[0].as_py())} in every row")
+    if len(distinct) > FEW_VALUES and _is_text(name, cells, unique=unique):
+        return ColumnType(Input(name=name, kind="text"))
+    if unique:
+        return ColumnType(category, "identifier", _identifier_remark(len(distinct), len(array)))
+    return ColumnType(category)
+
+
+def _rarely_repeat(counts: Ints) -> bool:
+    total = counts.sum()
+    return bool(2 * len(counts) > total and 4 * counts[counts >= REPEATED].sum() < total)
+
+
+def _number_format(name: str, cells: pa.Array, *, unique: bool) -> Input | None:
+    """Return how to read distinct strings as numbers, or None if they are something else."""
+    digits = parsing.matches(cells, r"^\d+$")
+    if digits.all() and parsing.matches(cells, r"^0\d\d").any():  # postal codes, 007
+        return None
+    malformed = int(np.isnan(parsing.parse_numbers(cells)).sum())
+    if not malformed:
+        return Input(name=name, kind="number")
+    few = len(cells) <= FEW_VALUES
+    if few and not parsing.matches(cells, r"[\p{Sc}%]").all():  # "1,2" and "3a" may be codes
+        return None
+    source = infer_number_format(name, cells)
+    bad = np.isnan(parsing.parse_numbers(cells, source.decimal, source.unit))
+    if few and (bad | parsing.matches(cells, r"\.\d{3}")).any():  # 1.200 € is ambiguous
+        return None
+    codes = parsing.matches(cells.filter(bad), r"\d").sum()
+    if unique and codes > 2 and (digits | bad).all():  # serial numbers, some with a prefix
+        return None
+    if unique and parsing.matches(cells, r"^[+(]?\d+\)? [\d ]{6,}$").mean() > 0.5:  # telephones
+        return None
+    return source if bad.mean() < MAX_MALFORMED else None
+
+
+def infer_number_format(name: str, cells: pa.Array) -> Input:
+    """Return the number format that reads most of the trimmed strings ``cells``."""
+    suffixes = pc.extract_regex(cells, r"\d\s?(?P<unit>[\pL°][\pL/²³°]{0,11})$").drop_null()
+    units = pc.unique(suffixes.field("unit")).to_pylist() if 2 * len(suffixes) > len(cells) else []
+    unit = units[0] if len(units) == 1 else ""  # different units cannot be compared
+    if unit in _MULTIPLIERS and parsing.matches(cells, r"[1-9][\d.,]*$").any():  # nor 950 and 1.2K
+        unit = ""
+    decimals: tuple[parsing.Decimal | None, ...] = (None, ".", ",")
+    decimal = min(decimals, key=lambda d: np.isnan(parsing.parse_numbers(cells, d, unit)).sum())
+    return Input(name=name, kind="number", decimal=decimal, unit=unit)
+
+
+def infer_date_format(name: str, cells: pa.Array) -> ColumnType | None:
+    """Return how to read the trimmed strings ``cells`` as dates, or None if they are not dates."""
+    formats = find_date_formats(cells[:MAX_DATES_EXAMINED]) if len(cells) else []
+    if not formats:
+        return None
+    failures = {pattern: parse_dates(cells, pattern).null_count for pattern in formats}
+    best = min(formats, key=failures.__getitem__)
+    if failures[best] >= MAX_MALFORMED * len(cells):
+        return None
+    remark = ""
+    if failures.get(swap_day_and_month(best) or "none") == failures[best]:
+        remark = (
+            f"has ambiguous dates such as {quote(cells[0].as_py())}, read as {best}: a cast step "
+            "in data.pipeline can set another format"
+        )
+    return ColumnType(Input(name=name, kind="date", format=best), remark=remark)
+
+
+def _is_text(name: str, cells: pa.Array, *, unique: bool) -> bool:
+    """Return True if distinct strings are free text, as opposed to names, codes or categories."""
+    words = pc.mean(pc.count_substring_regex(cells, rf"{UNSPACED_SCRIPTS}|\S*\pL\S*")).as_py()
+    capitalized = pc.mean(pc.count_substring_regex(cells, r"\S*\p{Lu}\S*")).as_py()
+    if capitalized > 0.8 * words and words < (6 if "name" in name.lower() else 2.5):
+        return False
+    return bool(words >= 1.5 if unique else words >= 4 and len(cells) > 5 * FEW_VALUES)

@@ -1,0 +1,265 @@
+"""Reads Arrow columns as the types that a pipeline expects, however a source happened to type them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from pydantic import Field
+
+from nodes.builtin.data.encoded import offsets
+from nodes.builtin.data.pipeline import parsing
+from nodes.builtin.data.pipeline.hashing import MISSING_ID, string_ids
+from nodes.builtin.data.pipeline.values import (
+    Images,
+    InputKind,
+    Ints,
+    Mask,
+    Ragged,
+    Report,
+    Strings,
+    Tokens,
+    Value,
+    positions,
+)
+from nodes.builtin.data.readers.tabular import cells
+from nodes.errors import DataError
+from paramserver.base.arrays import Doubles
+from paramserver.config.sections import Section
+
+FLOAT32_MAX = float(np.finfo(np.float32).max)
+MAX_QUOTED_LENGTH = 60
+_ROUNDED_INTEGER = r"^-?[1-9](\.\d+)?[eE]\+1[5-9]$"
+"""A large integer as pandas and spreadsheets write its float. Hexadecimal ids have no plus sign."""
+
+
+class Input(Section):
+    """A source column that a pipeline reads.
+
+    Attributes:
+        name: The column's name.
+        kind: The type that it is read as.
+        decimal: The decimal separator if numbers are formatted, as in "$1,200.50".
+        unit: A suffix that follows numbers, such as "kg".
+        format: The `strptime` format of dates that are text.
+        path: For images, the file that a cell names, with `{}` for the cell. The caller replaces
+            cells by such paths, since only it knows where the table is.
+        invalid: Whether a cell of another type is an error or counts as missing.
+    """
+
+    name: str
+    kind: InputKind
+    decimal: parsing.Decimal | None = None
+    unit: Annotated[str, Field(max_length=16)] = ""
+    format: Annotated[str, Field(max_length=64)] = cells.ISO
+    path: Annotated[str, Field(max_length=4096)] = "{}"
+    invalid: Literal["error", "missing"] = "error"
+
+    def read(self, array: pa.Array | pa.ChunkedArray, report: Report) -> Value:
+        """Convert a column to the values of `kind`.
+
+        Raises:
+            CellError: Cells are not of this type, and ``report`` is strict.
+            DataError: The column's Arrow type cannot hold such values.
+        """
+        array = plain_array(array)
+        try:
+            match self.kind:
+                case "number":
+                    return self._read_numbers(array, report)
+                case "date":
+                    return self._read_dates(array, report)
+                case "category" | "text":
+                    return read_strings(array)
+                case "id":
+                    return self.read_ids(array, report)
+                case "tokens":
+                    return self._read_tokens(array, report)
+                case "image":
+                    return _read_images(array)
+                case "list" | "sparse":
+                    return self._read_entries(array, report)
+        except (pa.ArrowException, TypeError):
+            raise DataError(
+                f"column {self.name!r} has the type {array.type}, which cannot be read as {self.kind}"
+            ) from None
+
+    def read_ids(self, array: pa.Array, report: Report) -> Ragged:
+        """Return the id of each cell, as `string_ids` would for its text; see `read`."""
+        if pa.types.is_integer(array.type):
+            return Ragged.single(
+                array.cast(pa.int64(), safe=False).fill_null(MISSING_ID).to_numpy()
+            )
+        self._check_exact(array, np.arange(len(array)), report)
+        return self.ids_of(read_strings(array), report)
+
+    def ids_of(self, strings: Strings, report: Report) -> Ragged:
+        """Return the id of each string, and reject large floats such as "1.2e+18"; see `read`."""
+        if cells.contains(strings.dictionary, "+"):
+            rounded = parsing.matches(strings.dictionary, _ROUNDED_INTEGER)[strings.codes]
+            if rounded.any():
+                cell = strings.dictionary[strings.codes[rounded.argmax()]].as_py()
+                report.reject(self.name, np.flatnonzero(rounded), _lost_digits(cell))
+        return Ragged.single(string_ids(strings.dictionary)[strings.codes])
+
+    def _read_tokens(self, array: pa.Array, report: Report) -> Tokens:
+        lengths, items = _flatten(array)
+        rows = np.repeat(np.arange(len(array)), lengths)
+        self._check_exact(items, rows, report)
+        strings = read_strings(items)
+        present = ~strings.missing
+        return Tokens(
+            len(array), rows[present], Strings(strings.codes[present], strings.dictionary)
+        )
+
+    def _check_exact(self, ids: pa.Array, rows: Ints, report: Report) -> None:
+        """Reject floats that may stand for several integers, since those ids would collide."""
+        if pa.types.is_floating(ids.type):
+            values = parsing.to_doubles(ids)
+            if (rounded := np.abs(values) >= cells.MAX_EXACT_INTEGER).any():
+                problem = _lost_digits(values[rounded.argmax()])
+                report.reject(self.name, np.unique(rows[rounded]), problem)
+
+    def _read_numbers(self, array: pa.Array, report: Report) -> Doubles:
+        if is_string(array.type):
+            strings = read_strings(array)
+            parsed = parsing.parse_numbers(strings.dictionary, self.decimal, self.unit)
+            values = self._expand(parsed, strings, "a number", report)
+        elif pa.types.is_duration(array.type):
+            values = parsing.to_seconds(array)
+        else:
+            values = parsing.to_doubles(array)
+        if (huge := np.abs(values) > FLOAT32_MAX).any():
+            self._reject(huge, f"{values[huge.argmax()]}", "a finite float32", report)
+            values = np.where(huge, np.nan, values)
+        return values
+
+    def _read_dates(self, array: pa.Array, report: Report) -> Doubles:
+        if is_moment(array.type):
+            return parsing.to_seconds(array)
+        strings = read_strings(array)
+        try:
+            parsed = parsing.to_seconds(cells.parse_dates(strings.dictionary, self.format))
+        except duckdb.Error:
+            raise DataError(f"column {self.name!r}: invalid date format {self.format!r}") from None
+        return self._expand(parsed, strings, f"a date of the form {self.format}", report)
+
+    def _expand(self, parsed: Doubles, strings: Strings, expected: str, report: Report) -> Doubles:
+        """Return the parsed dictionary values by row, and reject the cells that did not parse."""
+        if np.isnan(parsed).any():
+            bad = (np.isnan(parsed) & ~parsing.missing_tokens(strings.dictionary))[strings.codes]
+            if bad.any():
+                cell = strings.dictionary[strings.codes[bad.argmax()]].as_py()
+                self._reject(bad, quote(cell), expected, report)
+        return parsed[strings.codes]
+
+    def _reject(self, bad: Mask, cell: str, expected: str, report: Report) -> None:
+        if self.invalid == "missing":
+            report.count("invalid", self.name, int(bad.sum()), cell)
+        else:
+            report.reject(self.name, np.flatnonzero(bad), f"is {cell}, not {expected}")
+
+    def _read_entries(self, array: pa.Array, report: Report) -> Ragged:
+        if self.kind == "list":
+            lengths, items = _flatten(array)
+            entries = Ragged(offsets(lengths), positions(lengths), parsing.to_doubles(items))
+        else:
+            if not is_sparse(array.type):
+                raise TypeError
+            pair = pa.struct([array.type.key_field, array.type.item_field])
+            lengths, items = _flatten(array.cast(pa.list_(pair)))
+            indices, values = items.flatten()
+            entries = Ragged(
+                offsets(lengths),
+                indices.cast(pa.int64(), safe=False).to_numpy(),
+                parsing.to_doubles(values),
+            )
+        if (huge := np.abs(entries.values) > FLOAT32_MAX).any():
+            problem = f"contains {entries.values[huge.argmax()]}, not a finite float32"
+            report.reject(self.name, np.unique(entries.rows[huge]), problem)
+            return Ragged(entries.indptr, entries.indices, np.where(huge, np.nan, entries.values))
+        return entries
+
+
+def _lost_digits(cell: object) -> str:
+    return (
+        f"has the id {cell}, which has lost digits as a float (strings and integers keep them; in "
+        "pandas, use the type Int64)"
+    )
+
+
+def quote(cell: str) -> str:
+    """Quote a cell for a message, abbreviating a long one."""
+    return repr(cell if len(cell) <= MAX_QUOTED_LENGTH else f"{cell[:MAX_QUOTED_LENGTH]}...")
+
+
+def plain_array(array: pa.Array | pa.ChunkedArray) -> pa.Array:
+    """Return a column as one array without dictionary encoding or string views."""
+    if isinstance(array, pa.ChunkedArray):
+        array = array.chunk(0) if array.num_chunks == 1 else array.combine_chunks()
+    if pa.types.is_dictionary(array.type):
+        array = plain_array(array.dictionary).take(array.indices)
+    return array.cast(pa.string()) if pa.types.is_string_view(array.type) else array
+
+
+def is_string(kind: pa.DataType) -> bool:
+    """Return True for Arrow's string types."""
+    return kind in (pa.string(), pa.large_string(), pa.string_view())
+
+
+def is_binary(kind: pa.DataType) -> bool:
+    """Return True for Arrow's types of byte strings."""
+    return kind in (pa.binary(), pa.large_binary(), pa.binary_view())
+
+
+def is_moment(kind: pa.DataType) -> bool:
+    """Return True for Arrow's timestamp, date and time types."""
+    return bool(pa.types.is_timestamp(kind) or pa.types.is_date(kind) or pa.types.is_time(kind))
+
+
+def is_list(kind: pa.DataType) -> bool:
+    """Return True for Arrow's list types."""
+    return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType)
+
+
+def is_sparse(kind: pa.DataType) -> bool:
+    """Return True for the Arrow type of sparse rows: a map from integer indices to values."""
+    return bool(pa.types.is_map(kind) and pa.types.is_integer(kind.key_type))
+
+
+def read_strings(array: pa.Array) -> Strings:
+    """Read any scalar column as strings that are the same in every file format.
+
+    Strings are trimmed, "" is missing, 3.0 and "3.0" are "3", and True and "TRUE" are "true".
+    """
+    if pa.types.is_null(array.type):
+        array = array.cast(pa.string())
+    elif pa.types.is_floating(array.type):
+        array = array.cast(pa.float64())
+    encoded = pc.dictionary_encode(array, null_encoding="encode")
+    distinct = encoded.dictionary
+    if pa.types.is_floating(distinct.type):
+        distinct = cells.null_where(pc.is_nan(distinct), distinct)
+        whole = pc.and_(pc.equal(pc.floor(distinct), distinct), pc.less(pc.abs(distinct), 2.0**63))
+        integers = pc.if_else(whole, distinct, None).cast(pa.int64(), safe=False)
+        distinct = pc.coalesce(integers.cast(pa.string()), distinct.cast(pa.string()))
+    texts = cells.normalize_text(distinct.cast(pa.string()))
+    booleans = cells.parse_booleans(texts).cast(pa.string())
+    return Strings(encoded.indices.to_numpy(), pc.coalesce(booleans, texts))
+
+
+def _flatten(array: pa.Array) -> tuple[np.typing.NDArray[np.int64], pa.Array]:
+    """Return the length of each list, 0 if it is null, and the concatenated items."""
+    if pa.types.is_null(array.type):
+        return np.zeros(len(array), np.int64), pa.array([], pa.float64())
+    lengths = pc.list_value_length(array).fill_null(0).to_numpy().astype(np.int64)
+    return lengths, plain_array(pc.list_flatten(array))
+
+
+def _read_images(array: pa.Array) -> Images:
+    if not (is_string(array.type) or is_binary(array.type) or array.null_count == len(array)):
+        raise TypeError
+    return Images([source or None for source in array.to_pylist()])

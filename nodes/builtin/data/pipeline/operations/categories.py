@@ -1,0 +1,163 @@
+"""One-hot encoding and feature hashing of categories and tokens."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Annotated, Literal, Self
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+from pydantic import Field
+from typing_extensions import override
+
+from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig, Width
+from nodes.builtin.data.pipeline.hashing import hash_strings
+from nodes.builtin.data.pipeline.inputs import quote, read_strings
+from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.parsing import to_mask
+from nodes.builtin.data.pipeline.values import (
+    Ints,
+    Ragged,
+    Report,
+    Strings,
+    Tokens,
+    Value,
+)
+from paramserver.base.arrays import Doubles
+
+Vocabulary = Annotated[tuple[str, ...], Field(max_length=MAX_FEATURES)]
+
+
+def count_entries(
+    row_count: int, rows: Ints, indices: npt.NDArray[np.integer], width: int
+) -> Ragged:
+    """Count how often each index below ``width`` occurs in each row, ignoring negative ones."""
+    known = indices >= 0
+    keys, counts = np.unique(rows[known] * width + indices[known], return_counts=True)
+    return Ragged.from_rows(row_count, keys // width, keys % width, counts.astype(np.float32))
+
+
+def fit_vocabulary(value: Strings | Tokens, step: StepConfig) -> tuple[tuple[str, ...], Ints]:
+    """Return the sorted strings that are frequent enough, and the number of rows with each."""
+    strings = (value.strings if isinstance(value, Tokens) else value).distinct()
+    size = len(strings.dictionary)
+    codes: npt.NDArray[np.integer] = strings.codes
+    if isinstance(value, Tokens):
+        codes = count_entries(value.row_count, value.rows, codes, size).indices
+    table = pa.table({"text": strings.dictionary, "rows": np.bincount(codes, minlength=size)})
+    table = table.drop_null().filter(pc.field("rows") >= step.min_count)
+    table = table.sort_by([("rows", "descending"), ("text", "ascending")])
+    table = table.slice(0, step.max_features).sort_by("text")
+    return tuple(table["text"].to_pylist()), table["rows"].to_numpy()
+
+
+def _as_strings(value: Strings | Doubles) -> Strings:
+    return value if isinstance(value, Strings) else read_strings(pa.array(value))
+
+
+class OneHot(Operation):
+    """One 0/1 feature per category; a row of tokens has a 1 for each of them.
+
+    Attributes:
+        categories: The categories with a feature of their own.
+        other: Rare and unseen categories share the feature `OUTPUT:other`. It exists only if training
+            rows had rare categories, since it would otherwise have untrained weights.
+        missing: Likewise, missing values have the feature `OUTPUT:missing`.
+    """
+
+    accepts = ("category", "tokens", "number", "text")
+    produces = "sparse features"
+    type: Literal["one_hot"] = "one_hot"
+    categories: Vocabulary
+    other: bool = False
+    missing: bool = False
+
+    @classmethod
+    @override
+    def fit(
+        cls, step: StepConfig, value: Strings | Tokens | Doubles, column: str, output: str
+    ) -> Self:
+        strings = value if isinstance(value, Tokens) else _as_strings(value)
+        if step.categories is None:
+            categories, _ = fit_vocabulary(strings, step)
+        else:
+            normalized = read_strings(pa.array(step.categories)).decode()
+            categories = tuple(pc.unique(normalized).drop_null().to_pylist())
+        if isinstance(strings, Tokens):
+            return cls(column=column, output=output, categories=categories)
+        missing = strings.missing
+        other = (strings.lookup(pa.array(categories, pa.string())) < 0) & ~missing
+        return cls(
+            column=column,
+            output=output,
+            categories=categories,
+            other=bool(other.any()),
+            missing=bool(missing.any()),
+        )
+
+    @cached_property
+    def _vocabulary(self) -> pa.Array:
+        return pa.array(self.categories, pa.string())
+
+    @override
+    def feature_names(self) -> list[str]:
+        names = [f"{self.output}={category}" for category in self.categories]
+        names += [f"{self.output}:other"] * self.other
+        return names + [f"{self.output}:missing"] * self.missing
+
+    @override
+    def apply(self, value: Strings | Tokens | Doubles, report: Report) -> list[Value]:
+        size = len(self.categories)
+        if isinstance(value, Tokens):
+            found = value.strings.lookup(self._vocabulary)
+            counts = count_entries(value.row_count, value.rows, found, size)
+            return [Ragged(counts.indptr, counts.indices, np.ones_like(counts.values))]
+        strings = _as_strings(value)
+        indices = strings.lookup(self._vocabulary)
+        if (unknown := indices < 0).any():
+            missing = strings.missing
+            unknown &= ~missing
+            if self.other:
+                indices[unknown] = size
+            elif unknown.any() and isinstance(value, Strings):
+                example = quote(strings.dictionary[strings.codes[unknown.argmax()]].as_py())
+                report.count("unseen", self.column, int(unknown.sum()), example)
+            if self.missing:
+                indices[missing] = size + self.other
+        return [Ragged.one_hot(indices)]
+
+
+class Hash(Operation):
+    """Counts categories or tokens in ``features`` hashed buckets, without a vocabulary."""
+
+    accepts = ("category", "tokens", "number", "text")
+    produces = "sparse features"
+    type: Literal["hash"] = "hash"
+    features: Width
+
+    @classmethod
+    @override
+    def fit(cls, step: StepConfig, value: object, column: str, output: str) -> Self:
+        return cls(column=column, output=output, features=step.features)
+
+    @property
+    @override
+    def width(self) -> int:
+        return self.features
+
+    @override
+    def feature_names(self) -> list[str]:
+        return [f"{self.output}#{index}/{self.features}" for index in range(self.features)]
+
+    @override
+    def apply(self, value: Strings | Tokens | Doubles, report: Report) -> list[Value]:
+        if isinstance(value, Tokens):
+            strings, rows, row_count = value.strings, value.rows, value.row_count
+        else:
+            strings = _as_strings(value)
+            rows, row_count = np.arange(len(strings.codes)), len(strings.codes)
+        buckets = (hash_strings(strings.dictionary) % np.uint64(self.features)).astype(np.int64)
+        buckets[to_mask(strings.dictionary.is_null())] = -1
+        return [count_entries(row_count, rows, buckets[strings.codes], self.features)]

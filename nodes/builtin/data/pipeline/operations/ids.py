@@ -1,0 +1,70 @@
+"""The ids of a sparse model, from categories, integers, tokens and sparse rows."""
+
+from __future__ import annotations
+
+from typing import Literal, Self
+
+import numpy as np
+import pyarrow as pa
+from typing_extensions import override
+
+from nodes.builtin.data.pipeline.config import IdScale, StepConfig
+from nodes.builtin.data.pipeline.hashing import hash_strings, string_ids
+from nodes.builtin.data.pipeline.inputs import Input
+from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.lists import Index
+from nodes.builtin.data.pipeline.values import Ragged, Report, Strings, Tokens, Value
+from nodes.builtin.data.readers.arrays import SPARSE_COLUMN
+from paramserver.base.arrays import Doubles
+
+
+class MakeIds(Operation):
+    """Gives every value an id, without a vocabulary: its integer or its hash, plus an offset.
+
+    Tokens keep their order and their repeats. A missing category has an id of its own.
+
+    Attributes:
+        offset: Keeps the ids of different columns apart; sums wrap around. It is the hash of the
+            output's name, or 0 for `SPARSE_COLUMN`, so that the ids of LIBSVM rows are their indices.
+        scale: What is done to the entries' values, which are 1 except in sparse rows.
+    """
+
+    accepts = ("category", "id", "tokens", "sparse", "number")
+    produces = "ids"
+    type: Literal["ids"] = "ids"
+    offset: Index
+    scale: IdScale
+
+    @classmethod
+    @override
+    def fit(cls, step: StepConfig, value: object, column: str, output: str) -> Self:
+        offset = int(hash_strings(pa.array([output])).view(np.int64)[0])
+        offset = 0 if output == SPARSE_COLUMN else offset
+        return cls(column=column, output=output, offset=offset, scale=step.scale)
+
+    @override
+    def apply(self, value: Strings | Tokens | Ragged | Doubles, report: Report) -> list[Value]:
+        entries = self._entries(value, report)
+        values = entries.values
+        if self.scale == "log":
+            values = np.sign(values) * np.log1p(np.abs(values))
+        elif self.scale == "l2":
+            rows = entries.rows
+            norms = np.sqrt(np.bincount(rows, np.square(values, dtype=np.float64)))
+            values = values / np.where(norms > 0, norms, 1)[rows]
+        return [Ragged(entries.indptr, entries.indices + np.int64(self.offset), values)]
+
+    def _entries(self, value: Strings | Tokens | Ragged | Doubles, report: Report) -> Ragged:
+        if isinstance(value, Strings):
+            return Input(name=self.column, kind="id").ids_of(value, report)
+        if isinstance(value, Tokens):
+            order = np.argsort(value.rows, kind="stable")
+            ids = string_ids(value.strings.dictionary)[value.strings.codes[order]]
+            return Ragged.from_rows(value.row_count, value.rows, ids, np.ones(len(ids), np.float32))
+        if not isinstance(value, Ragged):
+            return Input(name=self.column, kind="id").read_ids(pa.array(value), report)
+        if (missing := np.isnan(value.values)).any():  # absent, like any other index
+            known = ~missing
+            rows, ids = value.rows[known], value.indices[known]
+            return Ragged.from_rows(value.row_count, rows, ids, value.values[known])
+        return value

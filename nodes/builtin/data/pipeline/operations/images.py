@@ -1,0 +1,103 @@
+"""Features from images and videos, given as paths or as encoded bytes.
+
+Steps only describe what to do; `normalize` then decodes each file and applies them all, so that no
+more than a few images are in memory at their full size.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Literal, Self
+
+import numpy as np
+from pydantic import model_validator
+
+from nodes.builtin.data.images import fitting
+from nodes.builtin.data.images.file_types import is_encoded_video, is_video
+from nodes.builtin.data.images.format import ImageFormat
+from nodes.builtin.data.pipeline.config import DECODING_STEPS, IMAGE_STEPS, Step, StepConfig
+from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.values import Images, Report, UnusableImages, Value
+from nodes.errors import DataError
+
+
+def prerequisite(step: StepConfig, value: Value) -> Step | None:
+    """Return the default step that images need before ``step``, if any: decoding, or resizing."""
+    assert isinstance(value, Images)
+    if value.format is None and step.type not in DECODING_STEPS and step.type in IMAGE_STEPS:
+        first = next(iter(value.present), b"")
+        video = is_video(first) if isinstance(first, str) else is_encoded_video(first)
+        return Step("decode_video" if video else "decode_image")
+    if step.type == "normalize" and value.format is not None and value.format.size is None:
+        return fitting.default_resize(value.format, value.present)
+    return None
+
+
+class EditImages(Operation):
+    """Decodes, resizes, crops or flips images. `format` includes the earlier steps."""
+
+    accepts = ("image",)
+    type: Literal["decode_image", "decode_video", "resize", "crop", "flip"]
+    format: ImageFormat
+
+    @classmethod
+    def fit(cls, step: StepConfig, value: Images, column: str, output: str) -> Self:
+        """Add the step to the column's format."""
+        if value.format is None:
+            image = fitting.fit_decoding(step, value.present)
+        elif step.type in DECODING_STEPS:
+            raise DataError(f"column {column!r} is already decoded")
+        else:
+            image = fitting.with_edit(value.format, step)
+        return cls.model_validate(
+            {"column": column, "output": output, "type": step.type, "format": image}
+        )
+
+    def apply(self, value: Images, report: Report) -> list[Value]:
+        """Return the same files with the new format."""
+        return [replace(value, format=self.format)]
+
+
+class Normalize(Operation):
+    """Turns images into standardized pixels. A row without an image gets the mean, 0."""
+
+    accepts = ("image",)
+    produces = "dense features"
+    type: Literal["normalize"] = "normalize"
+    format: ImageFormat
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.format.size is None:
+            raise ValueError("needs a step that sets the size")
+        return self
+
+    @classmethod
+    def fit(cls, step: StepConfig, value: Images, column: str, output: str) -> Self:
+        """Measure the mean and the standard deviation, unless the step has them."""
+        assert value.format is not None
+        image = fitting.fit_normalization(step, value.format, value.present)
+        return cls(column=column, output=output, format=image)
+
+    @property
+    def width(self) -> int:
+        """The number of pixel values."""
+        return math.prod(self.format.shape)
+
+    def feature_names(self) -> list[str]:
+        """Return names such as "photo[0, 3, 4]"."""
+        return [f"{self.output}{list(index)}" for index in np.ndindex(self.format.shape)]
+
+    def apply(self, value: Images, report: Report) -> list[Value]:
+        """Decode the files, and apply all steps."""
+        x = np.zeros((len(value.sources), self.width), np.float32)
+        rows = np.flatnonzero([source is not None for source in value.sources])
+        pixels, problems = self.format.read(sources := value.present)
+        if problems:
+            files = [source if isinstance(source, str) else "" for source in sources]
+            named = [(files[index], problem) for index, problem in problems.items()]
+            raise UnusableImages(self.column, rows[list(problems)], named)
+        x[rows] = self.format.transform.apply(pixels)
+        report.count("imputed", self.column, len(x) - len(rows))
+        return [x]

@@ -1,0 +1,60 @@
+"""The interface of fitted steps."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from typing import Any, ClassVar, Self
+
+from nodes.builtin.data.pipeline.config import StepConfig
+from nodes.builtin.data.pipeline.values import Kind, Report, Value
+from paramserver.config.sections import Section
+
+
+class Operation(Section):
+    """A step fitted to one column. Its fields are all that it learned, and are stored as JSON.
+
+    Fields come from model files, so a subclass validates whatever `apply` relies on.
+
+    Attributes:
+        column: The column that it reads.
+        output: The name of its result, or the prefix of several. If this equals ``column``, the
+            result replaces the column.
+    """
+
+    accepts: ClassVar[tuple[Kind, ...]]
+    """The column types that it reads. A step without `columns` selects those of the first type."""
+    produces: ClassVar[Kind | None] = None
+    """The type of its result; None means the type that it read."""
+
+    column: str
+    output: str
+
+    @classmethod
+    def fit(cls, step: StepConfig, value: Any, column: str, output: str) -> Self:
+        """Fit ``step`` to the training values of a column.
+
+        Raises:
+            DataError: The step cannot be fitted to these values.
+        """
+        return cls(column=column, output=output)
+
+    def outputs(self, kind: Kind) -> dict[str, Kind]:
+        """Return the names and types of the results for a column of type ``kind``."""
+        return {self.output: self.produces or kind}
+
+    @property
+    def width(self) -> int:
+        """The number of features in the result, if that is dense or sparse features."""
+        return len(self.feature_names())
+
+    def feature_names(self) -> list[str]:
+        """Return the names of those features. A name has the same meaning in every fit."""
+        return []
+
+    @abstractmethod
+    def apply(self, value: Any, report: Report) -> list[Value]:
+        """Transform a column's values, without changing them; return one value per output.
+
+        Raises:
+            CellError: Some rows cannot be transformed.
+        """

@@ -1,0 +1,182 @@
+"""Features from lists of numbers and from sparse rows."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+import numpy as np
+from pydantic import Field, model_validator
+from typing_extensions import override
+
+from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig
+from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.numbers import is_constant
+from nodes.builtin.data.pipeline.values import Kind, Ragged, Report, Value
+from nodes.errors import DataError
+from paramserver.base.arrays import Doubles
+
+MAX_SCORE = 10.0
+"""The largest magnitude of a scaled value, so that one outlier cannot swamp a network."""
+MAX_UNPACKED = 256
+"""The most indices of sparse rows that become columns of their own."""
+
+Index = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
+
+
+class Vector(Operation):
+    """Standardizes each position of equally long lists. Missing lists and items become 0."""
+
+    accepts = ("list",)
+    produces = "dense features"
+    type: Literal["vector"] = "vector"
+    centers: Annotated[tuple[float, ...], Field(min_length=1, max_length=MAX_FEATURES)]
+    factors: tuple[float, ...]
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if len(self.centers) != len(self.factors):
+            raise ValueError("needs one factor per center")
+        return self
+
+    @classmethod
+    @override
+    def fit(cls, step: StepConfig, value: Ragged, column: str, output: str) -> Self:
+        lengths = np.diff(value.indptr)
+        if not lengths.any():
+            raise DataError(f"column {column!r} has no number in any training row")
+        length = int(np.bincount(lengths[lengths > 0]).argmax())
+        centers, factors = [], []
+        for items in _matrix(value, length).T:
+            known = items[~np.isnan(items)]
+            varies = len(known) and not is_constant(known)
+            centers.append(float(known.mean()) if varies else 0.0)
+            factors.append(float(1 / known.std()) if varies else 0.0)
+        return cls(column=column, output=output, centers=tuple(centers), factors=tuple(factors))
+
+    @override
+    def feature_names(self) -> list[str]:
+        return [f"{self.output}[{index}]" for index in range(len(self.centers))]
+
+    @override
+    def apply(self, value: Ragged, report: Report) -> list[Value]:
+        lengths, length = np.diff(value.indptr), len(self.centers)
+        if (bad := (lengths != length) & (lengths > 0)).any():
+            problem = f"has a list of length {lengths[bad.argmax()]}, not {length}"
+            report.reject(self.column, np.flatnonzero(bad), problem)
+        scores = (_matrix(value, length) - self.centers) * self.factors
+        missing = np.isnan(scores)
+        report.count("imputed", self.column, int(missing.any(axis=1).sum()))
+        scores[missing] = 0.0
+        return [np.clip(scores, -MAX_SCORE, MAX_SCORE).astype(np.float32)]
+
+
+def _matrix(lists: Ragged, length: int) -> Doubles:
+    """Return lists as [rows, length], with NaN in the rows of another length."""
+    lengths = np.diff(lists.indptr)
+    matrix = np.full((lists.row_count, length), np.nan)
+    matrix[lengths == length] = lists.values[np.repeat(lengths == length, lengths)].reshape(
+        -1, length
+    )
+    return matrix
+
+
+class Summarize(Operation):
+    """Reduces lists of any length to the count, mean, minimum and maximum of their numbers."""
+
+    accepts = ("list",)
+    type: Literal["summarize"] = "summarize"
+
+    @override
+    def outputs(self, kind: Kind) -> dict[str, Kind]:
+        return {f"{self.output}:{name}": "number" for name in ("count", "mean", "min", "max")}
+
+    @override
+    def apply(self, value: Ragged, report: Report) -> list[Value]:
+        known = ~np.isnan(value.values)
+        rows, items = value.rows[known], value.values[known]
+        count = np.bincount(rows, minlength=value.row_count).astype(np.float64)
+        mean = np.bincount(rows, items, value.row_count) / np.where(count > 0, count, np.nan)
+        low, high = np.full((2, value.row_count), np.nan)
+        np.fmin.at(low, rows, items)
+        np.fmax.at(high, rows, items)
+        return [count, mean, low, high]
+
+
+class SelectSparse(Operation):
+    """Keeps the indices of sparse rows that occur in training, however large they are.
+
+    Values are divided by their index's largest magnitude, so zeros stay zeros and ones stay ones.
+
+    Attributes:
+        indices: The indices with a sparse feature, ascending.
+        factors: The factor of each.
+        unpacked: Indices with a measurement in most rows. They become the number columns
+            `OUTPUT:INDEX`, since such values need centering.
+    """
+
+    accepts = ("sparse",)
+    type: Literal["sparse"] = "sparse"
+    indices: Annotated[tuple[Index, ...], Field(max_length=MAX_FEATURES)]
+    factors: tuple[float, ...]
+    unpacked: Annotated[tuple[Index, ...], Field(max_length=MAX_UNPACKED)]
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if len(self.indices) != len(self.factors):
+            raise ValueError("needs one factor per index")
+        if any(list(items) != sorted(set(items)) for items in (self.indices, self.unpacked)):
+            raise ValueError("indices must be increasing")
+        return self
+
+    @classmethod
+    @override
+    def fit(cls, step: StepConfig, value: Ragged, column: str, output: str) -> Self:
+        magnitudes = np.abs(value.values, dtype=np.float64)
+        nonzero = magnitudes > 1e-150
+        indices, codes, counts = np.unique(
+            value.indices[nonzero], return_inverse=True, return_counts=True
+        )
+        low, high = np.full(len(indices), np.inf), np.zeros(len(indices))
+        np.minimum.at(low, codes, magnitudes[nonzero])
+        np.maximum.at(high, codes, magnitudes[nonzero])
+        frequent = np.argsort(-counts, kind="stable")[: step.max_features]
+        kept = np.sort(frequent[counts[frequent] >= step.min_count])
+        dense = ((2 * counts > value.row_count) & (low < high))[kept]
+        dense &= dense.sum() <= MAX_UNPACKED
+        return cls(
+            column=column,
+            output=output,
+            indices=tuple(indices[kept[~dense]].tolist()),
+            factors=tuple((1 / high[kept[~dense]]).tolist()),
+            unpacked=tuple(indices[kept[dense]].tolist()),
+        )
+
+    @override
+    def outputs(self, kind: Kind) -> dict[str, Kind]:
+        numbers: dict[str, Kind] = {f"{self.output}:{index}": "number" for index in self.unpacked}
+        return {self.output: "sparse features", **numbers}
+
+    @override
+    def feature_names(self) -> list[str]:
+        return [f"{self.output}[{index}]" for index in self.indices]
+
+    @override
+    def apply(self, value: Ragged, report: Report) -> list[Value]:
+        rows = value.rows
+        known, found = _search(self.unpacked, value)
+        numbers = np.zeros((len(self.unpacked), value.row_count))
+        numbers[found[known], rows[known]] = value.values[known]
+        known, found = _search(self.indices, value)
+        known &= np.abs(value.values) > 0
+        scaled = value.values[known] * np.array(self.factors)[found[known]]
+        scaled = np.clip(scaled, -MAX_SCORE, MAX_SCORE)
+        return [Ragged.from_rows(value.row_count, rows[known], found[known], scaled), *numbers]
+
+
+def _search(
+    indices: tuple[int, ...], entries: Ragged
+) -> tuple[np.typing.NDArray[np.bool_], np.typing.NDArray[np.intp]]:
+    """Return which entries have one of the sorted ``indices``, and its position among them."""
+    table = np.array((*indices, 0), np.int64)
+    found = np.searchsorted(table[:-1], entries.indices)
+    return (found < len(indices)) & (table[found] == entries.indices), found

@@ -1,0 +1,104 @@
+"""Decides whether a table calls for a sparse model, and which of its columns hold ids."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from nodes.builtin.data.pipeline import inputs
+from nodes.builtin.data.pipeline.config import Step
+from nodes.builtin.data.pipeline.defaults import MAX_CATEGORIES, MAX_TOKENS
+from nodes.builtin.data.pipeline.inference import FEW_VALUES, ID_NAME, ColumnType
+from nodes.builtin.data.pipeline.inputs import Input
+from nodes.builtin.data.pipeline.operations.categories import fit_vocabulary
+from nodes.builtin.data.pipeline.operations.text import Tokenize
+from nodes.builtin.data.pipeline.values import Kind, Ragged, Report, Strings, Tokens, Value
+
+MAX_DENSE_INDEX = 1 << 16
+"""Sparse rows with larger indices are taken to be hashed, so that new ones keep appearing."""
+MAX_DENSITY = 0.1
+"""Rows that have a larger share of all indices are not sparse, however they are stored."""
+MAX_RARE_SHARE = 0.1
+"""The share of rows whose category repeats but may go without a one-hot feature."""
+MIN_TEXT_ROWS = 1000
+"""With fewer rows, a vocabulary costs nothing."""
+MIN_PAIRS = 10
+"""Values that a sample must have exactly twice, to estimate how often values repeat."""
+MIN_REPEATS = 2.0
+"""Other rows with the same id that a row needs on average, for there to be something to learn."""
+
+_ID_LIST_NAME = re.compile(r"(?i:(^|[\W_])(ids|items|tokens|tags|history)$)|[a-z]I[dD]s$")
+
+
+def with_ids(inferred: ColumnType, array: pa.Array | pa.ChunkedArray, rows: int) -> ColumnType:
+    """Return a column's type for a sparse model, which has a use for more ids than a dense one.
+
+    Args:
+        inferred: Its type for a dense model.
+        array: Its sample.
+        rows: The number of training rows.
+    """
+    name, array = inferred.input.name, inputs.plain_array(array)
+    if inferred.unusable == "identifier" and _repeats(inputs.read_strings(array), rows):
+        return ColumnType(Input(name=name, kind="category"))
+    is_code = not inferred.unusable and pa.types.is_integer(array.type) and ID_NAME.search(name)
+    if is_code and len(array) > FEW_VALUES:  # with few values, a dense model takes it for a number
+        return ColumnType(Input(name=name, kind="category"))
+    is_list = inferred.input.kind == "list" and pa.types.is_integer(array.type.value_type)
+    if is_list and _ID_LIST_NAME.search(name):
+        return ColumnType(Input(name=name, kind="tokens"))
+    return inferred
+
+
+def _repeats(sample: Strings, rows: int) -> bool:
+    """Return True if values repeat in all ``rows``, as users do in a long log and row ids do not.
+
+    By Good (1953), a value that a sample has once is expected 2 n₂ / n₁ times in another of its size.
+    """
+    counts = _counts(sample)
+    once, twice = np.count_nonzero(counts == 1), np.count_nonzero(counts == 2)
+    unseen = rows / len(sample.codes) - 1
+    return bool(twice >= MIN_PAIRS and 2 * twice * unseen >= MIN_REPEATS * once)
+
+
+def _counts(values: Strings) -> np.typing.NDArray[np.intp]:
+    distinct = values.distinct()
+    return np.bincount(distinct.codes[~distinct.missing])
+
+
+def needs_sparse(columns: Sequence[tuple[Kind, Value]], rows: int) -> bool:
+    """Return True if the vocabularies of a dense model would lose much of a table, or it is text.
+
+    Args:
+        columns: The type and the sample of each column that a model would read.
+        rows: The number of training rows.
+    """
+    kinds = [kind for kind, _ in columns]
+    if "image" in kinds or "sparse features" in kinds:  # the user chose vocabularies
+        return False
+    if rows >= MIN_TEXT_ROWS and 2 * kinds.count("text") >= len(kinds) > 0:
+        return True
+    return any(_exceeds_vocabulary(kind, value, rows) for kind, value in columns)
+
+
+def _exceeds_vocabulary(kind: Kind, value: Value, rows: int) -> bool:
+    match kind, value:
+        case "sparse", Ragged():
+            if ((value.indices < 0) | (value.indices > MAX_DENSE_INDEX)).any():
+                return True
+            width = np.count_nonzero(np.bincount(value.indices))
+            return bool(MAX_TOKENS < width > len(value.indices) / value.row_count / MAX_DENSITY)
+        case "category", Strings():
+            rare = np.sort(_counts(value))[:-MAX_CATEGORIES]
+            lost = rare.sum() if _repeats(value, rows) else rare[rare > 1].sum()
+            return bool(lost > MAX_RARE_SHARE * len(value.codes))
+        case "text", Strings():
+            (words,) = Tokenize.fit(Step("tokenize"), value, "", "").apply(value, Report())
+            return _exceeds_vocabulary("tokens", words, rows)
+        case "tokens", Tokens():
+            step = Step("one_hot", min_count=2, max_features=MAX_TOKENS + 1)
+            return len(fit_vocabulary(value, step)[0]) > MAX_TOKENS
+    return False

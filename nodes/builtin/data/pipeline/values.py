@@ -1,0 +1,263 @@
+"""The in-memory form of columns between pipeline steps, and what a transform reports about them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nodes.builtin.data.encoded import offsets
+from nodes.builtin.data.error_messages import join_first
+from nodes.builtin.data.images.format import ImageFormat
+from nodes.errors import DataError
+from paramserver.base.arrays import Doubles, Floats
+from paramserver.base.wording import pluralize
+
+InputKind = Literal["number", "category", "id", "text", "date", "tokens", "list", "sparse", "image"]
+Kind = Literal[InputKind, "feature", "dense features", "sparse features", "ids"]
+"""The type of a column, which determines how its values are held.
+
+number, feature     float64 [rows], NaN if missing. A feature is a number that needs no more scaling.
+date                float64 [rows]: seconds since 1970, NaN if missing
+category, text      `Strings`
+id                  `Ragged`, with one index per row: a category that is read only to become ids
+tokens              `Tokens`
+list, sparse        `Ragged`
+image               `Images`
+dense features      float32 [rows, features]
+sparse features     `Ragged`
+ids                 `Ragged`, whose indices are int64 ids
+"""
+FEATURE_KINDS: tuple[Kind, ...] = ("feature", "dense features", "sparse features", "ids")
+
+Ints = npt.NDArray[np.int64]
+Mask = npt.NDArray[np.bool_]
+
+
+@dataclass(frozen=True, eq=False)
+class Strings:
+    """Dictionary-encoded strings, so that work on them is done once per distinct value.
+
+    Attributes:
+        codes: [rows] indices into ``dictionary``.
+        dictionary: An Arrow string array. Null means missing, and values may repeat.
+    """
+
+    codes: npt.NDArray[np.int32]
+    dictionary: pa.Array
+
+    @classmethod
+    def encode(cls, array: pa.Array) -> Strings:
+        """Dictionary-encode an Arrow string array."""
+        encoded = pc.dictionary_encode(array, null_encoding="encode")
+        return cls(encoded.indices.to_numpy(), encoded.dictionary.cast(pa.string()))
+
+    @property
+    def missing(self) -> Mask:
+        """A mask [rows] of the missing values."""
+        mask: Mask = self.dictionary.is_null().to_numpy(zero_copy_only=False)[self.codes]
+        return mask
+
+    def decode(self) -> pa.Array:
+        """Return the strings as an Arrow array [rows]."""
+        return self.dictionary.take(self.codes)
+
+    def distinct(self) -> Strings:
+        """Return the same strings with a dictionary in which no value repeats."""
+        merged = Strings.encode(self.dictionary)
+        return Strings(merged.codes[self.codes], merged.dictionary)
+
+    def lookup(self, vocabulary: pa.Array) -> npt.NDArray[np.int32]:
+        """Return each string's index [rows] in ``vocabulary``, or -1 if it is missing or unknown."""
+        found = pc.index_in(self.dictionary, value_set=vocabulary).fill_null(-1)
+        indices: npt.NDArray[np.int32] = found.to_numpy()[self.codes]
+        return indices
+
+
+@dataclass(frozen=True, eq=False)
+class Tokens:
+    """Any number of strings per row.
+
+    Attributes:
+        row_count: The number of rows.
+        rows: [tokens] the row of each token, in any order.
+        strings: The tokens; none is missing.
+    """
+
+    row_count: int
+    rows: Ints
+    strings: Strings
+
+
+@dataclass(frozen=True, eq=False)
+class Ragged:
+    """Any number of (index, value) entries per row, in compressed sparse row form.
+
+    Attributes:
+        indptr: [rows + 1] where each row's entries begin.
+        indices: [entries]; for a list, the positions in it.
+        values: [entries].
+    """
+
+    indptr: Ints
+    indices: npt.NDArray[np.integer]
+    values: npt.NDArray[np.floating]
+
+    @classmethod
+    def from_rows(
+        cls,
+        row_count: int,
+        rows: Ints,
+        indices: npt.NDArray[np.integer],
+        values: npt.NDArray[np.floating],
+    ) -> Ragged:
+        """Build from entries that are sorted by their row; ``rows`` [entries] is only counted."""
+        return cls(offsets(np.bincount(rows, minlength=row_count)), indices, values)
+
+    @classmethod
+    def single(cls, indices: npt.NDArray[np.integer]) -> Ragged:
+        """Build rows with a 1 at ``indices`` [rows]."""
+        return cls(np.arange(len(indices) + 1), indices, np.ones(len(indices), np.float32))
+
+    @classmethod
+    def one_hot(cls, indices: npt.NDArray[np.integer]) -> Ragged:
+        """Build rows with a 1 at ``indices`` [rows]; a negative index gives an empty row."""
+        known = indices >= 0
+        if known.all():
+            return cls.single(indices)
+        indptr = offsets(known.view(np.uint8))
+        return cls(indptr, indices[known], np.ones(indptr[-1], np.float32))
+
+    @property
+    def row_count(self) -> int:
+        """The number of rows."""
+        return len(self.indptr) - 1
+
+    @property
+    def rows(self) -> Ints:
+        """[entries] the row of each entry."""
+        return np.repeat(np.arange(self.row_count), np.diff(self.indptr))
+
+
+@dataclass(frozen=True, eq=False)
+class Images:
+    """An image or video per row, not yet decoded.
+
+    Attributes:
+        sources: [rows] a path, a file's content, or None if it is missing.
+        format: The steps so far; None before the first.
+    """
+
+    sources: list[str | bytes | None]
+    format: ImageFormat | None = None
+
+    @property
+    def present(self) -> list[str | bytes]:
+        """The sources that are not missing."""
+        return [source for source in self.sources if source is not None]
+
+
+Value = Doubles | Floats | Strings | Tokens | Ragged | Images
+
+
+def positions(lengths: npt.NDArray[np.integer]) -> Ints:
+    """Return 0 to length - 1 for each of ``lengths``, concatenated."""
+    starts = offsets(lengths)
+    result: Ints = np.arange(starts[-1]) - np.repeat(starts[:-1], lengths)
+    return result
+
+
+class CellError(DataError):
+    """Cells of one column cannot be used. The caller knows the file and adds the location.
+
+    Attributes:
+        column: The column's name.
+        rows: The indices of all such rows in the batch, ascending. The message is about the first.
+    """
+
+    def __init__(self, column: str, rows: Ints, problem: str) -> None:
+        super().__init__(f"column {column!r} {problem}")
+        self.column = column
+        self.rows = rows
+
+
+class UnusableImages(CellError):
+    """Images of one column cannot be decoded.
+
+    Attributes:
+        problems: For each of `rows`, the file, or "" for encoded bytes, and what is wrong with it.
+    """
+
+    def __init__(self, column: str, rows: Ints, problems: list[tuple[str, str]]) -> None:
+        listed = join_first([": ".join(filter(None, problem)) for problem in problems])
+        super().__init__(column, rows, f"has unusable images ({listed})")
+        self.problems = problems
+
+
+Event = Literal["imputed", "unseen", "unknown ids", "outside", "invalid"]
+
+_EVENTS: dict[Event, str] = {
+    "imputed": "imputed missing values",
+    "unseen": "categories not seen in training",
+    "unknown ids": "ids unknown to the model",
+    "outside": "clipped values far outside the training range",
+    "invalid": "invalid values treated as missing",
+}
+MAX_LISTED_COLUMNS = 5
+
+
+@dataclass
+class Report:
+    """Counts what transforms did to unusual values, over any number of batches.
+
+    Attributes:
+        strict: Raise `CellError` for invalid cells. Otherwise they count as missing.
+        counts: The number of rows, by event and column.
+        examples: The first such value, by event and column.
+    """
+
+    strict: bool = True
+    counts: dict[Event, dict[str, int]] = field(default_factory=dict)
+    examples: dict[tuple[Event, str], str] = field(default_factory=dict)
+
+    def count(self, event: Event, column: str, rows: int, example: str | None = None) -> None:
+        """Record that ``event`` happened in ``rows`` rows of a column."""
+        if rows:
+            counts = self.counts.setdefault(event, {})
+            counts[column] = counts.get(column, 0) + rows
+            if example is not None:
+                self.examples.setdefault((event, column), example)
+
+    def reject(self, column: str, rows: Ints, problem: str) -> None:
+        """Raise `CellError` if strict; ``problem`` describes the first row, as in "is 'x', not …"."""
+        if self.strict:
+            raise CellError(column, rows, problem)
+        self.count("invalid", column, len(rows))
+
+    def lines(self) -> list[str]:
+        """Return one line for each kind of event that occurred, most affected columns first."""
+        lines = []
+        for event, by_column in self.counts.items():
+            counts = _merge_date_parts(by_column) if event == "imputed" else by_column
+            parts = []
+            for column in sorted(counts, key=lambda name: -counts[name])[:MAX_LISTED_COLUMNS]:
+                example = self.examples.get((event, column))
+                such_as = f", such as {example}" if example is not None else ""
+                parts.append(f"{column!r} ({pluralize(counts[column], 'row')}{such_as})")
+            if len(counts) > MAX_LISTED_COLUMNS:
+                parts.append(f"and {len(counts) - MAX_LISTED_COLUMNS} more")
+            lines.append(f"{_EVENTS[event]} in {', '.join(parts)}")
+        return lines
+
+
+def _merge_date_parts(counts: dict[str, int]) -> dict[str, int]:
+    """Count the rows without a date once, under its name, instead of once for each of its parts."""
+    merged = {}
+    for name, rows in counts.items():
+        date = name.rpartition(":")[0]
+        merged[date if counts.get(f"{date}:elapsed") == rows else name] = rows
+    return merged

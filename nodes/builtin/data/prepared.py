@@ -1,0 +1,181 @@
+"""Finds the prepared form of a source in the cache, or prepares it."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import stat
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator
+from pathlib import Path
+
+import xxhash
+
+from nodes.builtin.data.blocks.cache import Cache
+from nodes.builtin.data.blocks.manifest import FORMAT
+from nodes.builtin.data.blocks.store import BlockStore
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.dataset import Dataset
+from nodes.errors import DataError
+from paramserver.base.files import content_hash
+from paramserver.base.wording import echo, record_echo, suppress_echo
+
+MAX_HASHED_BYTES = 16 << 20
+"""Smaller files are identified by their content: they can change within one tick of the clock."""
+MAX_VERIFIED_BYTES = 256 << 20
+"""A smaller dataset is verified when it is found in the cache, a larger one as it is read."""
+
+
+def load_prepared(
+    config: DataConfig,
+    identify: Callable[[], object],
+    prepare: Callable[[], Dataset],
+    directories: Collection[str] = (),
+    *,
+    choose_sparse: bool = False,
+) -> Dataset:
+    """Return a source's dataset from the cache, preparing it if it is absent or damaged.
+
+    What ``prepare`` prints is stored, and printed again when the dataset is found in the cache. If
+    a block turns out to be damaged later, the source is prepared again at that point.
+
+    Args:
+        config: The settings, which are part of the cache key.
+        identify: Returns a JSON value that changes whenever anything else that ``prepare`` reads
+            does. It returns None if it cannot tell; the source is then always prepared.
+        prepare: Reads the source, and writes it with a `BlockWriter`.
+        directories: Filled by ``prepare`` with the directories of further files that it read, such
+            as the images that a table names. A change in them invalidates the cached dataset too.
+        choose_sparse: ``prepare`` decides `data.sparse`. The dataset is then also stored for that
+            setting, which the run's recipe will have.
+
+    Raises:
+        DataError: The source is invalid, or changed while it was read.
+        NotReady: The disk is full, or the cache is not writable.
+    """
+    cache, identity = Cache.default(), identify()
+    settings = config.model_dump(mode="json", exclude={"augment"})
+
+    def key(sparse: bool | None) -> str:
+        parts = [FORMAT, _code_version(), settings | {"sparse": sparse}, identity]
+        return content_hash(json.dumps(parts, default=str).encode())
+
+    asked = None if choose_sparse else config.sparse
+    dataset = _find(cache, key(asked)) if identity is not None else None
+    if dataset is None:
+        with record_echo() as notes:
+            dataset = prepare()
+        if identity is not None:
+            if identify() != identity:
+                raise DataError(
+                    f"{config.path or dataset.name}: changed while it was being read: run again "
+                    "when it is complete"
+                )
+            further = {path: _identify_entries(path) for path in directories}
+            record = json.dumps({"name": dataset.name, "notes": notes, "directories": further})
+            for sparse in [None, dataset.schema.ids is not None] if choose_sparse else [asked]:
+                cache.remember(key(sparse), dataset.fingerprint(), record.encode())
+    dataset.store.fetch = _Rebuild(dataset.name, cache.path(dataset.fingerprint()), prepare)
+    return dataset
+
+
+def identify_files(paths: Iterable[Path]) -> str | None:
+    """Return a hash that changes with any of some files, or with any file in some directories.
+
+    Returns:
+        None if a path is missing or unreadable.
+    """
+    digest = xxhash.xxh3_128()
+    try:
+        for path in paths:
+            status = path.stat()
+            digest.update(os.fsencode(path.absolute()))
+            if stat.S_ISREG(status.st_mode) and 0 < status.st_size <= MAX_HASHED_BYTES:
+                digest.update(path.read_bytes())
+                continue
+            for line in _describe(str(path), set()):
+                digest.update(os.fsencode(line))
+    except OSError:
+        return None
+    return digest.hexdigest()
+
+
+def _identify_entries(directory: str) -> str | None:
+    """Return a hash that changes with any file directly in a directory; None if it is unreadable."""
+    digest = xxhash.xxh3_128()
+    try:
+        for path in sorted(entry.path for entry in os.scandir(directory) if not entry.is_dir()):
+            digest.update(os.fsencode("".join(_describe(path, set()))))
+    except (OSError, ValueError):
+        return None
+    return digest.hexdigest()
+
+
+def _describe(path: str, ancestors: set[tuple[int, int]]) -> Iterator[str]:
+    """Yield a line for a file, or for each file under a directory, following symbolic links."""
+    try:
+        status = os.stat(path)
+    except OSError as error:  # such as a broken link, which a reader may skip
+        yield f"{path} {error.errno}\n"
+        return
+    if not stat.S_ISDIR(status.st_mode):
+        yield f"{path} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}\n"
+    elif (inode := (status.st_dev, status.st_ino)) not in ancestors:
+        yield f"{path}/\n"
+        for name in sorted(os.listdir(path)):
+            yield from _describe(os.path.join(path, name), ancestors | {inode})
+
+
+@functools.cache
+def _code_version() -> str | None:
+    """Identify this package's code, so that neither an upgrade nor an edit finds stale data."""
+    return identify_files(sorted(Path(__file__).parent.rglob("*.py")))
+
+
+def _find(cache: Cache, key: str) -> Dataset | None:
+    """Return the dataset that is stored under ``key`` if it is intact, and repeat its notes."""
+    found = cache.recall(key)
+    if found is None:
+        return None
+    with contextlib.suppress(DataError, ValueError, LookupError, TypeError):
+        record, store = json.loads(found[1]), BlockStore(cache, found[0])
+        if any(_identify_entries(path) != old for path, old in dict(record["directories"]).items()):
+            return None
+        name, notes = str(record["name"]), [str(note) for note in record["notes"]]
+        size = sum(block.size for block in store.manifest.blocks)
+        if store.is_complete(verify=size <= MAX_VERIFIED_BYTES):
+            for note in notes:
+                echo(note)
+            return Dataset(name, store.manifest.data_schema, store)
+    echo(f"{cache.path(found[0])}: incomplete or damaged: preparing the data again")
+    return None
+
+
+class _Rebuild:
+    """A `Fetch` that prepares the source again, which rewrites every block in ``directory``."""
+
+    def __init__(self, name: str, directory: Path, prepare: Callable[[], Dataset]) -> None:
+        self._name, self._directory, self._prepare = name, directory, prepare
+        self._lock = threading.Lock()
+        self._store: BlockStore | None = None
+        self._failure: DataError | None = None
+
+    def __call__(self, digest: str) -> bytes:
+        with self._lock:
+            if self._store is not None:
+                with contextlib.suppress(DataError):  # an earlier call may have repaired it
+                    return self._store.read(digest)
+            if self._failure is None:
+                echo(f"{self._name}: a prepared block is missing or damaged: preparing it again")
+                with suppress_echo():
+                    store = self._prepare().store
+                if store.digest == self._directory.name:
+                    self._store = store
+                    return store.read(digest)
+                self._failure = DataError(
+                    f"{self._name}: a block in {self._directory} is missing or damaged, and the "
+                    "source has changed since it was prepared: restore it, or start a new run"
+                )
+            raise self._failure

@@ -1,0 +1,307 @@
+"""Loads an .npz file as a dataset. Error messages name the array and the row."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data.assemble import Examples, RowView, assemble, fits_float32
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.dataset import Dataset
+from nodes.builtin.data.error_messages import join_first
+from nodes.builtin.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder, label_key
+from nodes.builtin.data.readers.numpy_files import array_names, array_shape, read_npz
+from nodes.builtin.data.transforms.scaling import chunks
+from nodes.builtin.data.types import RawFeatures
+from nodes.errors import DataError
+from paramserver.base.wording import echo
+
+TRAIN, TEST, VALIDATION = "", "_test", "_validation"
+"""The split ids: the suffixes of the canonical array names x, x_test and x_validation."""
+
+SPLIT_NAMES = {"train": TRAIN, "test": TEST}
+"""The split id for each name used in array and directory names."""
+SPLIT_NAMES |= dict.fromkeys(("val", "valid", "validation"), VALIDATION)
+
+_ARRAY_NAME = re.compile(
+    rf"(?:({'|'.join(SPLIT_NAMES)})_?)?(\w+?)(?:_?({'|'.join(SPLIT_NAMES)}))?", re.IGNORECASE
+)
+_ARRAY_ALIASES = (
+    {"x": "x", "y": "y"},
+    dict.fromkeys(("data", "images", "features", "inputs"), "x")
+    | dict.fromkeys(("label", "labels", "target", "targets"), "y"),
+)
+"""Accepted array names by canonical name. The first mapping takes precedence over the second."""
+_Factorized = tuple[list[LabelKey], npt.NDArray[np.intp]]
+
+
+class NamedArray(NamedTuple):
+    """An array, and its file and name for error messages."""
+
+    location: str
+    values: npt.NDArray[Any]
+
+
+def load_npz(config: DataConfig) -> Dataset:
+    """Load features and labels from an .npz file, with its test and validation splits if it has any.
+
+    See `find_arrays` for the accepted array names. Features are numeric [rows, …]; channels-last
+    images are converted to channels-first. Class labels are integers or strings [rows], and
+    regression targets are [rows] or [rows, targets].
+
+    Raises:
+        DataError: An array is missing or invalid.
+    """
+    assert config.path is not None
+    present = {role[1:] for role in find_arrays(config.path)}
+    arrays = {TRAIN: read_xy(config.path, [TRAIN])}
+    for subset, path in ((TEST, config.test_path), (VALIDATION, config.validation_path)):
+        if path is not None:
+            arrays[subset] = read_xy(path, [subset, TRAIN])
+        elif subset in present:
+            arrays[subset] = read_xy(config.path, [subset])
+    for subset, (x, y) in arrays.items():
+        if config.example_shape is None:
+            arrays[subset] = x._replace(values=channels_first(x.values)), y
+        else:
+            check_layout(x.location, x.values.shape[1:], config.example_shape)
+            arrays[subset] = x._replace(values=x.values.reshape(-1, *config.example_shape)), y
+    flat = {subset: _flatten_lazily(*x) for subset, (x, _) in arrays.items()}
+    x, y = arrays[TRAIN]
+    encoder = None
+    if config.class_names is not None:
+        encoder = LabelEncoder(config.class_names, accept_indices=True)
+    elif config.task == "classification":
+        encoder = fit_label_encoder(class_keys(*y)[0], y.location, config.classes)
+    rows = {subset: attach_labels(flat[subset], y, encoder) for subset, (_, y) in arrays.items()}
+    train = rows[TRAIN]
+    for subset, other in rows.items():
+        location, (_, *shape) = arrays[subset][0].location, arrays[subset][0].values.shape
+        reshaped = len(shape) == x.values.ndim - 1 and tuple(shape) != x.values.shape[1:]
+        resized = other.x.shape[1] != train.x.shape[1] or other.y.shape[1:] != train.y.shape[1:]
+        if reshaped or resized:
+            raise DataError(f"{location}: example or target shape differs from {x.location}")
+    pixels = config.rescale_pixels
+    if pixels is None and (pixels := looks_like_pixels(x.values)):
+        echo(f"{x.location} looks like images: dividing by 255 unless data.rescale_pixels = false")
+    names = encoder.names if encoder is not None else ()
+    return assemble(
+        config.path.stem,
+        config,
+        train,
+        rows.get(TEST),
+        rows.get(VALIDATION),
+        outputs=len(names) or train.y.shape[1],
+        shape=tuple(int(n) for n in x.values.shape[1:]) or (1,),
+        pixels=bool(pixels),
+        class_names=() if names == tuple(map(str, range(len(names)))) else names,
+        text_labels=y.values.dtype.kind in "US",
+    )
+
+
+def find_arrays(path: Path) -> dict[str, str]:
+    """Map the canonical names (x, y, x_test, y_test, x_validation, y_validation) to a file's arrays.
+
+    Features may be named x, data, images, features or inputs, and labels y, label(s) or target(s).
+    Names are case-insensitive, and may have train, test or val as a prefix or suffix. The
+    positional arrays of `numpy.savez`, arr_0 and arr_1, are x and y.
+
+    Raises:
+        DataError: Two arrays map to the same canonical name.
+    """
+    names = array_names(path)
+    if sorted(names) in (["arr_0"], ["arr_0", "arr_1"]):
+        return dict(zip("xy", sorted(names), strict=False))
+    by_role: dict[str, str] = {}
+    for aliases in _ARRAY_ALIASES:
+        matches: dict[str, str] = {}
+        for name in names:
+            match = _ARRAY_NAME.fullmatch(name)
+            if match is None or match[2].lower() not in aliases:
+                continue
+            suffix = SPLIT_NAMES[(match[1] or match[3] or "train").lower()]
+            role = aliases[match[2].lower()] + suffix
+            if role in matches:
+                raise DataError(
+                    f"{path}: arrays {matches[role]!r} and {name!r} are both read as {role}: "
+                    "remove one of them"
+                )
+            matches[role] = name
+        by_role = matches | by_role
+    return by_role
+
+
+def read_xy(path: Path, splits: Sequence[str]) -> tuple[NamedArray, NamedArray]:
+    """Read the features and labels of the first of ``splits`` that the file contains.
+
+    Raises:
+        DataError: The features or the labels are missing. The message lists the file's arrays.
+    """
+    x, y = _read(path, splits, "xy")
+    return x, y
+
+
+def read_x(path: Path, splits: Sequence[str]) -> NamedArray:
+    """Read only the features; see `read_xy`."""
+    return _read(path, splits, "x")[0]
+
+
+def read_y(path: Path) -> tuple[tuple[int, ...], NamedArray]:
+    """Return the shape of the training features, and read only the labels; see `read_xy`."""
+    x, y = _array_names(path, [TRAIN], "xy")
+    return array_shape(path, x), NamedArray(f"{path}: array {y!r}", read_npz(path, [y])[y])
+
+
+def _read(path: Path, splits: Sequence[str], kinds: str) -> list[NamedArray]:
+    names = _array_names(path, splits, kinds)
+    arrays = read_npz(path, names)
+    return [NamedArray(f"{path}: array {name!r}", arrays[name]) for name in names]
+
+
+def _array_names(path: Path, splits: Sequence[str], kinds: str) -> list[str]:
+    by_role = find_arrays(path)
+    subset = next((subset for subset in splits if f"x{subset}" in by_role), splits[-1])
+    for role in (f"{kind}{subset}" for kind in kinds):
+        if role not in by_role:
+            listed = join_first(array_names(path))
+            raise DataError(
+                f"{path}: no array {role!r} (found: {listed or 'none'}): save the features as x "
+                "and the labels as y"
+            )
+    if subset != TRAIN and f"x{TRAIN}" in by_role and TRAIN in splits:
+        echo(f"{path}: using array {by_role['x' + subset]!r} instead of {by_role['x']!r}")
+    return [by_role[f"{kind}{subset}"] for kind in kinds]
+
+
+def channels_first(x: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Convert NHWC images to NCHW; return any other array unchanged."""
+    channel_counts = (1, 3, 4)
+    if x.ndim == 4 and x.shape[3] in channel_counts and x.shape[1] not in channel_counts:
+        return np.moveaxis(x, 3, 1)
+    return x
+
+
+def match_channel_order(x: npt.NDArray[Any], shape: tuple[int, ...]) -> npt.NDArray[Any]:
+    """Convert NHWC images to NCHW if that gives a model's example ``shape``; else return ``x``."""
+    converted = channels_first(x)
+    return converted if converted.shape[1:] == shape else x
+
+
+def check_layout(location: str, shape: tuple[int, ...], expected: tuple[int, ...]) -> None:
+    """Raise DataError unless examples are flat or have the shape ``expected``, but for axes of 1."""
+    sizes, needed = ([size for size in one if size != 1] for one in (shape, expected))
+    if sizes not in (needed, [math.prod(expected)]):
+        raise DataError(
+            f"{location} has examples of shape {list(shape)}, but the model expects {list(expected)}"
+        )
+
+
+def looks_like_pixels(x: npt.NDArray[Any]) -> bool:
+    """Return True for 8-bit images: [rows, height, width, …] with integer values from 0 to 255.
+
+    Arrays with a maximum below 128 are assumed to be measurements, such as counts.
+    """
+    if x.ndim < 3 or not 127 < x.max() <= 255 or x.min() < 0:
+        return False
+    return x.dtype.kind != "f" or all((part == np.floor(part)).all() for _, part in chunks(x))
+
+
+def attach_labels(x: RawFeatures, y: NamedArray, encoder: LabelEncoder | None) -> Examples:
+    """Pair validated features with class indices, or with targets if ``encoder`` is None.
+
+    Raises:
+        DataError: The row counts differ, or a label is invalid or unknown.
+    """
+    if y.values.ndim < 1 or len(y.values) != len(x):
+        raise DataError(
+            f"{y.location} has shape {list(y.values.shape)}, but the features have {len(x)} rows"
+        )
+    if encoder is None:
+        return Examples(x, flatten_rows(*y).astype(np.float32))
+    keys, inverse = class_keys(*y)
+    indices = [encoder.find(key) for key in keys]
+    if None in indices:
+        unknown = indices.index(None)
+        row = int(np.flatnonzero(inverse == unknown)[0])
+        raise DataError(
+            f"{y.location}, row {row}: label {keys[unknown]} is not one of the "
+            f"{len(encoder.names)} classes ({encoder.listed})"
+        )
+    return Examples(x, np.array(indices, np.int32)[inverse])
+
+
+def flatten_rows(location: str, array: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Validate an array and reshape it to [rows, values]; ``location`` names it in errors.
+
+    Raises:
+        DataError: The array is empty, or contains strings or a value that is not a finite float32.
+    """
+    _check_rows(location, array)
+    return array.reshape(len(array), -1)
+
+
+def _flatten_lazily(location: str, array: npt.NDArray[Any]) -> RawFeatures:
+    """Like `flatten_rows`, but never copies the whole array, as reshaping a transposed one would."""
+    _check_rows(location, array)
+    return array.reshape(len(array), -1) if array.flags.c_contiguous else RowView(array)
+
+
+def _check_rows(location: str, array: npt.NDArray[Any]) -> None:
+    if array.dtype.kind in "US":
+        raise DataError(f"{location} contains strings, expected numbers")
+    if array.ndim < 1 or not array.size:
+        raise DataError(f"{location} has shape {list(array.shape)} and contains no rows")
+    for start, part in chunks(array) if array.dtype.kind == "f" else ():
+        if not (fits := fits_float32(part)).all():
+            row, *column = np.argwhere(~fits)[0].tolist()
+            in_column = f", column {column[0] if len(column) == 1 else column}" if column else ""
+            raise DataError(
+                f"{location}, row {start + row}{in_column}: {part[row, *column]!s} is not a finite "
+                "float32"
+            )
+
+
+def class_keys(location: str, labels: npt.NDArray[Any]) -> _Factorized:
+    """Return the distinct labels and each row's index into them; ``location`` names the array.
+
+    Raises:
+        DataError: The array is not [rows], or a label is missing or fractional.
+    """
+    if labels.ndim > 1 and labels.size != len(labels):
+        raise DataError(
+            f"{location} has shape {list(labels.shape)}, expected [rows]: if the labels are "
+            "one-hot, save their argmax(axis=1)"
+        )
+    if labels.dtype.kind in "US":
+        return _string_keys(location, labels.reshape(-1))
+    if labels.dtype.kind == "f" and np.isnan(labels).any():
+        raise DataError(f"{location}, row {np.isnan(labels).argmax()}: the label is missing")
+    column = flatten_rows(location, labels)[:, 0]
+    if labels.dtype.kind == "f" and (fractional := np.flatnonzero(column != np.floor(column))).size:
+        raise DataError(
+            f"{location}, row {fractional[0]}: label {column[fractional[0]]!s} is not an integer: "
+            'set data.task = "regression" to predict numbers'
+        )
+    values, inverse = np.unique(column, return_inverse=True)
+    return [int(value) for value in values], inverse
+
+
+def _string_keys(location: str, labels: npt.NDArray[Any]) -> _Factorized:
+    values, first, inverse = np.unique(labels, return_index=True, return_inverse=True)
+    keys: list[LabelKey] = []
+    for value, row in zip(values, first, strict=True):
+        try:
+            text = value.decode() if isinstance(value, bytes) else str(value)
+            text.encode()
+        except ValueError:
+            raise DataError(f"{location}, row {row}: the label is not valid Unicode") from None
+        if not text.strip():
+            raise DataError(f"{location}, row {row}: the label is missing")
+        keys.append(label_key(text))
+    return keys, inverse

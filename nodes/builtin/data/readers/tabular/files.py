@@ -1,0 +1,179 @@
+"""A table made of one file, of the matches of a glob pattern, or of a folder of parts."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from urllib.parse import unquote
+
+import pyarrow as pa
+
+from nodes.builtin.data.config import TABLE_SOURCES, infer_source
+from nodes.builtin.data.error_messages import join_first, translate_file_errors
+from nodes.builtin.data.readers.tabular.formats.delimited import CsvFile
+from nodes.builtin.data.readers.tabular.formats.json_lines import JsonLinesFile
+from nodes.builtin.data.readers.tabular.formats.libsvm import LibsvmFile
+from nodes.builtin.data.readers.tabular.formats.parquet import ParquetFile
+from nodes.builtin.data.readers.tabular.parsing import join_problems
+from nodes.builtin.data.readers.tabular.parts import Part, ReadOptions, Reject
+from nodes.builtin.data.table_paths import find_files, is_pattern, pattern_root
+from nodes.errors import DataError
+
+FORMAT_KEYS = {"header", "delimiter", "decimal", "encoding", "on_error"}
+_READERS: dict[str, Callable[[Path, ReadOptions], Part]] = {
+    "csv": CsvFile,
+    "jsonl": JsonLinesFile,
+    "parquet": ParquetFile,
+    "libsvm": LibsvmFile,
+}
+_NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
+
+
+class Files:
+    """The `Origin` of a table in files, which are read in the natural order of their names.
+
+    All files must have the same columns, in any order; in JSON Lines, absent keys are missing
+    values. A folder named like ``year=2024`` adds a column, as in Spark and Hive.
+
+    Args:
+        path: A file, a glob pattern or a folder.
+        options: How to read the files.
+        kind: Their format. By default each file's suffix tells, or else `data.source`.
+
+    Raises:
+        DataError: There is no such file.
+    """
+
+    has_types = False
+    skipped = 0
+
+    def __init__(self, path: Path, options: ReadOptions, kind: str | None) -> None:
+        self.name = str(path)
+        self._path = path
+        self._options = options
+        self._kind = kind
+        self._versions = self._list()
+        if not self._versions:
+            problem = "no file matches" if is_pattern(path) else "cannot be read: it has no files"
+            raise DataError(f"{path}: {problem}")
+
+    @cached_property
+    def identity(self) -> str:
+        """A digest of the files' names, sizes and times, and of how they are read."""
+        options = self._options
+        key = [
+            [(str(file.absolute()), self._kind_of(file), v) for file, v in self._versions.items()],
+            options.config.model_dump(include=FORMAT_KEYS),
+            [list(options.expected), options.inference, options.keep_empty_rows],
+        ]
+        return hashlib.sha256(json.dumps(key, sort_keys=True).encode()).hexdigest()
+
+    @cached_property
+    def parts(self) -> Sequence[Part | DataError]:
+        """The opened files.
+
+        Raises:
+            DataError: No file can be opened.
+        """
+        # Spark writes empty files for empty partitions.
+        files = [file for file, version in self._versions.items() if version[:1] != (0,)]
+        parts: list[Part | DataError] = []
+        first: Part | None = None
+        for file in files or self._versions:
+            try:
+                parts.append(part := self._open(file, first))
+                first = first or part
+            except DataError as error:
+                parts.append(error)
+        if first is None:
+            raise DataError(join_problems([str(error) for error in parts], len(parts)))
+        return parts
+
+    def check_unchanged(self) -> None:
+        """Raise a `DataError` if a file was modified, added or removed since it was listed."""
+        now, before = self._list(), self._versions
+        if changed := [str(file) for file in before | now if now.get(file) != before.get(file)]:
+            raise DataError(
+                f"{join_first(changed)}: changed while it was being read: try again when it is "
+                "complete"
+            )
+
+    def _list(self) -> dict[Path, tuple[int, ...]]:
+        with translate_file_errors(self._path):
+            files = sorted(set(find_files(self._path)), key=_natural_order)
+            if files == [self._path]:
+                self._path.stat()
+        return {file: _version(file) for file in files}
+
+    def _kind_of(self, file: Path) -> str:
+        kinds = (
+            self._kind,
+            infer_source(file),
+            infer_source(self._path),
+            self._options.config.kind,
+        )
+        return next((kind for kind in kinds if kind in TABLE_SOURCES), "csv")
+
+    def _open(self, file: Path, first: Part | None) -> Part:
+        options, kind = self._options, self._kind_of(file)
+        folders = file.relative_to(pattern_root(self._path)).parts[:-1]
+        pairs = (name.split("=", 1) for name in folders if "=" in name)
+        keys = {unquote(key): unquote(value) for key, value in pairs}
+        if first is not None:
+            config = options.config.model_copy(update={"header": first.named and "auto"})
+            expected = [name for name in first.names if name not in keys]
+            options = replace(options, config=config, expected=expected)
+        part = _READERS[kind](file, options)
+        if keys := {key: value for key, value in keys.items() if key not in part.names}:
+            part = _Partition(part, keys)
+        if first is not None and kind != "jsonl" and (odd := {*part.names} ^ {*first.names}):
+            raise DataError(
+                f"{file}: its columns differ from those of {first.name} in "
+                f"{join_first([repr(name) for name in sorted(odd)])}"
+            )
+        return part
+
+
+class _Partition:
+    """A `Part` with further columns, in front of its own, that are constant."""
+
+    def __init__(self, part: Part, keys: Mapping[str, str]) -> None:
+        self._part = part
+        self._keys = keys
+        self.name, self.named, self.names = part.name, part.named, (*keys, *part.names)
+
+    @property
+    def decimal_comma(self) -> bool:
+        return getattr(self._part, "decimal_comma", False)
+
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
+        own = [name for name in columns if name not in self._keys] or self._part.names[:1]
+        for batch in self._part.scan(own, reject, exact):
+            for key, value in self._keys.items():
+                cell = pa.scalar(value if value != _NULL_PARTITION else None, pa.string())
+                batch = batch.append_column(key, pa.repeat(cell, batch.num_rows))
+            yield batch
+
+    def locate(self, row: int) -> str:
+        return self._part.locate(row)
+
+
+def _version(file: Path) -> tuple[int, ...]:
+    """Return a file's size, followed by whatever else changes when it is written or replaced."""
+    try:
+        status = file.stat()
+    except OSError:  # its reader says why
+        return ()
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def _natural_order(file: Path) -> tuple[str, str]:
+    """Sort part-2 before part-10."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), str(file)), str(file)

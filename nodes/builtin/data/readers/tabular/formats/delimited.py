@@ -1,0 +1,302 @@
+"""Reads a CSV or TSV file with DuckDB, in the dialect that its first lines have."""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import glob
+import re
+import tempfile
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nodes.builtin.data.readers.tabular import cells, engine
+from nodes.builtin.data.readers.tabular.formats.dialect import (
+    DECIMAL_COMMA,
+    MAX_ROW_BYTES,
+    THOUSANDS,
+    CsvOptions,
+    read_rows,
+    sniff_dialect,
+)
+from nodes.builtin.data.readers.tabular.formats.records import (
+    Record,
+    read_records,
+    split_lines,
+)
+from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
+from nodes.builtin.data.readers.tabular.spool import no_space_error
+from nodes.builtin.data.readers.text_files import encoding_error, is_plain_utf8, open_text
+from nodes.errors import DataError
+from paramserver.base.wording import echo, pluralize
+
+SAMPLE_LINES = 100
+"""The number of lines used to detect the dialect."""
+MAX_SAMPLE_LINES = 1000
+"""The limit when the sample is extended to finish a multiline quoted field."""
+
+_DECIMALS = re.compile(r"[-+.eE0-9\n]*")
+_GROUPED = r"^\s*[+-]?[1-9]\d{0,2}(\.\d{3})+(,\d+)?\s*$"
+
+
+class CsvFile:
+    """A `Part` for CSV. The constructor reads the first lines to detect the dialect.
+
+    DuckDB reads a regular UTF-8 file in place. Any other is first rewritten as one.
+
+    Raises:
+        DataError: The file is missing, corrupt, empty or not text.
+    """
+
+    def __init__(self, path: Path, options: ReadOptions) -> None:
+        self.name = str(path)
+        self._path = path
+        self._scratch = options.scratch
+        self._keep_empty = options.keep_empty_rows
+        known = (CsvOptions.for_inference if options.inference else CsvOptions.for_training)(
+            options.config
+        )
+        self._encoding = _find_encoding(path, known.encodings)
+        with self._open() as chunks:
+            lines = _read_sample(split_lines(chunks))
+            dialect = sniff_dialect(lines, known, options.expected)
+        if dialect is None:
+            raise DataError(f"{path}: contains no rows")
+        self._dialect = dialect
+        self.decimal_comma = dialect.decimal == ","
+        self._may_use_decimal_comma = known.decimal is None and dialect.delimiter != ","
+        skipped = "".join(lines[: dialect.skip_lines])
+        self._regular = (
+            dialect.delimiter != " " and dialect.skip_lines <= 1 and not skipped.count('"') % 2
+        )
+        self._reported = False
+        self._has_thousands: dict[str, bool] = {}
+        self.named = dialect.header is not None
+        self.names = unique_names(dialect.header or [str(n) for n in range(dialect.columns)])
+        self._floats = self._find_floats(lines)
+        if dialect.ambiguous_row is not None:
+            role, override = ("a header", "false") if self.named else ("data", "true")
+            echo(
+                f"{path}: treating the first line ({_abbreviate(dialect.ambiguous_row)}) as "
+                f"{role}; if that is wrong, set data.header = {override}"
+            )
+
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
+        """Yield the rows; see `Part.scan`. By default, rows with only empty fields are ignored."""
+        empty = 0
+        floats = () if self.decimal_comma else self._floats.difference(exact)
+        for batch in self._all_rows(reject, floats):
+            filled = _without_empty_rows(batch, only_last=self._keep_empty)
+            if self._keep_empty and empty and filled.num_rows:  # they were not the last after all
+                yield pa.record_batch({name: pa.nulls(empty) for name in columns})
+                empty = 0
+            empty += batch.num_rows - filled.num_rows
+            if filled.num_rows:
+                yield pa.record_batch({name: self._clean(name, filled[name]) for name in columns})
+        if empty and not self._reported:
+            self._reported = True
+            echo(f"{self.name}: ignored {pluralize(empty, 'empty row')}")
+
+    def locate(self, row: int) -> str:
+        """Return the line on which a row begins."""
+        with self._open() as chunks:
+            records = read_records(chunks, self._dialect)
+            rows = (r for r in records if r.text or (self._keep_empty and not r.problem))
+            record = next(islice(rows, row, None), None)
+        return f"line {record.line}" if record is not None else f"row {row}"
+
+    def _all_rows(self, reject: Reject, floats: Collection[str]) -> Iterator[pa.RecordBatch]:
+        """Parse the file in the fastest way, and continue in a slower one where that fails.
+
+        The ways are: with ``floats`` as numbers, with only strings, and as a rewritten copy.
+        """
+        done = 0
+        if self._regular:
+            with self._as_utf8() as path:
+                for numbers in (floats, ()) if floats else ((),):
+                    with contextlib.suppress(duckdb.Error):
+                        for batch in self._parse(path, self._dialect.skip_lines, done, numbers):
+                            if any(map(self._is_suspect, batch.columns)):
+                                break
+                            done += batch.num_rows
+                            yield batch
+                        else:
+                            return
+                    self._floats = set()
+            self._regular = False
+        with self._open() as chunks:
+            rows = self._rewrite(read_records(chunks, self._dialect), reject)
+            with self._copy(islice(rows, done, None)) as path:
+                try:
+                    yield from self._parse(path, 0, 0, ())
+                except duckdb.Error as error:
+                    raise DataError(
+                        f"{self.name}: invalid CSV: {engine.summarize(error)}"
+                    ) from None
+
+    def _rewrite(self, records: Iterable[Record], reject: Reject) -> Iterator[str]:
+        empty = self._dialect.delimiter.join(['""'] * len(self.names)) + "\n"
+        for line, text, problem in records:
+            if problem:
+                reject(f"{self.name}: line {line}: {problem}")
+            else:
+                yield text or empty
+
+    def _parse(
+        self, path: Path, skip_lines: int, skip_rows: int, floats: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
+        kinds = ("DOUBLE" if name in floats else "VARCHAR" for name in self.names)
+        types = ", ".join(f"c{index}: '{kind}'" for index, kind in enumerate(kinds))
+        query = (
+            f"FROM read_csv({engine.literal(glob.escape(str(path.absolute())))}, "
+            f"delim = {engine.literal(self._dialect.delimiter)}, skip = {skip_lines}, "
+            f"""columns = {{{types}}}, quote = '"', escape = '"', header = false, """
+            "auto_detect = false, strict_mode = true, compression = 'none', "
+            f"hive_partitioning = false, max_line_size = {MAX_ROW_BYTES}, "
+            f"buffer_size = {4 * MAX_ROW_BYTES})"
+        )
+        with engine.connect() as connection:
+            for batch in engine.stream(connection, query):
+                if skip_rows < batch.num_rows:
+                    yield batch.slice(skip_rows).rename_columns(self.names)
+                skip_rows = max(skip_rows - batch.num_rows, 0)
+
+    def _find_floats(self, lines: Sequence[str]) -> set[str]:
+        """Return the columns that have only numbers in the first lines, some with a decimal point."""
+        rows = read_rows(lines[self._dialect.skip_lines :], self._dialect.delimiter, strict=False)
+        columns = zip(*(row for row in rows if len(row) >= len(self.names)), strict=False)
+        return {
+            name
+            for name, column in zip(self.names, columns, strict=False)
+            if "." in (text := "\n".join(column)) and _DECIMALS.fullmatch(text)
+        }
+
+    def _is_suspect(self, strings: pa.Array) -> bool:
+        """Return True if a cell has a NUL, or may consist of rows between two stray quotes."""
+        data = strings.buffers()[2] if pa.types.is_string(strings.type) else None
+        if data is None or not data.size or np.frombuffer(data, np.uint8).min() > ord("\r"):
+            return False
+        delimiter = re.escape(self._dialect.delimiter)
+        stray = r"\t.*\n|\n.*\t" if self._dialect.delimiter == "\t" else rf"^({delimiter}.*|\r)?\n"
+        return cells.any_match(strings, rf"\x00|{stray}")
+
+    def _clean(self, name: str, strings: pa.Array) -> pa.Array:
+        """Normalize the newlines, thousands separators and decimal commas of a column."""
+        if not pa.types.is_string(strings.type):
+            return strings
+        if cells.contains(strings, "\r"):
+            strings = pc.replace_substring_regex(strings, r"\r\n?", "\n")
+        if self.decimal_comma and self._dialect.delimiter != "," and cells.contains(strings, "."):
+            strings = self._ungroup(name, strings)
+        if (self.decimal_comma or self._may_use_decimal_comma) and cells.contains(strings, ","):
+            self.decimal_comma = self.decimal_comma or _has_decimal_commas(strings)
+            if self.decimal_comma:
+                number = pc.match_substring_regex(strings, r"^\s*[+-]?\d*,\d+([eE][+-]?\d+)?\s*$")
+                strings = pc.if_else(number, pc.replace_substring(strings, ",", "."), strings)
+        return strings
+
+    def _ungroup(self, name: str, strings: pa.Array) -> pa.Array:
+        """Remove the points of 1.200,50 and 1.200, unless the column's first points are others."""
+        grouped = pc.match_substring_regex(strings, _GROUPED)
+        if name not in self._has_thousands:
+            dotted = cells.without_missing(strings)
+            dotted = dotted.filter(pc.match_substring(dotted, "."))
+            if not len(dotted):
+                return strings
+            self._has_thousands[name] = pc.sum(grouped).as_py() == len(dotted)
+            if self._has_thousands[name] and not cells.any_match(strings, ","):
+                cell = dotted[0].as_py()
+                echo(
+                    f"{self.name}: reading {cell} in column {name!r} as {cell.replace('.', '')}, "
+                    "since the decimal separator is a comma (data.decimal)"
+                )
+        if not self._has_thousands[name]:
+            return strings
+        return pc.if_else(grouped, pc.replace_substring(strings, ".", ""), strings)
+
+    @contextlib.contextmanager
+    def _open(self) -> Iterator[Iterator[str]]:
+        try:
+            with open_text(self._path, self._encoding) as chunks:
+                yield chunks
+        except UnicodeError:
+            raise encoding_error(self._path, self._encoding) from None
+        except csv.Error as error:
+            raise DataError(f"{self.name}: invalid CSV: {error}") from None
+
+    @contextlib.contextmanager
+    def _as_utf8(self) -> Iterator[Path]:
+        if is_plain_utf8(self._path, self._encoding):
+            yield self._path
+        else:
+            with self._open() as chunks, self._copy(chunks) as path:
+                yield path
+
+    @contextlib.contextmanager
+    def _copy(self, texts: Iterator[str]) -> Iterator[Path]:
+        """Write text to a temporary file."""
+        with tempfile.NamedTemporaryFile(prefix="paramserver-", dir=self._scratch) as file:
+            for text in texts:
+                try:
+                    file.write(text.encode())
+                except OSError as error:
+                    raise no_space_error(self._scratch, error) from None
+            try:
+                file.flush()
+            except OSError as error:
+                raise no_space_error(self._scratch, error) from None
+            yield Path(file.name)
+
+
+def _find_encoding(path: Path, encodings: Sequence[str]) -> str:
+    """Return the first encoding in which the whole file is valid, or else the last."""
+    for encoding in encodings[:-1]:
+        with contextlib.suppress(UnicodeError), open_text(path, encoding) as chunks:
+            for _ in chunks:
+                pass
+            return encoding
+    return encodings[-1]
+
+
+def _read_sample(lines: Iterator[str]) -> list[str]:
+    """Return the first `SAMPLE_LINES` lines, extended to finish a multiline quoted field."""
+    first = list(islice(lines, SAMPLE_LINES))
+    in_quotes = sum(line.count('"') for line in first) % 2 == 1
+    while in_quotes and len(first) < MAX_SAMPLE_LINES and (line := next(lines, None)) is not None:
+        first.append(line)
+        in_quotes = line.count('"') % 2 == 0
+    return first
+
+
+def _without_empty_rows(batch: pa.RecordBatch, *, only_last: bool) -> pa.RecordBatch:
+    empty = pa.scalar(True)
+    for column in batch.columns:
+        blank = pc.utf8_is_space(column) if pa.types.is_string(column.type) else column.is_null()
+        empty = pc.and_(empty, blank.fill_null(True))
+        if not pc.any(empty).as_py():
+            return batch
+    if only_last:
+        filled = pc.indices_nonzero(pc.invert(empty))
+        return batch.slice(0, filled[-1].as_py() + 1 if len(filled) else 0)
+    return batch.filter(pc.invert(empty))
+
+
+def _has_decimal_commas(strings: pa.Array) -> bool:
+    """Return True if all strings are numbers, and some comma cannot be a thousands separator."""
+    present = cells.without_missing(strings)
+    if cells.cast_numbers(pc.replace_substring(present, ",", "."), integers=False) is None:
+        return False
+    others = present.filter(pc.invert(pc.match_substring_regex(present, f"^{THOUSANDS.pattern}$")))
+    return cells.any_match(others, f"^{DECIMAL_COMMA.pattern}$")
+
+
+def _abbreviate(row: Sequence[str]) -> str:
+    return ", ".join([*row[:4], "…", row[-1]] if len(row) > 6 else row)

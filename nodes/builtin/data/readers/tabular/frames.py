@@ -1,0 +1,154 @@
+"""In-memory tables: pandas and Polars data frames, Arrow tables, and dicts of columns."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from nodes.builtin.data.readers.arrays import is_spark_frame
+from nodes.builtin.data.readers.tabular.engine import BATCH_BYTES
+from nodes.builtin.data.readers.tabular.nested import find_leaves
+from nodes.builtin.data.readers.tabular.parts import Reject, unique_names
+from nodes.errors import DataError
+
+
+class Frame:
+    """The `Origin` and only `Part` of an in-memory table. A pandas index is ignored.
+
+    Args:
+        data: A data frame, an object that exports an Arrow stream, or a mapping from names to
+            columns. In a mapping, a scalar is a column with one row.
+        name: What messages call it.
+        flatten: Make a column of each field of an object.
+
+    Attributes:
+        table: The columns in Arrow's format.
+
+    Raises:
+        DataError: ``data`` is not a table, or its columns differ in length.
+    """
+
+    named = True
+    has_types = False
+    skipped = 0
+
+    def __init__(self, data: Any, name: str, *, flatten: bool = False) -> None:
+        self.name = name
+        if is_spark_frame(data):
+            raise DataError(
+                f"{name}: this would collect a Spark DataFrame: pass it to paramserver.train with "
+                "its label column, or predict with paramserver.spark.SparkModel"
+            )
+        if isinstance(data, Mapping) or hasattr(data, "iloc"):
+            items = [(str(key), values) for key, values in data.items()]
+            items = _without_row_keys(items, name)
+            names = unique_names([key for key, _ in items])
+            columns = [_to_arrow(values, f"{name}: column {key!r}") for key, values in items]
+            if len(set(map(len, columns))) > 1:
+                lengths = (f"{key!r}: {len(c)}" for key, c in zip(names, columns, strict=True))
+                raise DataError(f"{name}: columns have different lengths ({', '.join(lengths)})")
+            self.table = pa.table(columns, names=list(names))
+        elif hasattr(data, "__arrow_c_stream__"):
+            table = pa.table(data)
+            self.table = table.rename_columns(list(unique_names(table.column_names)))
+        else:
+            raise DataError(
+                f"{name}: expected a data frame, an Arrow table or a dict of columns, not "
+                f"{type(data).__name__}"
+            )
+        fields = zip(self.table.column_names, self.table.schema.types, strict=True)
+        leaves = find_leaves(name, fields, flatten=flatten)
+        self.table = pa.table({n: f.read(self.table[f.indices[0]]) for n, f in leaves.items()})
+        self.names = tuple(leaves)
+        if not self.names:
+            raise DataError(f"{name}: has no columns")
+
+    @property
+    def parts(self) -> Sequence[Frame]:
+        """The frame itself."""
+        return [self]
+
+    @cached_property
+    def identity(self) -> str:
+        """A digest of the contents."""
+        digest = hashlib.sha256()
+        for batch in self._batches(self.table.replace_schema_metadata()):
+            sink = pa.BufferOutputStream()
+            with pa.ipc.new_stream(sink, batch.schema) as writer:
+                writer.write_batch(batch)
+            digest.update(sink.getvalue())
+        return digest.hexdigest()
+
+    def check_unchanged(self) -> None:
+        """Do nothing: the caller owns the frame, and is waiting for it to be read."""
+
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
+        """Yield the rows; see `Part.scan`."""
+        return self._batches(self.table.select(columns))
+
+    def locate(self, row: int) -> str:
+        """Return the row's zero-based position."""
+        return f"row {row}"
+
+    @staticmethod
+    def _batches(table: pa.Table) -> Iterator[pa.RecordBatch]:
+        rows = max(1, len(table) * BATCH_BYTES // max(table.get_total_buffer_size(), BATCH_BYTES))
+        for start in range(0, len(table), rows):
+            yield pa.concat_batches(table.slice(start, rows).to_batches())
+
+
+def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str, Any]]:
+    """Replace columns that map row labels to values, as from `DataFrame.to_dict`, by lists.
+
+    A mapping whose keys are all strings is one object instead.
+    """
+    keyed = {
+        key: values
+        for key, values in items
+        if isinstance(values, Mapping) and not all(isinstance(row, str) for row in values)
+    }
+    first = next(iter(keyed), "")
+    for key, values in keyed.items():
+        if values.keys() != keyed[first].keys():
+            raise DataError(f"{name}: column {key!r} has other keys than {first!r}")
+    return [
+        (key, [values[row] for row in keyed[first]] if key in keyed else values)
+        for key, values in items
+    ]
+
+
+def _to_arrow(values: Any, location: str) -> pa.Array | pa.ChunkedArray:
+    if isinstance(values, pa.Array | pa.ChunkedArray):
+        return values
+    if isinstance(values, str | bytes | Mapping) or not hasattr(values, "__len__"):
+        values = [values]
+    elif isinstance(values, np.ndarray) and values.ndim != 1:
+        values = list(values) if values.ndim else [values.item()]
+    try:
+        array = pa.array(values, from_pandas=True)
+    except (pa.ArrowException, OverflowError, TypeError):  # mixed types, as in [1, "2", "x"]
+        if any(isinstance(value, list | tuple | dict | np.ndarray) for value in values):
+            raise DataError(f"{location} mixes lists or objects with other values") from None
+        return _to_arrow([None if _is_missing(value) else str(value) for value in values], location)
+    except UnicodeError:
+        raise DataError(f"{location} has a string that is not valid Unicode") from None
+    if pa.types.is_dictionary(array.type) and isinstance(array.type.value_type, pa.ExtensionType):
+        # Categories that are objects, such as the intervals of `pandas.cut`, count by their text.
+        categories = getattr(values, "cat", values).categories
+        return pa.array(list(map(str, categories)), pa.string()).take(array.indices)
+    return array
+
+
+def _is_missing(value: object) -> bool:
+    """Return True for None, NaN, NaT and `pandas.NA` (whose truth value raises TypeError)."""
+    try:
+        return value is None or bool(value != value)
+    except TypeError:
+        return True

@@ -1,0 +1,62 @@
+"""Opens files and data frames as a `TableSource`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.readers.tabular.files import Files
+from nodes.builtin.data.readers.tabular.frames import Frame
+from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.readers.tabular.source import TableSource
+from nodes.builtin.data.readers.tabular.sql import Query
+from nodes.builtin.data.table_paths import exists, pattern_root
+
+
+def open_table(
+    path: Path, options: ReadOptions, *, kind: str | None = None, sql: str | None = None
+) -> TableSource:
+    """Open a CSV, JSON Lines, Parquet or LIBSVM table, without parsing it yet.
+
+    Args:
+        path: A file, optionally compressed; a glob pattern; or a folder of parts.
+        options: How to read it. Its `data.sql` is not used, so that a recipe from a model file
+            never runs a query.
+        kind: The format. By default the suffix tells, or else ``options.config``.
+        sql: A query over the table, which it calls ``data``. It can name other files by their
+            paths, relative to the table's directory or else to the current one.
+
+    Raises:
+        DataError: A file is missing, or the query is invalid.
+    """
+    if sql is None:
+        return TableSource(Files(path, options, kind), options)
+    table = open_table(path, replace(options, expected=(), flatten=False), kind=kind)
+    root = pattern_root(path)
+    return _query(table, sql, root.parent if root == path else root, options)
+
+
+def open_frame(
+    data: object, options: ReadOptions, *, name: str = "data", sql: str | None = None
+) -> TableSource:
+    """Open a pandas or Polars data frame, an Arrow table or a dict of columns, like `open_table`.
+
+    Raises:
+        DataError: ``data`` is not a table, or the query is invalid.
+    """
+    table = TableSource(Frame(data, name, flatten=sql is None), options)
+    return table if sql is None else _query(table, sql, Path(), options)
+
+
+def _query(table: TableSource, sql: str, directory: Path, options: ReadOptions) -> TableSource:
+    # The format keys describe the main table; they are only a fallback for the others.
+    keys = options.config.model_dump(include={"delimiter", "encoding", "on_error"})
+    config = DataConfig(source="digits").model_copy(update=keys)
+    others = ReadOptions(config, inference=True, scratch=options.scratch, flatten=False)
+
+    def open_file(name: str) -> TableSource:
+        beside = directory / name
+        return open_table(beside if exists(beside) else Path(name), others)
+
+    return TableSource(Query(sql, table, open_file, options), options)

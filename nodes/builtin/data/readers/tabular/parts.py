@@ -1,0 +1,88 @@
+"""The interface between a table and the readers of its files."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+import pyarrow as pa
+
+from nodes.builtin.data.config import DataConfig
+
+UNNAMED_PREFIX = "Unnamed: "
+
+Reject = Callable[[str], None]
+"""Reports a malformed row, by a message with its location. If it returns, the row is left out."""
+
+
+@dataclass(frozen=True)
+class ReadOptions:
+    """How to read a table.
+
+    Attributes:
+        config: The format keys (`header`, `delimiter`, `decimal`, `encoding`) and `on_error`.
+        expected: A model's column names. A first line that has all of them is a header.
+        inference: The file is for a trained model, and may differ from ``config`` in its delimiter
+            and encoding.
+        keep_empty_rows: A CSV row such as ",," has missing values, unless only such rows follow.
+        scratch: The directory for temporary files, which can be as large as the table. By default
+            the system's.
+        progress: Called with the number of rows parsed so far.
+        flatten: Make a column of each field of an object. A query reads objects whole instead.
+    """
+
+    config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
+    expected: Sequence[str] = ()
+    inference: bool = False
+    keep_empty_rows: bool = False
+    scratch: Path | None = None
+    progress: Callable[[int], None] | None = None
+    flatten: bool = True
+
+
+class Part(Protocol):
+    """Consecutive rows of a table: a file, a data frame or the result of a query."""
+
+    @property
+    def name(self) -> str:
+        """What messages call it."""
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The column names in order; "0", "1", … if there is no header."""
+
+    @property
+    def named(self) -> bool:
+        """False for a file without a header."""
+
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
+        """Yield batches with at least ``columns``, as strings if the format has no types.
+
+        Args:
+            columns: The columns that are needed.
+            reject: Called for each malformed row.
+            exact: The columns whose strings must be kept. Others may be parsed as float64.
+
+        Raises:
+            DataError: The rest cannot be read.
+        """
+
+    def locate(self, row: int) -> str:
+        """Return "line N" or "row N" for the zero-based index of a row that `scan` yields."""
+
+
+def unique_names(cells: Sequence[str]) -> tuple[str, ...]:
+    """Make header names unique as pandas does: "Unnamed: 3" for a blank, "a.1" for a duplicate."""
+    names: dict[str, None] = {}
+    for index, cell in enumerate(cells):
+        name = stem = cell.strip() or f"{UNNAMED_PREFIX}{index}"
+        number = 0
+        while name in names:
+            number += 1
+            name = f"{stem}.{number}"
+        names[name] = None
+    return tuple(names)

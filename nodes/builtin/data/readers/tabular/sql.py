@@ -1,0 +1,161 @@
+"""Runs `data.sql` in a sandbox, with a result that depends on the input tables alone."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import cached_property
+from typing import Any
+
+import duckdb
+import pyarrow as pa
+
+from nodes.builtin.data.readers.tabular import engine
+from nodes.builtin.data.readers.tabular.columns import simplify
+from nodes.builtin.data.readers.tabular.nested import find_leaves
+from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
+from nodes.builtin.data.readers.tabular.source import TableSource
+from nodes.builtin.data.readers.tabular.spool import Spool
+from nodes.errors import DataError
+
+MAIN_TABLE = "data"
+_IRREPRODUCIBLE = frozenset(
+    {
+        *("now", "today", "current_date", "current_time", "current_timestamp", "ago"),
+        *("localtime", "localtimestamp", "current_localtime", "current_localtimestamp"),
+        *("get_current_time", "get_current_timestamp", "transaction_timestamp"),
+        *("uuid", "uuidv4", "uuidv7", "gen_random_uuid"),
+    }
+)
+_FILE_ADVICE = f"read the table {MAIN_TABLE}, and other files by name, as in JOIN 'customers.csv'"
+
+
+class Query:
+    """The `Origin` and only `Part` of a query's result.
+
+    The query has no access to files or the network: the tables that it names are parsed like any
+    other, and handed to it. It runs on one thread with a fixed seed, because the order of rows and
+    the rounding of sums would otherwise vary.
+
+    Args:
+        sql: One SELECT statement, in DuckDB's dialect.
+        main: The table that it calls ``data``.
+        open_file: Opens a table that it names by a quoted path.
+        options: The scratch directory.
+
+    Raises:
+        DataError: The query is invalid or not reproducible, or names a missing file.
+    """
+
+    named = True
+    has_types = True
+
+    def __init__(
+        self,
+        sql: str,
+        main: TableSource,
+        open_file: Callable[[str], TableSource],
+        options: ReadOptions,
+    ) -> None:
+        self.name = f"{main.name} (after data.sql)"
+        self.skipped = 0
+        self._sql = sql
+        self._scratch = options.scratch
+        self._tables = {MAIN_TABLE: main} | {name: open_file(name) for name in _find_files(sql)}
+
+    @cached_property
+    def identity(self) -> str:
+        """A digest of the query, its tables and the version of DuckDB."""
+        key = [self._sql, duckdb.__version__, [table.identity for table in self._tables.values()]]
+        return hashlib.sha256(json.dumps(key).encode()).hexdigest()
+
+    @property
+    def parts(self) -> Sequence[Query]:
+        """The query itself."""
+        return [self]
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The columns of the result. The first use runs the query."""
+        return self._result[0]
+
+    def check_unchanged(self) -> None:
+        """Do nothing: each table was checked when it was parsed."""
+
+    def scan(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
+        """Yield the rows; see `Part.scan`."""
+        return iter(self._result[1])
+
+    def locate(self, row: int) -> str:
+        """Return the row's zero-based position in the result."""
+        return f"row {row}"
+
+    @cached_property
+    def _result(self) -> tuple[tuple[str, ...], Spool]:
+        spool = Spool(self._scratch)
+        with engine.private_database(self._scratch) as connection:
+            try:
+                for name, table in self._tables.items():
+                    self._load(connection, name, table)
+                connection.execute("SELECT setseed(0)").fetchall()
+                connection.execute("SET enable_progress_bar = false")
+                connection.execute(
+                    "SET enable_external_access = false; SET lock_configuration = true"
+                )
+                names = columns = unique_names(connection.sql(self._sql).columns)
+                for batch in engine.stream(connection, self._sql):
+                    fields = zip(columns, batch.schema.types, strict=True)
+                    leaves = find_leaves(self.name, fields, flatten=True)
+                    names = tuple(leaves)
+                    values = [leaf.read(batch[leaf.indices[0]]) for leaf in leaves.values()]
+                    spool.append(pa.record_batch(list(map(simplify, values)), names))
+            except duckdb.PermissionException:
+                raise DataError(f"data.sql: cannot open files itself: {_FILE_ADVICE}") from None
+            except duckdb.Error as error:
+                raise DataError(f"data.sql: {engine.summarize(error)}") from None
+        return names, spool
+
+    def _load(self, connection: duckdb.DuckDBPyConnection, name: str, table: TableSource) -> None:
+        """Copy a table into the database, which can then plan joins by size and spill to disk."""
+        with table.select(lossless=True) as rows:
+            batches = pa.RecordBatchReader.from_batches(rows.schema, rows.batches())
+            connection.from_arrow(batches).create(engine.identifier(name))
+            self.skipped += rows.skipped
+
+
+def _find_files(sql: str) -> list[str]:
+    """Check a query without running it, and return the paths that it uses as tables."""
+    with engine.connect() as connection:
+        [(text,)] = connection.sql(f"SELECT json_serialize_sql({engine.literal(sql)})").fetchall()
+    tree = json.loads(text)
+    if tree["error"] and tree.get("error_type") == "parser":
+        raise DataError(f"data.sql: {' '.join(tree['error_message'].split())}")
+    if tree["error"] or len(tree["statements"]) != 1:
+        raise DataError("data.sql: must be one SELECT statement (PIVOT needs an IN list)")
+    files = set()
+    for node in _nodes(tree):
+        if {".", "/"} & set(table := node.get("table_name", "")):
+            files.add(table)
+        if "sample_size" in node and node.get("seed", -1) < 0:
+            raise DataError(
+                "data.sql: a sample needs a seed, as in USING SAMPLE 10% (bernoulli, 1)"
+            )
+        for name in (node.get("function_name", ""), *node.get("column_names", ())):
+            is_keyword = "function_name" in node or name.lower().startswith(("current_", "local"))
+            if name.lower() in _IRREPRODUCIBLE and is_keyword:
+                raise DataError(
+                    f"data.sql: {name} differs from run to run, so the data could not be "
+                    "reproduced: use a constant, such as DATE '2024-01-31'"
+                )
+    return sorted(files)
+
+
+def _nodes(tree: Any) -> Iterator[dict[str, Any]]:
+    if isinstance(tree, dict):
+        yield tree
+        tree = list(tree.values())
+    for child in tree if isinstance(tree, list) else ():
+        yield from _nodes(child)

@@ -1,0 +1,76 @@
+"""Tables that arrive as a stream of Arrow batches, and may not fit in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import pyarrow as pa
+
+from nodes.builtin.data.readers.tabular.engine import BATCH_BYTES
+from nodes.builtin.data.readers.tabular.frames import Frame
+from nodes.builtin.data.readers.tabular.spool import Spool
+from nodes.errors import DataError
+
+
+def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") -> Iterator[pa.Table]:
+    """Yield a stream's rows in order, as tables with one schema and of about `BATCH_BYTES`.
+
+    A producer may infer types batch by batch, so that a column is all null in one, integer in the
+    next and float in a third. The stream is therefore spooled to disk until its types are known.
+
+    Args:
+        stream: Arrow batches, or anything else that `Frame` accepts. It is read once.
+        scratch: The directory for the temporary file.
+        name: What messages call the stream.
+
+    Raises:
+        DataError: An item is not a table, the types of a column conflict, or there are no rows.
+        NotReady: The disk is full.
+    """
+    spool, schema, rows, size = Spool(scratch), pa.schema([]), 0, 1
+    try:
+        for item in stream:
+            if isinstance(item, pa.RecordBatch | pa.Table) and not len(item):
+                continue  # an empty partition may have no columns
+            table = _decoded(Frame(item, name).table)
+            try:
+                schema = pa.unify_schemas([schema, table.schema], promote_options="permissive")
+            except pa.ArrowException as error:
+                raise DataError(f"{name}: the types change at row {rows:,}: {error}") from None
+            rows, size = rows + len(table), size + table.nbytes
+            for batch in table.to_batches():
+                spool.append(batch)
+        if not rows:
+            raise DataError(f"{name}: has no rows")
+        # A power of two, so that the tables do not depend on how the producer cut the stream.
+        group = 1 << (rows * BATCH_BYTES // size // 2).bit_length()
+        try:
+            yield from _regroup(spool, schema, group)
+        except pa.ArrowException as error:  # such as an integer that a float cannot hold
+            raise DataError(f"{name}: the batches have no common types: {error}") from None
+    finally:
+        spool.close()
+
+
+def _decoded(table: pa.Table) -> pa.Table:
+    """Replace dictionary columns by their values, because each batch has its own dictionary."""
+    columns = [
+        column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column
+        for column in table.columns
+    ]
+    return pa.table(columns, names=table.column_names)
+
+
+def _regroup(spool: Spool, schema: pa.Schema, rows: int) -> Iterator[pa.Table]:
+    """Yield the spooled rows with the types of ``schema``, ``rows`` at a time."""
+    pending, count = [schema.empty_table()], 0
+    for batch in spool:
+        pending.append(pa.table(batch))
+        count += len(batch)
+        while count >= rows:
+            table = pa.concat_tables(pending, promote_options="permissive")
+            yield table.slice(0, rows)
+            pending, count = [table.slice(rows)], count - rows
+    if count:
+        yield pa.concat_tables(pending, promote_options="permissive")

@@ -1,0 +1,180 @@
+"""Local copies of sources in object stores, so that every reader needs to know only files.
+
+A copy is an entry of the data cache, named by a hash of the objects' keys and ETags. It is therefore
+never stale, and is evicted like a prepared dataset.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import secrets
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from fnmatch import fnmatchcase
+from pathlib import Path, PurePosixPath
+
+from nodes.builtin.data.blocks.cache import NESTED_SIZE_FILE, Cache
+from nodes.builtin.data.config import SOURCE_KEYS, DataConfig
+from nodes.builtin.data.progress import REDRAW_INTERVAL, Progress
+from nodes.errors import DataError
+from paramserver.base.files import content_hash
+from paramserver.base.wording import replace_in_echo
+from paramserver.checkpoint.storage.bucket import Bucket, ObjectInfo
+from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
+
+MAX_DOWNLOADS = 8
+_WILDCARD = re.compile(r"[*?\[]")
+
+
+class Mirror:
+    """The objects that a URL names now: one object, those under a prefix, or those of a glob.
+
+    Attributes:
+        identity: A hash that changes with any of them.
+
+    Raises:
+        UserError: There are none, or access is denied.
+        NotReady: The store is unreachable, or obstore is not installed.
+    """
+
+    def __init__(self, url: ObjectUrl) -> None:
+        self._url, self._bucket = url, Bucket(url.bucket)
+        self._objects = self._find()
+        if not self._objects:
+            raise DataError(f"{url}: no such object, and none under or matching it")
+        versions = [(item.key, item.size, item.etag or item.modified) for item in self._objects]
+        self.identity = content_hash(json.dumps([url.bucket, versions]).encode())
+
+    @contextlib.contextmanager
+    def open(self) -> Iterator[Path]:
+        """Download what the cache lacks, and yield the local path or pattern that stands for the URL.
+
+        Within the context, notes and `DataError` messages name the URL instead of the copy.
+
+        Raises:
+            DataError: An object changed meanwhile.
+            NotReady: The store is unreachable, or the disk is full.
+        """
+        cache = Cache.default()
+        lease = cache.lease(self.identity)
+        root = lease.path / "objects" / self._url.parts[1]
+        try:
+            with cache.writing():
+                missing = [item for item in self._objects if _size(root / item.key) != item.size]
+                if missing:
+                    cache.make_room(sum(item.size for item in missing))
+                    total = sum(item.size for item in self._objects)
+                    (lease.path / NESTED_SIZE_FILE).write_text(str(total))
+                    with cache.scratch() as scratch:
+                        self._download(missing, root, scratch)
+            with replace_in_echo(str(root), self._url.bucket):
+                yield root / self._url.key
+        except DataError as error:
+            raise DataError(str(error).replace(str(root), self._url.bucket)) from None
+        finally:
+            lease.release()
+
+    def _find(self) -> list[ObjectInfo]:
+        key = self._url.key
+        exact = self._bucket.head(key) if key else None
+        if exact is not None and exact.size:  # an empty object may only mark a folder
+            return [exact]
+        parts = self._url.parts[2:]
+        fixed = next((i for i, part in enumerate(parts) if _WILDCARD.search(part)), len(parts))
+        listed = self._bucket.list("/".join(parts[:fixed]))
+        found = [item for item in listed if _matches(parts, item.key.split("/"))]
+        folders = {str(parent) for item in found for parent in PurePosixPath(item.key).parents}
+        files = [item for item in found if item.key not in folders]
+        for item in files:
+            if {"", ".", ".."} & {*item.key.split("/")}:
+                raise DataError(f"{self._url}: the key {item.key!r} is not a valid file name")
+        return sorted(files) or ([exact] if exact is not None else [])
+
+    def _download(self, objects: Sequence[ObjectInfo], root: Path, scratch: Path) -> None:
+        stopped, lock = threading.Event(), threading.Lock()
+        received = 0
+
+        def download(item: ObjectInfo) -> None:
+            nonlocal received
+            partial = scratch / secrets.token_hex(8)
+            with partial.open("wb") as file:
+                with contextlib.suppress(FileNotFoundError):
+                    for piece in self._bucket.read(item.key, item.etag):
+                        if stopped.is_set():
+                            return
+                        file.write(piece)
+                        with lock:
+                            received += len(piece)
+                if file.tell() != item.size:
+                    raise DataError(
+                        f"{self._url.bucket}/{item.key}: changed while it was being read: run "
+                        "again when it is complete"
+                    )
+                file.flush()
+                os.fsync(file.fileno())  # later runs check only the size
+            (root / item.key).parent.mkdir(parents=True, exist_ok=True)
+            partial.replace(root / item.key)
+
+        pool, shown = ThreadPoolExecutor(MAX_DOWNLOADS, "download"), 0
+        megabytes = sum(item.size for item in objects) // 10**6
+        try:
+            with Progress(f"downloading {self._url}", megabytes, "MB") as progress:
+                for future in [pool.submit(download, item) for item in objects]:
+                    while True:
+                        done = wait((future,), REDRAW_INTERVAL).done
+                        progress.advance(new := received // 10**6 - shown)
+                        shown += new
+                        if done:
+                            break
+                    future.result()
+        finally:
+            stopped.set()
+            pool.shutdown(cancel_futures=True)
+
+
+@contextlib.contextmanager
+def local_path(location: str | Path) -> Iterator[Path]:
+    """Yield a path unchanged, or for a URL, its local copy; see `Mirror.open`."""
+    try:
+        path = parse_location(location)
+    except ValueError as error:
+        raise DataError(str(error)) from None
+    with (
+        Mirror(path).open()
+        if isinstance(path, ObjectUrl)
+        else contextlib.nullcontext(path) as local
+    ):
+        yield local
+
+
+@contextlib.contextmanager
+def local_sources(config: DataConfig) -> Iterator[DataConfig]:
+    """Yield ``config`` with each URL replaced by its local copy; see `Mirror.open`."""
+    with contextlib.ExitStack() as stack:
+        urls = {
+            key: url for key in SOURCE_KEYS if isinstance(url := getattr(config, key), ObjectUrl)
+        }
+        copies = {key: stack.enter_context(Mirror(url).open()) for key, url in urls.items()}
+        yield config.model_copy(update=copies)
+
+
+def _matches(pattern: Sequence[str], parts: Sequence[str]) -> bool:
+    """Return True if a key, or a folder that contains it, matches a glob; both are split at "/"."""
+    if not pattern:
+        return True
+    if pattern[0] == "**":
+        return any(_matches(pattern[1:], parts[skipped:]) for skipped in range(len(parts) + 1))
+    if not parts or not (parts[0] == pattern[0] or fnmatchcase(parts[0], pattern[0])):
+        return False
+    return _matches(pattern[1:], parts[1:])
+
+
+def _size(path: Path) -> int | None:
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:
+        return None

@@ -1,0 +1,130 @@
+"""The description of the training data that is stored with a model."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Literal
+
+from nodes.builtin.data.config import Task
+from nodes.builtin.data.images.format import ImageFormat
+from nodes.builtin.data.transforms.scaling import Transform
+from nodes.builtin.data.transforms.target import TargetScale
+
+ColumnType = Literal["number", "text", "date", "other"]
+
+
+@dataclass(frozen=True)
+class TableColumn:
+    """A column that a model's pipeline reads, and how it was parsed in training.
+
+    Attributes:
+        name: Its name; its index if the file had no header.
+        type: The type that later files are parsed as, however few rows they have.
+        date_format: The `strptime` format of dates that were text.
+    """
+
+    name: str
+    type: ColumnType
+    date_format: str | None = None
+
+
+@dataclass(frozen=True)
+class TableSchema:
+    """The table that a model was trained on, and how its rows become features.
+
+    Attributes:
+        pipeline: The `FittedPipeline` as JSON. Workers never parse it, so they need no Arrow.
+        columns: The columns that the pipeline reads.
+        names: All columns in order, to locate `columns` in a file without a header.
+        label: The label column, one of `names`.
+        named: False if the file had no header; `names` are then "0", "1", ….
+        decimal_comma: Numbers were written as in 1,5.
+        from_query: The table was the result of `data.sql`.
+        inherited: The pipeline extends that of a model that was fine-tuned.
+        images: The first feature and the shape of each column of images.
+    """
+
+    pipeline: str = field(repr=False)
+    columns: tuple[TableColumn, ...]
+    names: tuple[str, ...]
+    label: str
+    named: bool = True
+    decimal_comma: bool = False
+    from_query: bool = False
+    inherited: bool = False
+    images: tuple[tuple[int, tuple[int, ...]], ...] = ()
+
+    def __post_init__(self) -> None:
+        features = set(self.names) - {self.label}
+        if len(features) != len(self.names) - 1 or not {c.name for c in self.columns} <= features:
+            raise ValueError("names must list the label and each column once")
+
+
+@dataclass(frozen=True)
+class IdSchema:
+    """The ids that a sparse model reads; see `IdBatch`.
+
+    Attributes:
+        fields: The number of ids of every example, if each has one per column, in a fixed order.
+            None if examples have lists of any length.
+    """
+
+    fields: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.fields is not None and self.fields < 1:
+            raise ValueError("fields must be positive")
+
+
+@dataclass(frozen=True)
+class Schema:
+    """The shape and preprocessing of a model's inputs, and the meaning of its outputs.
+
+    A dataset's manifest stores it as JSON, so pydantic must be able to serialize every field.
+
+    Attributes:
+        task: Classification or regression.
+        shape: The shape of one example before flattening.
+        outputs: The number of classes or regression targets.
+        class_names: The class names; empty if the classes are integers from 0.
+        transform: The preprocessing of arrays and pixels.
+        table: The columns and their preprocessing, if the data was a table.
+        target: The standardization of the regression targets, or None if they are unscaled.
+        positions: The number of labels per example: 1, or the sequence length for text.
+        text_labels: True if the labels were an array of strings, so that "1" is predicted as a
+            string.
+        image: How files become features, if the data was a directory of images or videos.
+        ids: Set if each example also has ids. `shape` does not count them, and may be (0,).
+    """
+
+    task: Task
+    shape: tuple[int, ...]
+    outputs: int
+    class_names: tuple[str, ...] = ()
+    transform: Transform = field(default_factory=Transform)
+    table: TableSchema | None = None
+    target: TargetScale | None = None
+    positions: int = 1
+    text_labels: bool = field(default=False, compare=False)
+    image: ImageFormat | None = None
+    ids: IdSchema | None = None
+
+    @property
+    def features(self) -> int:
+        """The number of features per example."""
+        return math.prod(self.shape)
+
+    @property
+    def image_spans(self) -> tuple[tuple[int, tuple[int, ...]], ...]:
+        """The first feature and the shape of each image in an example."""
+        if self.table is not None:
+            return self.table.images
+        return ((0, self.shape),) if len(self.shape) in (2, 3) else ()
+
+    @property
+    def labels(self) -> tuple[str, ...]:
+        """The class names in index order, "0", "1", … by default; empty in a regression."""
+        if self.task == "regression":
+            return ()
+        return self.class_names or tuple(str(number) for number in range(self.outputs))

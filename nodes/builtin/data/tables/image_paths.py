@@ -1,0 +1,85 @@
+"""Finds the image and video files that a table's cells name."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import TypeVar
+
+import pyarrow as pa
+
+from nodes.builtin.data.pipeline.config import IMAGE_STEPS, StepConfig
+from nodes.builtin.data.pipeline.inference import media_files
+from nodes.builtin.data.pipeline.inputs import is_string
+from nodes.builtin.data.table_paths import is_pattern, pattern_root
+
+Rows = TypeVar("Rows", pa.RecordBatch, pa.Table)
+
+
+@dataclass(frozen=True)
+class ImagePaths:
+    """Resolves the relative paths in one table: against its directory, or else the current one.
+
+    Attributes:
+        table: The table's file, folder of parts or pattern; None for a data frame.
+        directories: Collects the directories that were searched, on which prepared data depends.
+    """
+
+    table: Path | None = None
+    directories: set[str] = field(default_factory=set)
+
+    def resolve(self, rows: Rows, templates: Mapping[str, str]) -> Rows:
+        """Replace cells by absolute paths.
+
+        Args:
+            rows: Some rows of the table.
+            templates: For each image column, the path with `{}` for the cell. Columns of encoded
+                bytes are left as they are.
+        """
+        for name, template in templates.items():
+            if is_string(rows[name].type):
+                paths = self._find(rows[name], template)
+                index = rows.schema.get_field_index(name)
+                rows = rows.set_column(index, name, pa.array(paths, pa.string()))
+        return rows
+
+    def find_columns(self, sample: pa.Table, steps: Sequence[StepConfig]) -> dict[str, str]:
+        """Return the template of each column that a step decodes, or that names existing images."""
+        templates = {}
+        for name in sample.column_names:
+            step = first_step(name, steps)
+            if step is not None and step.type in IMAGE_STEPS:
+                templates[name] = step.path
+            elif step is None and is_string(sample[name].type):
+                paths = self._find(pa.array(media_files(sample[name]), pa.string()), "{}")
+                if any(path and os.path.isfile(path) for path in paths):
+                    templates[name] = "{}"
+        return templates
+
+    def _find(self, cells: pa.Array, template: str) -> list[str | None]:
+        directory = Path.cwd()
+        if self.table is not None:
+            directory /= pattern_root(self.table) if is_pattern(self.table) else self.table.parent
+        paths: list[str | None] = []
+        for cell in cells.to_pylist():
+            name = template.replace("{}", cell or "")
+            beside = os.path.join(directory, name)
+            is_beside = os.path.exists(beside)
+            is_here = not is_beside and os.path.exists(name)
+            if cell:
+                self.directories.add(os.path.dirname(beside))
+                if not is_beside:  # kept relative: a later run may have another current directory
+                    self.directories.add(os.path.dirname(name) or os.curdir)
+            paths.append(None if not cell else os.path.abspath(name) if is_here else beside)
+        return paths
+
+
+def first_step(column: str, steps: Sequence[StepConfig]) -> StepConfig | None:
+    """Return the first step that names a column."""
+    for step in steps:
+        if any(column == name or fnmatchcase(column, name) for name in step.columns or ()):
+            return step
+    return None

@@ -1,0 +1,203 @@
+"""Converts in-memory rows and data frames to tables."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from nodes.builtin.data.readers.arrays import (
+    SPARSE_COLUMN,
+    is_frame,
+    is_ray_dataset,
+    is_sparse_matrix,
+    is_stream,
+)
+from nodes.builtin.data.readers.tabular.frames import Frame
+from nodes.builtin.data.readers.tabular.ray_data import stream_dataset
+from nodes.builtin.data.readers.tabular.streams import unify_stream
+from nodes.builtin.data.schema import TableSchema
+from nodes.builtin.data.tables.selection import list_names
+from nodes.errors import DataError
+from paramserver.base.wording import pluralize
+from paramserver.errors import NotReady, UserError
+
+DEFAULT_LABEL = "label"
+SPARSE_CHUNK_ROWS = 1 << 16
+"""Arrow's maps have 32-bit offsets, so a large matrix needs several."""
+
+
+def rows_to_columns(rows: Any, known: TableSchema) -> dict[str, object]:
+    """Transpose an array or a list of rows to a dict of named columns.
+
+    A row has the training table's columns in order, without the label: all, or only those in use.
+    A dict, or a single `pandas.Series`, has them by name.
+
+    Raises:
+        DataError: ``rows`` is not a list of rows, or a row has the wrong length.
+    """
+    if known.named and hasattr(rows, "iloc") and known.columns[0].name in rows.index:
+        rows = [dict(rows)]
+    if (
+        known.named
+        and isinstance(rows, list)
+        and rows
+        and all(isinstance(r, Mapping) for r in rows)
+    ):
+        keys = dict.fromkeys(key for row in rows for key in row)
+        return {key: [row.get(key) for row in rows] for key in keys}
+    if not isinstance(rows, list | tuple):
+        rows = np.asarray(rows)
+    used = [column.name for column in known.columns]
+    names = [name for name in known.names if name != known.label]
+    expected = pluralize(len(names), "value") + (f": {list_names(names)}" if known.named else "")
+    kinds = (list, tuple, np.ndarray)
+    if isinstance(rows, np.ndarray) and rows.ndim == len(names) == 1:
+        rows = rows[:, None]
+    if isinstance(rows, np.ndarray) and rows.ndim != 2:
+        rows = ()
+    if not isinstance(rows, kinds) or not len(rows) or not all(isinstance(r, kinds) for r in rows):
+        raise DataError(f"expected a list of rows, each with {expected}")
+    if len(rows[0]) == len(used) < len(names):
+        names = used
+    for number, row in enumerate(rows):
+        if len(row) != len(names):
+            raise DataError(
+                f"row {number} has {pluralize(len(row), 'value')}, but the model expects {expected}"
+            )
+    columns = rows.T if isinstance(rows, np.ndarray) else map(list, zip(*rows, strict=True))
+    return dict(zip(names, columns, strict=True))
+
+
+def to_table(data: object, name: str = "data") -> pa.Table:
+    """Convert a data frame or a dict of columns to Arrow (see `Frame`), or a SciPy sparse matrix."""
+    return sparse_table(data) if is_sparse_matrix(data) else Frame(data, name).table
+
+
+def sparse_table(matrix: Any, column: str = SPARSE_COLUMN) -> pa.Table:
+    """Return a SciPy sparse matrix as a table with one column of sparse rows.
+
+    Raises:
+        DataError: It is not a matrix of real numbers.
+    """
+    if matrix.ndim != 2 or matrix.dtype.kind not in "buif":
+        raise DataError(
+            f"data: expected a sparse matrix of numbers, not {matrix.dtype} {list(matrix.shape)}"
+        )
+    matrix, chunks = matrix.tocsr(), []
+    for start in range(0, max(matrix.shape[0], 1), SPARSE_CHUNK_ROWS):
+        rows = matrix[start : start + SPARSE_CHUNK_ROWS]  # a copy, so the caller's is not changed
+        rows.sum_duplicates()
+        indices, values = rows.indices.astype(np.int64), rows.data.astype(np.float64)
+        chunks.append(pa.MapArray.from_arrays(pa.array(rows.indptr, pa.int32()), indices, values))
+    return pa.table({column: pa.chunked_array(chunks)})
+
+
+def sparse_rows(name: str, rows: Sequence[Any]) -> pa.Array:
+    """Convert dicts from index to value to a column of sparse rows. JSON has the indices as strings.
+
+    Raises:
+        DataError: A row is something else.
+    """
+    entries = []
+    for number, row in enumerate(rows):
+        try:
+            pairs = [(int(str(index)), float(value)) for index, value in (row or {}).items()]
+            if not all(-(1 << 63) <= index < 1 << 64 for index, _ in pairs):
+                raise ValueError
+        except (AttributeError, OverflowError, TypeError, ValueError):
+            raise DataError(
+                f'row {number}: column {name!r} must map 64-bit indices to numbers, as in {{"3": 0.5}}'
+            ) from None
+        entries.append([(index % (1 << 64), value) for index, value in pairs])
+    return pa.array(entries, pa.map_(pa.uint64(), pa.float64()))
+
+
+def with_labels(x: object, y: Any, label: str | None = None) -> tuple[pa.Table, str]:
+    """Return the data frame ``x`` with the labels ``y`` as its last column, and that column's name.
+
+    Args:
+        x: The features.
+        y: One label per row, or regression targets [rows, targets].
+        label: The name for the column; by default that of ``y``, if it has one that is not taken.
+
+    Raises:
+        DataError: The lengths differ.
+    """
+    table = to_table(x)
+    if label is None:
+        name = getattr(y, "name", None)
+        label = name.strip() if isinstance(name, str) and name.strip() else DEFAULT_LABEL
+        if label in table.column_names and isinstance(name, str) and label == name.strip():
+            raise DataError(f"data: the label {label!r} is also a column of x: drop it from x")
+        while label in table.column_names:
+            label += "_"
+    elif label in table.column_names:
+        table = table.drop_columns(label)
+    if is_frame(y) or (isinstance(y, np.ndarray) and y.ndim == 2):
+        columns = to_table(y).columns if is_frame(y) else list(y.T)
+        y = columns[0] if len(columns) == 1 else np.stack(columns, axis=1)
+    column = to_table({label: y})[0]
+    if len(column) != len(table):
+        raise DataError(f"data: y has {len(column):,} rows, but x has {len(table):,}")
+    return table.append_column(label, column), label
+
+
+def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
+    """Write in-memory tables to new Parquet files, so that a run can be resumed and evaluated.
+
+    Args:
+        data: A data frame or a stream of Arrow batches with a label column, or ``(x, y)`` or
+            ``(x, y, x_test, y_test)`` with data frames or sparse matrices as the features. A stream
+            is never held in memory.
+        paths: The files to create, for the training rows and for any test rows.
+
+    Returns:
+        The recipe values that load the files, by dotted key.
+
+    Raises:
+        DataError: ``data`` is not a table.
+        UserError: A file already exists.
+        NotReady: The disk is full, or the directory is not writable.
+    """
+    keys: dict[str, object] = {"data.source": "parquet"}
+    files: list[Iterable[pa.Table]]
+    if is_stream(data):
+        stream = stream_dataset(data) if is_ray_dataset(data) else data
+        files = [unify_stream(stream, paths[0].parent)]
+    elif is_frame(data):
+        files = [[to_table(data)]]
+    else:
+        table, label = with_labels(*data[:2])
+        files = [[table], [with_labels(data[2], data[3], label)[0]]] if len(data) > 2 else [[table]]
+        keys["data.label"] = label
+    for key, tables, path in zip(("data.path", "data.test_path"), files, paths, strict=False):
+        keys[key] = str(path)
+        if os.path.lexists(path):  # before a long stream is read
+            raise UserError(f"{path} already exists: use another run directory")
+        _write_parquet(iter(tables), path)
+    return keys
+
+
+def _write_parquet(tables: Iterator[pa.Table], path: Path) -> None:
+    """Write one or more tables with the same schema to a new file."""
+    first = next(tables)  # this reads a whole stream, whose own errors must pass unchanged
+    try:
+        with path.open("xb") as file, pq.ParquetWriter(file, first.schema.remove_metadata()) as out:
+            for table in chain([first], tables):
+                out.write_table(table)
+    except BaseException as error:
+        path.unlink(missing_ok=True)
+        if isinstance(error, OSError):
+            raise NotReady(
+                f"cannot write {path}: {error.strerror}: check the free space and permissions"
+            ) from error
+        if isinstance(error, pa.ArrowException):
+            raise DataError(f"data: cannot be stored as Parquet: {error}") from None
+        raise

@@ -1,0 +1,150 @@
+"""Encodes a table's label column as class indices or regression targets."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
+from nodes.builtin.data.pipeline.values import CellError
+from nodes.builtin.data.readers.tabular.cells import is_missing_token, parse_number
+from nodes.builtin.data.readers.tabular.source import TableSource
+from nodes.builtin.data.tables.selection import describe_column
+from nodes.builtin.data.types import Labels
+from nodes.errors import DataError
+
+MAX_DISTINCT_LABELS = 1 << 17
+"""Counting stops here: no classification has as many classes."""
+BOOLEANS = ("false", "true")
+
+
+def count_labels(table: TableSource, label: str, columns: Iterator[pa.Array]) -> Counter[str]:
+    """Count the rows of each label, given the batches of a column of strings.
+
+    Raises:
+        DataError: There are far too many distinct labels for a classification.
+    """
+    counts: Counter[str] = Counter()
+    for column in columns:
+        values, rows = pc.value_counts(column.drop_null()).flatten()
+        counts.update(dict(zip(values.to_pylist(), rows.to_pylist(), strict=True)))
+        if len(counts) > MAX_DISTINCT_LABELS:
+            raise DataError(
+                f"{table.name}: {describe_column(table, label)} has more than "
+                f'{MAX_DISTINCT_LABELS:,} distinct values: set data.task = "regression"'
+            )
+    return counts
+
+
+def only_numbers(labels: Collection[str]) -> bool:
+    """Return True if "NA" and the like mean a missing label. Among words, they name a class."""
+    present = [text for text in labels if not is_missing_token(text)]
+    return bool(present) and all(
+        parse_number(text) is not None or text.lower() in BOOLEANS for text in present
+    )
+
+
+def find_classes(
+    table: TableSource, label: str, labels: Collection[str], classes: int | None
+) -> LabelEncoder:
+    """Fit a label encoder to the distinct training labels; ``classes`` is `data.classes`.
+
+    Raises:
+        DataError: The column is empty, or looks like a regression target.
+    """
+    location = f"{table.name}: {describe_column(table, label)}"
+    if not labels:
+        raise DataError(
+            f"{table.name}: label {describe_column(table, label)} is empty in every row"
+        )
+    numbers = {text: parse_number(text) for text in labels}
+    if classes is None and None not in numbers.values():
+        for text, number in numbers.items():
+            if number is not None and not number.is_integer():
+                raise DataError(
+                    f"{table.locate(_first_row(table, label, text))}: label {text} is not an "
+                    'integer: set data.task = "regression" to predict numbers, or set '
+                    "data.classes if the labels are classes"
+                )
+    return fit_label_encoder([label_key(text) for text in labels], location, classes)
+
+
+def _first_row(table: TableSource, name: str, text: str) -> int:
+    start = 0
+    for batch in table.batches():
+        if (row := pc.index(batch[name], text).as_py()) >= 0:
+            return start + int(row)
+        start += len(batch)
+    raise ValueError(f"{text!r} is not in column {name!r}")
+
+
+def missing_labels(column: pa.Array, encoder: LabelEncoder | None) -> npt.NDArray[np.bool_]:
+    """Return a mask [rows] of the labels that are empty, or are "NA" and the like and no class."""
+    missing = column.is_null()
+    if encoder is not None:
+        tokens = [
+            text
+            for text in pc.unique(column).drop_null().to_pylist()
+            if is_missing_token(text) and encoder.find(text) is None
+        ]
+        if tokens:
+            missing = pc.or_(missing, pc.is_in(column, pa.array(tokens)))
+    return np.asarray(missing.to_numpy(zero_copy_only=False))
+
+
+def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
+    """Return int32 class indices [rows] for a column of strings without missing values.
+
+    Raises:
+        CellError: Labels are not among the classes.
+    """
+    encoded = pc.dictionary_encode(column)
+    found = [encoder.find(label_key(text)) for text in encoded.dictionary.to_pylist()]
+    codes = np.array([-1 if index is None else index for index in found], np.int32)
+    labels: npt.NDArray[np.int32] = codes[encoded.indices.to_numpy()]
+    if len(unknown := np.flatnonzero(labels < 0)):
+        raise CellError(
+            name,
+            unknown,
+            f"has the label {column[unknown[0]].as_py()!r:.60}, which is not one of the "
+            f"{len(encoder.names)} classes ({encoder.listed})",
+        )
+    return labels
+
+
+def count_targets(table: TableSource, label: str) -> int:
+    """Return the number of regression targets: 1, or the length of the label column's lists.
+
+    Raises:
+        DataError: The column holds neither numbers nor lists of them.
+    """
+    kind = table.schema.field(label).type
+    if pa.types.is_list(kind) and kind.value_type in (pa.int64(), pa.float64()):
+        lengths = (pc.max(pc.list_value_length(batch[label])).as_py() for batch in table.batches())
+        return next(filter(None, lengths), 1)
+    if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_boolean(kind):
+        return 1
+    raise DataError(f"{table.name}: label {describe_column(table, label)} is {kind}, not a number")
+
+
+def targets(name: str, column: pa.Array, outputs: int) -> Labels:
+    """Return float32 targets [rows, outputs] for a column of numbers or lists without missing rows.
+
+    Raises:
+        CellError: Lists have another length than ``outputs``, or a missing item.
+    """
+    if pa.types.is_list(column.type):
+        lengths = pc.list_value_length(column).to_numpy()
+        if len(bad := np.flatnonzero(lengths != outputs)):
+            raise CellError(name, bad, f"has {lengths[bad[0]]} targets, not {outputs}")
+        column = pc.list_flatten(column)
+    values: npt.NDArray[np.float32] = column.to_numpy(zero_copy_only=False).astype(np.float32)
+    values = values.reshape(-1, outputs)
+    if len(bad := np.flatnonzero(np.isnan(values).any(axis=1))):
+        raise CellError(name, bad, "has a missing target")
+    return values

@@ -1,0 +1,212 @@
+"""One pass over a table's rows, which accounts for every row that is left out."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.encoded import Encoded
+from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
+from nodes.builtin.data.label_encoding import LabelEncoder
+from nodes.builtin.data.pipeline.values import CellError, Report, UnusableImages
+from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
+from nodes.builtin.data.readers.tabular.source import TableSource
+from nodes.builtin.data.tables import labels
+from nodes.builtin.data.tables.selection import describe_column
+from nodes.builtin.data.types import Labels
+from nodes.errors import DataError
+from paramserver.base.wording import echo, pluralize
+
+CHUNK_BYTES = 4 << 20
+"""The amount of a table that is encoded at a time. Text needs many times its size meanwhile."""
+CHUNK_VALUES = 1 << 22
+"""The most dense features that are computed at a time."""
+
+T = TypeVar("T")
+Mask = npt.NDArray[np.bool_]
+Encode = Callable[[pa.RecordBatch, Report], Encoded]
+"""Turns rows into features, and counts unusual values. Raises `CellError` for invalid ones."""
+
+
+@dataclass(frozen=True)
+class Target:
+    """The label column of a table.
+
+    Attributes:
+        name: Its name in that table.
+        encoder: Its classes, or None in a regression.
+        outputs: The number of classes or regression targets.
+    """
+
+    name: str
+    encoder: LabelEncoder | None
+    outputs: int
+
+    def read(self, batch: pa.RecordBatch) -> Labels:
+        """Return int32 class indices [rows], or float32 targets [rows, outputs]."""
+        if self.encoder is None:
+            return labels.targets(self.name, batch[self.name], self.outputs)
+        return labels.class_indices(self.name, batch[self.name], self.encoder)
+
+
+@dataclass(frozen=True, eq=False)
+class Chunk:
+    """Some rows of a table, in order.
+
+    Attributes:
+        batch: The rows.
+        positions: The index [rows] of each in the table.
+    """
+
+    batch: pa.RecordBatch
+    positions: npt.NDArray[np.int64]
+
+    def __len__(self) -> int:
+        return len(self.positions)
+
+    def without(self, mask: Mask) -> Chunk:
+        """Return the rows where ``mask`` [rows] is false."""
+        return Chunk(self.batch.filter(~mask), self.positions[~mask]) if mask.any() else self
+
+
+class RowReader:
+    """Reads a table once, applying `data.missing` and `data.on_error`.
+
+    Args:
+        table: The table.
+        features: The feature columns, to which `data.missing` applies.
+        target: The label column. Without one, every row needs a result, so none is left out.
+        config: The policies.
+    """
+
+    def __init__(
+        self, table: TableSource, features: Sequence[str], target: Target | None, config: DataConfig
+    ) -> None:
+        self._table, self._features, self._target = table, features, target
+        self._missing = config.missing if target is not None else "impute"
+        self._skip = config.on_error == "skip" and target is not None
+        self._report = Report()
+        self._bad_files: list[tuple[str, str]] = []
+        self._bad_count = 0
+        self._reasons: Counter[str] = Counter()
+        self._examples: dict[str, tuple[int, str]] = {}
+
+    @property
+    def left_out(self) -> int:
+        """The number of rows left out so far."""
+        return self._reasons.total() + self._bad_count
+
+    def chunks(self, dense_width: int = 1) -> Iterator[Chunk]:
+        """Yield the rows that have a label and satisfy `data.missing`, in non-empty chunks.
+
+        Args:
+            dense_width: The number of dense features that a row will become.
+
+        Raises:
+            DataError: A value is missing, and the policies do not allow that.
+        """
+        start = 0
+        for batch in self._table.batches():
+            fitting = len(batch) * CHUNK_BYTES // max(batch.nbytes, 1)
+            step = max(min(fitting, CHUNK_VALUES // max(dense_width, 1)), 1)
+            for first in range(0, len(batch), step):
+                rows = batch.slice(first, step)
+                chunk = self._complete(Chunk(rows, np.arange(len(rows)) + (start + first)))
+                if len(chunk):
+                    yield chunk
+            start += len(batch)
+
+    def labels(self, chunk: Chunk) -> tuple[Chunk, Labels]:
+        """Return a chunk's rows with a valid label, and those labels; see `Target.read`."""
+        assert self._target is not None
+        return self._valid(chunk, self._target.read)
+
+    def encode(self, chunk: Chunk, encode: Encode) -> tuple[npt.NDArray[np.intp], Encoded]:
+        """Return the indices of a chunk's valid rows, and their features."""
+
+        def attempt(batch: pa.RecordBatch) -> tuple[Encoded, Report]:
+            report = Report()  # a failed attempt must not be counted
+            return encode(batch, report), report
+
+        valid, (encoded, report) = self._valid(chunk, attempt)
+        for event, counts in report.counts.items():
+            for column, rows in counts.items():
+                self._report.count(event, column, rows, report.examples.get((event, column)))
+        return np.searchsorted(chunk.positions, valid.positions), encoded
+
+    def finish(self) -> None:
+        """Print what was left out, imputed, clipped or not recognized.
+
+        Raises:
+            DataError: No row was left, or images are unusable and may not be skipped.
+        """
+        table = self._table
+        if self._bad_count:
+            report_unusable(
+                table.name, self._bad_files, self._bad_count, table.rows, skip=self._skip
+            )
+        lines = [
+            f"{table.name}: left out {count:,} of {pluralize(table.rows, 'row')} {reason}, such as "
+            f"{table.locate(self._examples[reason][0])}: {self._examples[reason][1]}"
+            for reason, count in self._reasons.items()
+        ]
+        if self.left_out == table.rows:
+            raise DataError(f"{'; '.join(lines)}: no row remains")
+        for line in (*lines, *(f"{table.name}: {line}" for line in self._report.lines())):
+            echo(line)
+
+    def _complete(self, chunk: Chunk) -> Chunk:
+        if self._target is not None:
+            name = self._target.name
+            mask = labels.missing_labels(chunk.batch[name], self._target.encoder)
+            problem = f"missing label in {describe_column(self._table, name)}"
+            if mask.any() and not (self._skip or self._missing == "drop"):
+                raise self._error(chunk, mask, f"{problem}: fill it in, or {SKIP_ADVICE}")
+            chunk = self._leave_out(chunk, mask, "without a label", problem)
+        for name in self._features if self._missing != "impute" else ():
+            if chunk.batch[name].null_count:
+                mask = chunk.batch[name].is_null().to_numpy(zero_copy_only=False)
+                problem = f"missing value in {describe_column(self._table, name)}"
+                if self._missing == "error" and not self._skip:
+                    advice = 'fill it in, or train with data.missing = "impute" or "drop"'
+                    raise self._error(chunk, mask, f"{problem}: {advice}")
+                chunk = self._leave_out(chunk, mask, "with missing values (data.missing)", problem)
+        return chunk
+
+    def _valid(self, chunk: Chunk, read: Callable[[pa.RecordBatch], T]) -> tuple[Chunk, T]:
+        while True:
+            try:
+                return chunk, read(chunk.batch)
+            except CellError as error:
+                mask = np.zeros(len(chunk), np.bool_)
+                mask[error.rows] = True
+                if isinstance(error, UnusableImages) and self._target is not None:
+                    self._bad_files += [  # `finish` lists them all
+                        (file or self._table.locate(int(chunk.positions[row])), problem)
+                        for row, (file, problem) in zip(error.rows, error.problems, strict=True)
+                    ][: MAX_LISTED_FILES - len(self._bad_files)]
+                    self._bad_count += len(error.rows)
+                    chunk = chunk.without(mask)
+                    continue
+                if not self._skip:
+                    advice = f": fix it, or {SKIP_ADVICE}" if self._target is not None else ""
+                    raise self._error(chunk, mask, f"{error}{advice}") from None
+                chunk = self._leave_out(chunk, mask, "as invalid (data.on_error)", str(error))
+            except DataError as error:
+                raise DataError(f"{self._table.name}: {error}") from None
+
+    def _leave_out(self, chunk: Chunk, mask: npt.NDArray[Any], reason: str, problem: str) -> Chunk:
+        if mask.any():
+            self._reasons[reason] += int(mask.sum())
+            self._examples.setdefault(reason, (int(chunk.positions[mask.argmax()]), problem))
+        return chunk.without(mask)
+
+    def _error(self, chunk: Chunk, mask: Mask, problem: str) -> DataError:
+        return DataError(f"{self._table.locate(int(chunk.positions[mask.argmax()]))}: {problem}")

@@ -1,0 +1,173 @@
+"""Selects the feature columns and the label column of a table."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Sequence
+
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.error_messages import join_first
+from nodes.builtin.data.readers.tabular.source import TableSource
+from nodes.builtin.data.schema import TableSchema
+from nodes.errors import DataError
+from paramserver.base.wording import echo, pluralize
+
+
+def find_column(table: TableSource, column: str | int, key: str) -> str:
+    """Resolve a column name or index to the column's name.
+
+    Args:
+        table: The table.
+        column: A name or index. A numeric name, such as a year, takes precedence over an index.
+        key: The configuration key that selected the column, for error messages.
+
+    Raises:
+        DataError: There is no such column.
+    """
+    if table.named and str(column) in table.names:
+        return str(column)
+    if isinstance(column, int):
+        if not -len(table.names) <= column < len(table.names):
+            raise DataError(
+                f"{table.name}: column index {column} in {key} is out of range: the file has "
+                f"{pluralize(len(table.names), 'column')}"
+            )
+        return table.names[column]
+    if not table.named:
+        raise DataError(
+            f"{table.name}: {key} refers to column {column!r}, but the file has no header: use a "
+            "zero-based column index"
+        )
+    close = difflib.get_close_matches(column, table.names, n=1)
+    hint = f" (did you mean {close[0]!r}?)" if close else f": it has {list_names(table.names)}"
+    raise DataError(f"{table.name}: no column named {column!r}{hint}")
+
+
+def _find_columns(table: TableSource, columns: Sequence[str | int], key: str) -> list[str]:
+    """Resolve columns like `find_column`. The name of an object stands for all of its fields."""
+    found, present = [], set(table.names)
+    for column in columns:
+        is_object = isinstance(column, str) and column not in present
+        fields = (
+            [name for name in table.names if name.startswith(f"{column}.")] if is_object else []
+        )
+        found += fields or [find_column(table, column, key)]
+    return found
+
+
+def choose_features(table: TableSource, label: str, config: DataConfig) -> list[str]:
+    """Return the feature columns: `data.columns` (by default all), minus `data.drop` and the label.
+
+    Raises:
+        DataError: A configured column does not exist, the label is dropped, or no feature remains.
+    """
+    names = list(table.names)
+    if config.columns is not None:
+        names = _find_columns(table, config.columns, "data.columns")
+    dropped = set(_find_columns(table, config.drop, "data.drop"))
+    if label in dropped and not any(label.startswith(f"{column}.") for column in config.drop):
+        raise DataError(f"{table.name}: data.drop includes the label column {label!r}")
+    chosen = [name for name in dict.fromkeys(names) if name != label and name not in dropped]
+    if not chosen:
+        raise DataError(
+            f"{table.name}: found only one column: check data.delimiter"
+            if len(table.names) == 1
+            else f"{table.name}: no feature columns remain: check data.columns and data.drop"
+        )
+    return chosen
+
+
+def match_columns(
+    table: TableSource, known: TableSchema, label: str | int | None = None
+) -> tuple[list[str], str | None]:
+    """Find a model's input columns and the label column in a table.
+
+    Columns are matched by name, and unknown ones are listed. If the model or the table has no
+    column names, they are matched by their position in the training table.
+
+    Args:
+        table: The table.
+        known: The training table.
+        label: The label column, if it is not where it was in training.
+
+    Returns:
+        The table's name for each of ``known.columns``, and its label column, or None if it has none.
+
+    Raises:
+        DataError: A column is missing, or a file without a header has the wrong number of columns.
+    """
+    expected = [column.name for column in known.columns]
+    if not (table.named and known.named):
+        return _match_positions(table, known, label)
+    present = set(table.names)
+    if missing := [name for name in expected if name not in present]:
+        if list(table.names) == [str(number) for number in range(len(table.names))]:
+            return _match_positions(table, known, label)  # pandas' default column names
+        advice = (
+            "; the model was trained on the result of a query, which is never run implicitly: "
+            "derive the columns with --sql"
+        )
+        advice = _suggest_renaming(missing, table.names) or (advice if known.from_query else "")
+        raise DataError(
+            f"{table.name}: missing columns that the model was trained on: {list_names(missing)} "
+            f"(found {list_names(table.names)}){advice}"
+        )
+    found = known.label if label is None else find_column(table, label, "--label")
+    familiar = {*known.names, found}
+    if others := [name for name in table.names if name not in familiar]:
+        echo(f"{table.name}: ignoring columns not used in training: {list_names(others)}")
+    return expected, found if found in present and found not in expected else None
+
+
+def _suggest_renaming(missing: Sequence[str], names: Sequence[str]) -> str:
+    """Return advice if missing columns are there in another case or with other separators."""
+
+    def letters(name: str) -> str:
+        return "".join(filter(str.isalnum, name.casefold()))
+
+    similar = {letters(name): name for name in names}
+    pairs = [f"{similar[letters(n)]!r} to {n!r}" for n in missing if letters(n) in similar]
+    return f": rename {join_first(pairs, 3)}" if len(pairs) == len(missing) else ""
+
+
+def _match_positions(
+    table: TableSource, known: TableSchema, label: str | int | None
+) -> tuple[list[str], str | None]:
+    expected = [column.name for column in known.columns]
+    layout = [name for name in known.names if name != known.label]
+    if len(table.names) == len(expected) < len(layout):
+        layout = expected
+    if len(table.names) not in (len(layout), len(layout) + 1):
+        note = " (including those left out in training)" if len(layout) > len(expected) else ""
+        listed = f": {list_names(layout)}" if known.named else ""
+        raise DataError(
+            f"{table.name}: has {pluralize(len(table.names), 'column')}, but the model expects "
+            f"{len(layout)}{note}, plus an optional label column{listed}"
+        )
+    found = None
+    if len(table.names) > len(layout):
+        found = table.names[known.names.index(known.label)]
+        found = found if label is None else find_column(table, label, "data.label")
+    by_name = dict(zip(layout, (name for name in table.names if name != found), strict=True))
+    matched = [by_name[name] for name in expected]
+    if known.named:
+        echo(f"{table.name}: no column names; assuming the training order ({list_names(layout)})")
+    elif len(matched) < len(layout):
+        used = join_first(matched)
+        echo(f"{table.name}: using columns {used} of {len(table.names)}, as in training")
+    elif table.named and found is not None:  # the extra column may instead be an ID in front
+        echo(
+            f"{table.name}: the model has no column names; taking {list_names(matched)} as its "
+            f"features and {found!r} as the label"
+        )
+    return matched, found
+
+
+def describe_column(table: TableSource, name: str) -> str:
+    """Return "column 'name'", or "column N" for a file without a header."""
+    return f"column {name!r}" if table.named else f"column {name}"
+
+
+def list_names(names: Sequence[str]) -> str:
+    """Format column names for a message, abbreviating a long list."""
+    return join_first([repr(name) for name in names])

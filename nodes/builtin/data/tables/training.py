@@ -1,0 +1,339 @@
+"""Prepares a table for training, in memory that does not grow with its rows.
+
+The table is parsed once, and its batches are read three times: to count the classes, to sample the
+training rows on which the pipeline is fitted, and to encode every row.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from nodes.builtin.data.blocks.cache import Cache
+from nodes.builtin.data.blocks.manifest import SplitName
+from nodes.builtin.data.config import DataConfig, dataset_name
+from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
+from nodes.builtin.data.error_messages import translate_file_errors
+from nodes.builtin.data.label_encoding import LabelEncoder, label_key
+from nodes.builtin.data.pipeline.fitted import FittedPipeline
+from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
+from nodes.builtin.data.pipeline.inputs import is_string, plain_array
+from nodes.builtin.data.prepared import identify_files
+from nodes.builtin.data.progress import Progress
+from nodes.builtin.data.readers.tabular.cells import is_missing_token
+from nodes.builtin.data.readers.tabular.opening import open_table
+from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.readers.tabular.source import TableSource
+from nodes.builtin.data.schema import ColumnType, Schema, TableColumn, TableSchema
+from nodes.builtin.data.splitting import TRAIN, Splitter
+from nodes.builtin.data.table_paths import find_files
+from nodes.builtin.data.tables import labels
+from nodes.builtin.data.tables.fine_tuning import inherit_pipeline
+from nodes.builtin.data.tables.image_paths import ImagePaths, first_step
+from nodes.builtin.data.tables.model_inputs import (
+    ModelInputs,
+    load_pipeline,
+    pipeline_encoder,
+    select_as_trained,
+)
+from nodes.builtin.data.tables.rows import Chunk, RowReader, Target
+from nodes.builtin.data.tables.selection import choose_features, find_column
+from nodes.builtin.data.transforms.scaling import Transform
+from nodes.builtin.data.types import Labels
+from nodes.builtin.data.writer import BlockWriter
+from nodes.errors import DataError
+from nodes.run.sampling import FIT_SAMPLE_STREAM, random_words
+from paramserver.base.wording import echo
+
+SAMPLE_ROWS = 200_000
+SAMPLE_BYTES = 32 << 20
+"""Limits on the training rows to which the pipeline is fitted."""
+MIN_SAMPLE_ROWS = 1000
+
+
+def open_split(config: DataConfig, path: Path, options: ReadOptions) -> TableSource:
+    """Open `data.path`, or a held-out split's file, which may be in another format."""
+    kind = config.kind if path == config.path else None
+    return open_table(path, options, kind=kind, sql=config.sql)
+
+
+def identify_tables(config: DataConfig) -> object:
+    """Return the identity of all that `prepare_table` reads, without parsing a table."""
+    paths = [path for path in (config.path, config.test_path, config.validation_path) if path]
+    return [
+        [open_split(config, path, ReadOptions(config)).identity for path in paths],
+        identify_files(path for path in paths if path.is_file()),  # by content, if they are small
+    ]
+
+
+def prepare_table(
+    config: DataConfig, base: Schema | None, directories: set[str], *, choose_sparse: bool
+) -> Dataset:
+    """Split and encode the table `data.path`, and any test and validation tables.
+
+    Args:
+        config: A recipe's `data` section.
+        base: The schema of a model to fine-tune, whose preprocessing and classes are kept.
+        directories: Collects the directories of the images that the tables name.
+        choose_sparse: Decide by the data instead of by `data.sparse`.
+
+    Raises:
+        DataError: A table is missing or invalid. The message names the file, line and column.
+        NotReady: The cache cannot be written.
+    """
+    assert config.path is not None
+    name = dataset_name(config.path)
+    _check_held_out_files(config, config.path)
+    with contextlib.ExitStack() as stack:
+        scratch = stack.enter_context(Cache.default().scratch())
+        with Progress(f"reading {name}") as progress:
+            options = ReadOptions(config, scratch=scratch, progress=progress.update)
+            source = open_split(config, config.path, options)
+            label = find_column(source, config.label, "data.label")
+            features = choose_features(source, label, config)
+            table = stack.enter_context(_select(source, features, label, config, base))
+            rows = _TrainingTable.count(name, table, features, label, config, base)
+        paths = ImagePaths(config.path, directories)
+        pipeline = rows.fit(base, paths, None if choose_sparse else config.sparse)
+        schema = rows.describe(source, pipeline, base)
+        writer = stack.enter_context(BlockWriter(name, config, schema))
+        rows.write(writer, schema, pipeline, paths)
+        table.close()
+        held_out: dict[SplitName, Path | None] = {
+            "validation": config.validation_path,
+            "test": config.test_path,
+        }
+        options = ReadOptions(config, features if source.named else (), scratch=scratch)
+        for split, path in held_out.items():
+            if path is not None:
+                other = open_split(config, path, options)
+                paths = ImagePaths(path, directories)
+                with ModelInputs(other, schema, config, labeled=True, paths=paths) as inputs:
+                    for x, y in inputs:
+                        assert y is not None
+                        writer.add(split, x, y)
+        return writer.finish()
+
+
+def _check_held_out_files(config: DataConfig, path: Path) -> None:
+    """Raise `DataError` if the folder or pattern ``path`` also covers a held-out split's file."""
+    for key in ("test_path", "validation_path"):
+        other = getattr(config, key)
+        if other is None or other == path or path.is_file():
+            continue
+        with translate_file_errors(path):
+            training = {os.path.realpath(file) for file in find_files(path)}
+            shared = sorted(f for f in find_files(other) if os.path.realpath(f) in training)
+        if shared:
+            raise DataError(
+                f"{shared[0]}: is in both data.path and data.{key}, so held-out rows would be "
+                "trained on: move it, or narrow the pattern"
+            )
+
+
+def _select(
+    source: TableSource, features: list[str], label: str, config: DataConfig, base: Schema | None
+) -> TableSource:
+    """Select the training columns. Those that a step casts, or that were text before, stay text."""
+    inherited = base.table.columns if base is not None and base.table is not None else ()
+    columns = {c.name: c for c in inherited if c.name in features and c.type != "number"}
+    columns |= {name: TableColumn(name, "text") for name in text_columns(config.pipeline, features)}
+    classes = config.task == "classification"
+    return select_as_trained(source, features, columns, label, classes=classes)
+
+
+@dataclass(frozen=True)
+class _TrainingTable:
+    """A parsed table with its classes, and the number of usable rows of each."""
+
+    name: str
+    table: TableSource
+    features: Sequence[str]
+    target: Target
+    counts: npt.NDArray[np.int64]
+    config: DataConfig
+
+    @classmethod
+    def count(
+        cls,
+        name: str,
+        table: TableSource,
+        features: Sequence[str],
+        label: str,
+        config: DataConfig,
+        base: Schema | None,
+    ) -> _TrainingTable:
+        if config.task == "classification":
+            encoder = _find_classes(table, label, config, base)
+            target = Target(label, encoder, len(encoder.names))
+        else:
+            target = Target(label, None, labels.count_targets(table, label))
+        reader = RowReader(table, features, target, config)
+        counts = np.zeros(target.outputs if target.encoder is not None else 1, np.int64)
+        for chunk in reader.chunks():
+            _, y = reader.labels(chunk)
+            counts += len(y) if target.encoder is None else np.bincount(y, minlength=len(counts))
+        if not counts.any():
+            reader.finish()  # raises
+        return cls(name, table, features, target, counts, config)
+
+    def fit(self, base: Schema | None, paths: ImagePaths, sparse: bool | None) -> FittedPipeline:
+        """Fit the pipeline to training rows, and print what the user should know about it."""
+        config, rows = self.config, self._splitter().sizes["train"]
+        sample = self._sample(rows)
+        sample = paths.resolve(sample, paths.find_columns(sample, config.pipeline))
+        try:
+            scaling = False if config.rescale_pixels else config.standardize
+            pipeline = fit_pipeline(
+                config.pipeline,
+                sample,
+                rows=rows,
+                scaling=scaling,
+                date_formats=self.table.date_formats,
+                sparse=sparse,
+            )
+        except DataError as error:
+            raise DataError(f"{self.table.name}: {error}") from None
+        if config.example_shape and not config.pipeline and not (base and base.table):
+            _require_numbers(self.table.name, pipeline)
+        notes = list(pipeline.notes)
+        if base is not None and base.table is not None:
+            steps = {name: first_step(name, config.pipeline) for name in sample.column_names}
+            sample = sample.drop_columns([n for n, s in steps.items() if s and s.type == "drop"])
+            pipeline, notes = inherit_pipeline(load_pipeline(base.table), pipeline, sample)
+        for note in notes:
+            echo(f"{self.table.name}: {note}")
+        return pipeline
+
+    def describe(
+        self, source: TableSource, pipeline: FittedPipeline, base: Schema | None
+    ) -> Schema:
+        """Return the schema of the encoded rows; ``source`` is the table with all its columns."""
+        config, target, types = self.config, self.target, self.table.schema
+        formats = self.table.date_formats
+        table = TableSchema(
+            pipeline=pipeline.to_json(),
+            columns=tuple(
+                TableColumn(one.name, _type(types.field(one.name).type), formats.get(one.name))
+                for one in pipeline.inputs
+            ),
+            names=source.names,
+            label=target.name,
+            named=source.named,
+            decimal_comma=source.decimal_comma,
+            from_query=config.sql is not None,
+            inherited=base is not None,
+            images=pipeline.image_spans,
+        )
+        return Schema(
+            config.task,
+            (pipeline.width,),
+            target.outputs,
+            target.encoder.names if target.encoder is not None else (),
+            Transform(scale=PIXEL_SCALE if config.rescale_pixels else 1.0),
+            table=table,
+            text_labels=self._stores_text(source),
+            ids=pipeline.ids,
+        )
+
+    def write(
+        self, writer: BlockWriter, schema: Schema, pipeline: FittedPipeline, paths: ImagePaths
+    ) -> None:
+        """Encode every row into its split."""
+        reader, encode = self._reader(), pipeline_encoder(schema, pipeline, paths)
+        with Progress(f"preparing {self.name}", int(self.counts.sum())) as progress:
+            for chunk, y, splits in self._assigned(reader, pipeline.dense_width):
+                valid, x = reader.encode(chunk, encode)
+                writer.add(splits[valid], x, y[valid])
+                progress.advance(len(chunk))
+        reader.finish()
+
+    def _stores_text(self, source: TableSource) -> bool:
+        """Return True if a format with types has labels such as "1" or "true" as strings."""
+        encoder, typed = self.target.encoder, self.config.kind == "parquet" and not self.config.sql
+        if not typed or encoder is None or not labels.only_numbers(encoder.names):
+            return False
+        stored = source.first_values(self.target.name)
+        return stored is not None and is_string(plain_array(stored).type)
+
+    def _sample(self, rows: int) -> pa.Table:
+        """Return all of the ``rows`` training rows if they are few, and else a uniform sample."""
+        first = next(self.table.batches())
+        fitting = SAMPLE_BYTES * len(first) // max(first.nbytes, 1)
+        size = max(min(SAMPLE_ROWS, fitting), MIN_SAMPLE_ROWS)
+        chosen = np.arange(min(rows, size))
+        if rows > size:  # one random row of each of `size` equal ranges
+            bounds = np.arange(size + 1) * rows // size
+            words = random_words(self.config.split_seed, FIT_SAMPLE_STREAM, 0, size)
+            chosen = bounds[:-1] + words % np.diff(bounds)
+        batches, seen = [], 0
+        for chunk, _, splits in self._assigned(self._reader()):
+            training = np.flatnonzero(splits == TRAIN)
+            start, stop = np.searchsorted(chosen, [seen, seen + len(training)])
+            taken = training[chosen[start:stop] - seen]
+            batches.append(chunk.batch.select(self.features).take(taken))
+            seen += len(training)
+        return pa.Table.from_batches(batches).combine_chunks()
+
+    def _assigned(
+        self, reader: RowReader, dense_width: int = 1
+    ) -> Iterator[tuple[Chunk, Labels, npt.NDArray[np.uint8]]]:
+        """Yield the usable rows with their labels and their splits."""
+        splitter = self._splitter()
+        for complete in reader.chunks(dense_width):
+            chunk, y = reader.labels(complete)
+            if len(chunk):
+                classes = y.astype(np.int32, copy=False) if self.target.encoder else len(y)
+                yield chunk, y, splitter.assign(classes)
+
+    def _reader(self) -> RowReader:
+        return RowReader(self.table, self.features, self.target, self.config)
+
+    def _splitter(self) -> Splitter:
+        config = self.config
+        test, validation = config.test_path is None, config.validation_path is None
+        return Splitter(self.name, config, self.counts, test=test, validation=validation)
+
+
+def _require_numbers(table: str, pipeline: FittedPipeline) -> None:
+    """Raise `DataError` if a column would get an encoding that a pretrained model has never seen."""
+    for column in pipeline.inputs:
+        if column.kind in ("category", "id", "text", "tokens", "date"):
+            raise DataError(
+                f"{table}: column {column.name!r} has the type {column.kind}, but the model expects "
+                "numbers: encode it as the model was trained, add it to data.drop, or, if it has "
+                'numeric IDs, add a step { type = "cast", to = "number" } for it to data.pipeline'
+            )
+
+
+def _find_classes(
+    table: TableSource, label: str, config: DataConfig, base: Schema | None
+) -> LabelEncoder:
+    """Return the table's classes, after those of ``base`` if it predicts the same column."""
+    if config.class_names is not None:
+        return LabelEncoder(config.class_names, accept_indices=True)
+    found = list(labels.count_labels(table, label, (batch[label] for batch in table.batches())))
+    if labels.only_numbers(found):
+        found = [text for text in found if not is_missing_token(text)]
+    if base is not None and base.table and base.table.label == label and config.classes is None:
+        known = LabelEncoder(base.labels)
+        new = sorted(text for text in found if known.find(label_key(text)) is None)
+        if len(new) < len(found):
+            labels.find_classes(table, label, [*base.labels, *new], None)  # validates them
+            return LabelEncoder([*base.labels, *new])
+    return labels.find_classes(table, label, found, config.classes)
+
+
+def _type(kind: pa.DataType) -> ColumnType:
+    if pa.types.is_integer(kind) or pa.types.is_floating(kind):
+        return "number"
+    if pa.types.is_timestamp(kind):
+        return "date"
+    return "text" if pa.types.is_string(kind) else "other"

@@ -1,0 +1,168 @@
+"""Reads text files and encodes their characters as vocabulary indices."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data.blocks.cache import Cache
+from nodes.builtin.data.blocks.manifest import SPLITS
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.dataset import Dataset
+from nodes.builtin.data.encoded import Encoded
+from nodes.builtin.data.progress import Progress
+from nodes.builtin.data.readers.text_files import encoding_error, open_text
+from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.text.shakespeare import find_shakespeare
+from nodes.builtin.data.transforms import scaling
+from nodes.builtin.data.writer import BlockWriter
+from nodes.errors import DataError
+
+DEFAULT_CONTEXT_LENGTH = 64
+"""The default of `data.context_length`, in characters."""
+UNICODE_SIZE = 0x110000
+"""The number of Unicode code points."""
+MAX_VOCAB_SIZE = 1 << 16
+
+Codes = npt.NDArray[Any]
+"""A text as vocabulary indices [characters], uint8 or uint16."""
+
+
+def load_text(config: DataConfig) -> Dataset:
+    """Load `data.path`: a text file, or a directory whose ``.txt`` files are concatenated by name.
+
+    Without a path, Tiny Shakespeare is used. Line endings are normalized to newlines, and the
+    vocabulary is the sorted set of characters in the text.
+
+    Raises:
+        DataError: The text is unreadable or too short, or a separate test or validation file has a
+            character that is not in the vocabulary.
+    """
+    encoding = config.encoding or "utf-8"
+    path = config.path if config.path is not None else find_shakespeare(config.root)
+    vocabulary, text = read_text(path, encoding)
+    context = config.context_length or DEFAULT_CONTEXT_LENGTH
+    ends = (
+        int(len(text) * (1 - config.validation - config.test)),
+        int(len(text) * (1 - config.test)),
+    )
+    train, validation, test = text[: ends[0]], text[ends[0] : ends[1]], text[ends[1] :]
+    if config.validation_path is not None:
+        _, validation = read_text(config.validation_path, encoding, vocabulary)
+    if config.test_path is not None:
+        _, test = read_text(config.test_path, encoding, vocabulary)
+    for part, location, required in (
+        (train, f"{path}: the training text", True),
+        (validation, f"{config.validation_path or path}: the validation text", config.validation),
+        (test, f"{config.test_path or path}: the test text", config.test),
+    ):
+        if required or len(part):
+            _check_length(part, context, location)
+    schema = Schema(
+        "classification", (context,), len(vocabulary), tuple(vocabulary), positions=context
+    )
+    with BlockWriter(path.stem, config, schema) as writer:
+        writer.add_training_text(train, config.windows_per_epoch or (len(train) - 1) // context)
+        for split, part in zip(SPLITS[1:], (validation, test), strict=True):
+            x, y = disjoint_windows(part, context)
+            for start, rows in scaling.chunks(x):
+                writer.add(split, Encoded(rows), y[start : start + len(rows)])
+        return writer.finish()
+
+
+def disjoint_windows(text: Codes, context: int) -> tuple[Codes, Codes]:
+    """Return views [windows, context] of the non-overlapping input windows and their targets."""
+    windows = max(len(text) - 1, 0) // context
+    used = windows * context
+    return text[:used].reshape(windows, context), text[1 : used + 1].reshape(windows, context)
+
+
+def read_windows(path: Path, schema: Schema, config: DataConfig) -> tuple[Codes, Codes]:
+    """Return the non-overlapping input and target windows of a text, in a model's vocabulary.
+
+    Raises:
+        DataError: As for `read_text`, or the text is too short for one window.
+    """
+    _, text = read_text(path, config.encoding or "utf-8", "".join(schema.class_names))
+    _check_length(text, schema.positions, f"{path}:")
+    return disjoint_windows(text, schema.positions)
+
+
+def _check_length(text: Codes, context: int, location: str) -> None:
+    if len(text) <= context:
+        raise DataError(
+            f"{location} has {len(text):,} characters, but a context length of {context} needs at "
+            f"least {context + 1}: provide more text, or train with a lower data.context_length"
+        )
+
+
+def read_text(path: Path, encoding: str, vocabulary: str | None = None) -> tuple[str, Codes]:
+    """Read a text file or directory and encode it.
+
+    Args:
+        path: A file, or a directory of ``.txt`` files.
+        encoding: The text encoding.
+        vocabulary: The allowed characters; by default those that occur in the text.
+
+    Returns:
+        The sorted vocabulary, and the text as indices into it, mapped from a temporary file.
+
+    Raises:
+        DataError: The text is empty, is in another encoding, or has an out-of-vocabulary character.
+    """
+    if vocabulary is None:
+        seen = np.zeros(UNICODE_SIZE, bool)
+        for _, _, points in _code_points(path, encoding):
+            seen[points] = True
+        vocabulary = "".join(map(chr, np.flatnonzero(seen)))
+    if len(vocabulary) > MAX_VOCAB_SIZE:
+        raise DataError(
+            f"{path}: has {len(vocabulary):,} distinct characters, above the vocabulary limit of "
+            f"{MAX_VOCAB_SIZE:,}"
+        )
+    index_of = np.full(UNICODE_SIZE, -1, np.int32)
+    index_of[[ord(character) for character in vocabulary]] = np.arange(len(vocabulary))
+    cache, dtype = Cache.default(), np.min_scalar_type(len(vocabulary) - 1)
+    with cache.writing(), cache.scratch() as scratch, (scratch / "text").open("w+b") as spool:
+        for file, line, points in _code_points(path, encoding):
+            codes = index_of[points]
+            if codes[first := int(codes.argmin())] < 0:
+                line += int(np.count_nonzero(points[:first] == ord("\n")))
+                raise DataError(
+                    f"{file}: line {line}: character {chr(points[first])!r} is not in the training "
+                    "vocabulary: remove or replace it"
+                )
+            spool.write(codes.astype(dtype).data)
+        if not spool.tell():
+            raise DataError(f"{path}: is empty")
+        spool.flush()
+        return vocabulary, np.asarray(np.memmap(spool, dtype, "r"))  # outlives the file's name
+
+
+def _code_points(path: Path, encoding: str) -> Iterator[tuple[Path, int, npt.NDArray[np.uint32]]]:
+    """Yield a text in chunks of code points, each after its file and the number of its first line."""
+    with Progress(f"reading {path.name}", unit="characters") as progress:
+        for file in _files(path):
+            line = 1
+            try:
+                with open_text(file, encoding, whole_lines=False) as text:
+                    for chunk in text:
+                        yield file, line, np.frombuffer(chunk.encode("utf-32-le"), np.uint32)
+                        line += chunk.count("\n")
+                        progress.advance(len(chunk))
+            except UnicodeError:
+                raise encoding_error(file, encoding) from None
+
+
+def _files(path: Path) -> list[Path]:
+    """Return ``[path]`` for a file, or the sorted ``.txt`` files of a directory."""
+    if not path.is_dir():
+        return [path]
+    files = sorted(entry for entry in path.iterdir() if entry.suffix.lower() == ".txt")
+    if not files:
+        raise DataError(f"{path}: contains no .txt file")
+    return files

@@ -1,0 +1,325 @@
+"""Writes a dataset into the cache, in bounded memory."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+from collections import deque
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data.blocks.block import Block, Tensors, serialize
+from nodes.builtin.data.blocks.cache import Cache, Reservation
+from nodes.builtin.data.blocks.manifest import (
+    SPLITS,
+    BlockInfo,
+    Manifest,
+    SplitInfo,
+    SplitName,
+    TargetSummary,
+)
+from nodes.builtin.data.blocks.scatter import RowBuffer, Scatter
+from nodes.builtin.data.blocks.statistics import Moments
+from nodes.builtin.data.blocks.store import BLOCK_SUFFIX, MANIFEST_FILE, BlockStore, checksum
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.dataset import Dataset
+from nodes.builtin.data.encoded import Encoded, Rows, Sparse
+from nodes.builtin.data.progress import Progress
+from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.splitting import SPLIT_CODES
+from nodes.builtin.data.transforms.shifts import OFFSETS, with_shifts
+from nodes.errors import DataError
+from paramserver.base.files import content_hash
+from paramserver_kernels.device.cache import write_atomic
+
+BLOCK_BYTES = 4 << 20
+"""The size of a block, unless a single row is larger."""
+RUN_BYTES = 64 << 20
+"""The amount of training data that is shuffled in memory."""
+MAX_THREADS = 4
+"""Threads that gather, hash and write blocks."""
+
+
+class _Written(NamedTuple):
+    """A training block, the range of its features, and the moments of its regression targets."""
+
+    info: BlockInfo
+    low: float
+    high: float
+    moments: Moments | None
+
+
+class BlockWriter:
+    """Writes encoded examples as blocks and a manifest. Use it as a context manager.
+
+    Validation and test rows keep their order. Training rows that fill more than one block are
+    shuffled, so that every block is a random sample of them. The result depends on the sequence of
+    each split's rows, but not on the batches in which they are added. Nothing is left in the cache
+    unless `finish` succeeds.
+
+    Args:
+        name: The dataset's name, for messages.
+        config: The writer applies `shift_augmentation`, `reconstruct` and `standardize_target`.
+        schema: The description of the examples. The writer fits its `target`. Its `transform`
+            is applied per minibatch, and only to features of an integer type.
+
+    Raises:
+        DataError: ``config`` asks for something that this kind of data does not support.
+        NotReady: From any method, if the disk is full or the cache is not writable.
+
+    Examples:
+        ```python
+        with BlockWriter(name, config, schema) as writer:
+            for x, y in batches:
+                writer.add(splitter.assign(y), x, y)
+            return writer.finish()
+        ```
+    """
+
+    def __init__(self, name: str, config: DataConfig, schema: Schema) -> None:
+        if config.shift_augmentation is not None and len(schema.shape) not in (2, 3):
+            raise DataError(
+                f"{name}: data.shift_augmentation requires images, but examples have shape "
+                f"{list(schema.shape)}"
+            )
+        if config.reconstruct and (config.kind == "text" or schema.ids is not None):
+            kind = "text" if schema.ids is None else "sparse features"
+            raise DataError(f"{name}: data.reconstruct is not supported for {kind}")
+        self._name, self._config, self._schema = name, config, schema
+        self._cache = Cache.default()
+        self._classes = schema.outputs if schema.task == "classification" else 0
+        self._counts = {split: np.zeros(self._classes, np.int64) for split in SPLITS}
+        self._blocks: dict[SplitName, list[BlockInfo]] = {split: [] for split in SPLITS}
+        self._held_out = {split: RowBuffer(BLOCK_BYTES) for split in SPLITS[1:]}
+        self._layout: tuple[Any, int] | None = None
+        self._windows: int | None = None
+        self._room = Reservation(self._cache)
+        self._pending: deque[tuple[Future[None], int]] = deque()
+
+    def __enter__(self) -> Self:
+        with contextlib.ExitStack() as stack:
+            self._directory = stack.enter_context(self._cache.scratch())
+            threads = min(len(os.sched_getaffinity(0)), MAX_THREADS)
+            self._threads = stack.enter_context(ThreadPoolExecutor(threads, "write-blocks"))
+            self._adder = stack.enter_context(ThreadPoolExecutor(1, "add-rows"))
+            self._scatter = Scatter(self._directory, RUN_BYTES)
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._adder.shutdown(cancel_futures=True)
+        self._threads.shutdown(cancel_futures=True)
+        self._stack.close()
+
+    def add(
+        self, split: SplitName | npt.NDArray[np.uint8], x: Encoded, y: npt.NDArray[Any]
+    ) -> None:
+        """Add examples in the background. The arrays must not be changed afterward.
+
+        Args:
+            split: The split of all rows, or that of each row, as from `Splitter.assign`.
+            x: The features; their type and their widths are the same in every call.
+            y: Class indices [rows], or regression targets [rows, outputs] in their original units.
+        """
+        if self._classes:
+            rows = Block(_stored(x), y.astype(np.int32, copy=False))
+        else:
+            targets = y.astype(np.float32, copy=False).reshape(len(y), self._schema.outputs)
+            rows = Block(_stored(x), targets)
+        self._check_layout(rows)
+        if not isinstance(split, str) and len(split) != len(rows):
+            raise ValueError(f"{self._name}: {len(split)} splits for {len(rows)} rows")
+        self._wait(RUN_BYTES // 2)
+        self._pending.append((self._adder.submit(self._distribute, split, rows), rows.nbytes))
+
+    def add_training_text(self, text: npt.NDArray[Any], windows: int) -> None:
+        """Add a text as the whole training split; an example may start at any of its offsets.
+
+        Args:
+            text: Vocabulary indices [characters], uint8 or uint16.
+            windows: The number of examples to sample per epoch.
+        """
+        self._wait()
+        context, step = self._schema.features, BLOCK_BYTES // text.itemsize
+        self._windows, self._layout = windows, (text.dtype.name, 0)
+        self._room.add(text.nbytes)
+        with self._cache.writing():
+            for start in range(0, len(text) - context, step):
+                piece = text[start : start + step + context]  # blocks overlap by one window
+                self._blocks["train"].append(self._write({"text": piece}, len(piece) - context))
+                self._counts["train"] += np.bincount(piece[:-context], minlength=self._classes)
+
+    def finish(self) -> Dataset:
+        """Write the remaining blocks and the manifest, and return the dataset.
+
+        Raises:
+            DataError: The training split is empty, or a value is not finite.
+        """
+        self._wait()
+        if not self._scatter.rows and not self._blocks["train"]:
+            raise DataError(
+                f"{self._name}: the training split is empty: add rows, or lower data.test"
+            )
+        with self._cache.writing():
+            for split, buffer in self._held_out.items():
+                self._write_held_out(split, buffer.drain())
+            manifest = self._manifest(*self._write_training_rows())
+            content = manifest.to_bytes()
+            digest = content_hash(content)
+            lease = self._cache.lease(digest)
+            # Existing files are replaced, which repairs damaged ones.
+            for file in {block.hash + BLOCK_SUFFIX for block in manifest.blocks}:
+                (self._directory / file).replace(lease.path / file)
+            write_atomic(lease.path / MANIFEST_FILE, content)
+        dataset = Dataset(self._name, manifest.data_schema, BlockStore(self._cache, digest))
+        lease.release()
+        return dataset
+
+    def _check_layout(self, rows: Block) -> None:
+        """Raise ValueError if rows do not match the schema or the earlier rows."""
+        x = rows.x
+        layout = x.dense.dtype.name, x.width - x.dense.shape[1]
+        self._layout = self._layout or layout
+        if layout != self._layout or x.width != self._schema.features or len(x) != len(rows):
+            raise ValueError(
+                f"{self._name}: {len(x)} rows of {x.width} features {layout} do not fit"
+            )
+        ids = x.sparse if x.sparse is not None and x.sparse.width is None else None
+        expected = self._schema.ids
+        if (ids is None) != (expected is None) or (
+            ids and expected and expected.fields and (np.diff(ids.indptr) != expected.fields).any()
+        ):
+            raise ValueError(f"{self._name}: the rows' ids do not fit {expected}")
+
+    def _wait(self, backlog: int = 0) -> None:
+        """Wait until less than ``backlog`` bytes remain to be added, and raise any failure."""
+        pending = self._pending
+        while pending and (pending[0][0].done() or sum(size for _, size in pending) >= backlog):
+            pending.popleft()[0].result()
+
+    def _distribute(self, split: SplitName | npt.NDArray[np.uint8], rows: Block) -> None:
+        if isinstance(split, str):
+            self._add(split, rows)
+            return
+        for name, code in SPLIT_CODES.items():
+            self._add(name, rows[np.flatnonzero(split == code)])
+
+    def _add(self, split: SplitName, rows: Block) -> None:
+        if not len(rows):
+            return
+        if self._config.shift_augmentation in ("all", split):
+            shifted = Encoded(with_shifts(rows.x.dense, self._schema.shape))
+            rows = Block(shifted, np.concatenate([rows.y] * (1 + len(OFFSETS))))
+        if self._classes:
+            self._counts[split] += np.bincount(rows.y.reshape(-1), minlength=self._classes)
+        self._room.add(rows.nbytes)
+        with self._cache.writing():
+            if split == "train":
+                self._scatter.add(rows)
+            else:
+                self._write_held_out(split, self._held_out[split].add(rows))
+
+    def _write(self, tensors: Tensors, rows: int) -> BlockInfo:
+        content = serialize(tensors)
+        digest = content_hash(content)
+        write_atomic(self._directory / (digest + BLOCK_SUFFIX), content)
+        return BlockInfo(hash=digest, checksum=checksum(content), size=len(content), rows=rows)
+
+    def _write_held_out(self, split: SplitName, blocks: Iterator[Block]) -> None:
+        for block in blocks:
+            self._feature_range(block)
+            self._blocks[split].append(self._write(block.tensors(), len(block)))
+
+    def _write_training_rows(self) -> tuple[tuple[float, float], Moments | None]:
+        """Write the training blocks; return the features' range and the targets' moments."""
+        if self._windows is not None:
+            return (0.0, self._classes - 1.0), None
+        low, high, moments = math.inf, -math.inf, None
+        with Progress(f"shuffling {self._name}", self._scatter.rows) as progress:
+            for block in self._training_blocks():
+                self._blocks["train"].append(block.info)
+                low, high = min(low, block.low), max(high, block.high)
+                if block.moments is not None:
+                    moments = moments.merge(block.moments) if moments else block.moments
+                progress.advance(block.info.rows)
+        return (low, high), moments
+
+    def _training_blocks(self) -> Iterator[_Written]:
+        """Write the shuffled rows; each group is read while the one before it is written."""
+        pending: Iterator[_Written] = iter(())
+        for rows, order in self._scatter.groups():
+            count = min(math.ceil(rows.nbytes / BLOCK_BYTES), len(rows))
+            write = partial(self._write_training_block, rows)
+            if count == 1 and len(rows) == self._scatter.rows:
+                yield write(slice(None))
+                return
+            previous, pending = pending, self._threads.map(write, np.array_split(order, count))
+            yield from previous
+        yield from pending
+
+    def _write_training_block(self, group: Block, rows: Rows) -> _Written:
+        block, moments = group[rows], None
+        low, high = self._feature_range(block)
+        if self._config.reconstruct:
+            moments = Moments.of(block.features(self._schema.transform))
+        elif not self._classes:
+            moments = Moments.of(block.y)
+        return _Written(self._write(block.tensors(), len(block)), low, high, moments)
+
+    def _feature_range(self, block: Block) -> tuple[float, float]:
+        """Return the range of a block's features; raise DataError if any value is not finite."""
+        dense, sparse = block.x.dense, block.x.sparse
+        if dense.dtype != np.float32:
+            extremes = np.stack([dense.min(axis=0), dense.max(axis=0)])
+            dense = self._schema.transform.apply(extremes)
+        ends = [float(dense.min()), float(dense.max())] if dense.size else []
+        if sparse is not None:
+            ends += [float(sparse.values.min(initial=0)), float(sparse.values.max(initial=0))]
+        if not np.isfinite(ends).all() or not np.isfinite(block.y).all():
+            raise DataError(
+                f"{self._name}: a value is not a finite float32 after preprocessing: remove or "
+                "clip extreme values"
+            )
+        return min(ends), max(ends)
+
+    def _manifest(self, feature_range: tuple[float, float], moments: Moments | None) -> Manifest:
+        assert self._layout is not None
+        schema, reconstruct = self._schema, self._config.reconstruct
+        if reconstruct:
+            schema = replace(schema, task="regression", outputs=schema.features, class_names=())
+        elif moments is not None and self._config.standardize_target:
+            schema = replace(schema, target=moments.scale())
+        return Manifest(
+            data_schema=schema,
+            splits={
+                split: SplitInfo(
+                    blocks=tuple(self._blocks[split]),
+                    class_counts=() if reconstruct else tuple(self._counts[split].tolist()),
+                )
+                for split in SPLITS
+            },
+            dtype=self._layout[0],
+            sparse_width=self._layout[1],
+            feature_range=feature_range,
+            targets=TargetSummary() if moments is None else moments.summary(schema.target),
+            reconstruct=reconstruct,
+            windows=self._windows,
+        )
+
+
+def _stored(x: Encoded) -> Encoded:
+    """Convert sparse features to their stored types, and drop them if there are none."""
+    if x.sparse is None or x.sparse.width == 0:
+        return Encoded(x.dense)
+    indices: npt.NDArray[Any] = x.sparse.indices.astype(
+        "i4" if x.sparse.width else "i8", copy=False
+    )
+    values = x.sparse.values.astype(np.float32, copy=False)
+    return Encoded(x.dense, Sparse(x.sparse.indptr, indices, values, x.sparse.width))

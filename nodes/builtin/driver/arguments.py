@@ -1,0 +1,204 @@
+"""Turns the arguments of the Python API into a recipe, and its in-memory data into files."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import cast
+
+from nodes.builtin.data.dataset import Dataset
+from nodes.builtin.data.readers.arrays import (
+    ARRAYS_FILE,
+    FRAME_FILES,
+    InMemoryData,
+    is_frame,
+    is_spark_frame,
+    is_sparse_matrix,
+    is_stream,
+    write_arrays,
+)
+from nodes.builtin.data.readers.minibatches import is_batched, peek, write_minibatches
+from nodes.builtin.data.schema import Schema
+from nodes.builtin.driver.resume import TOPOLOGY
+from nodes.builtin.models.config import ModelConfig
+from nodes.builtin.recipe.config import Recipe, TrainConfig
+from nodes.builtin.recipe.loading import load_recipe, recipe_name
+from nodes.errors import DataError
+from nodes.run.peers import count_flags
+from paramserver.base.wording import did_you_mean
+from paramserver.config.fields import list_keys, section_at
+from paramserver.config.layers import COMMAND_LINE
+from paramserver.errors import ConfigurationError, UserError
+
+RecipeSource = str | Path | Mapping[str, object] | Recipe
+
+SHORTHANDS = {
+    "label": "data.label",
+    "device": "device.select",
+    "peers": "cluster.peers",
+    "shards": "cluster.shards",
+    "workers": "cluster.workers",
+    "on": "launch.on",
+    "cpus": "launch.cpus",
+    "gpus": "launch.gpus",
+    "memory": "launch.memory",
+}
+
+
+def sort_sources(
+    caller: str, recipe: RecipeSource | InMemoryData | None, data: InMemoryData | None
+) -> tuple[RecipeSource | None, InMemoryData | None]:
+    """Return the recipe and the data among the arguments of the function ``caller``.
+
+    Raises:
+        UserError: There is neither, the data is given twice, or a type is wrong.
+    """
+    is_table = is_stream(recipe) or (is_frame(recipe) and not isinstance(recipe, Mapping))
+    batched = is_batched(recipe) and not isinstance(recipe, Recipe)
+    if is_table or batched or isinstance(recipe, Dataset | list | tuple):
+        if data is not None:
+            raise UserError(f"{caller}: data was passed both positionally and as data=")
+        recipe, data = None, cast(InMemoryData, recipe)
+    if recipe is None and data is None:
+        raise UserError(f"{caller}: give a recipe, a file of data, or data=(x, y)")
+    if not isinstance(recipe, str | Path | Mapping | Recipe | None):
+        raise UserError(
+            f"{caller}: expected a recipe (name, path or dict) or data "
+            "(a data frame, (x, y) or Dataset), "
+            f"not {type(recipe).__name__}"
+        )
+    if is_spark_frame(data):
+        from nodes.builtin.data.readers.tabular.spark import stream_frame  # slow to import
+
+        data = stream_frame(data)
+    return recipe, data
+
+
+def keyword_flags(
+    caller: str, overrides: Mapping[str, object], own: Iterable[str] | None
+) -> dict[str, object]:
+    """Return the recipe keys for the extra keyword arguments of the function ``caller``.
+
+    Its ``own`` keyword arguments are among the suggestions for a misspelled one.
+
+    Raises:
+        UserError: An argument is not a key.
+    """
+    flags = {_dotted_key(given, caller, own or ()): value for given, value in overrides.items()}
+    for key in ("peers", "workers"):
+        if f"cluster.{key}" in flags:
+            flags |= count_flags(key, flags[f"cluster.{key}"])
+    return flags
+
+
+def source_name(recipe: RecipeSource | None) -> str:
+    """Return the name for a recipe's runs; None stands for data in memory."""
+    if recipe is None:
+        return Path(ARRAYS_FILE).stem
+    if isinstance(recipe, Recipe):
+        return recipe.name
+    if isinstance(recipe, Mapping):
+        return str(recipe.get("name", "recipe"))
+    return recipe_name(recipe)
+
+
+def _dotted_key(given: str, caller: str, own: Iterable[str]) -> str:
+    """Return the recipe key for a keyword argument; raise `ConfigurationError` if there is none."""
+    if given in SHORTHANDS:
+        return SHORTHANDS[given]
+    if given in TrainConfig.model_fields and given not in Recipe.model_fields:
+        return f"train.{given}"
+    key = given.replace("__", ".")
+    section = section_at(Recipe, tuple(key.split(".")[:-1]))
+    last = key.rpartition(".")[2]
+    if section is None or last in section.model_fields:
+        return key
+    words = [one.replace(".", "__") for one in list_keys(Recipe)]
+    known = [*SHORTHANDS, *TrainConfig.model_fields, *own, *words]
+    raise ConfigurationError(f"{caller}: no argument {given}{did_you_mean(given, known)}")
+
+
+@contextlib.contextmanager
+def open_recipe(
+    caller: str,
+    recipe: RecipeSource | None,
+    data: InMemoryData | None,
+    model: ModelConfig | None,
+    flags: Mapping[str, object],
+    directory: Path,
+    track: Callable[[Path], None],
+) -> Iterator[tuple[Recipe, Schema | None]]:
+    """Yield the recipe that the arguments of the function ``caller`` describe, and any given schema.
+
+    In-memory data is first written to ``directory``, and ``track`` is called with each file. Data
+    errors inside the context do not show those files' paths.
+    """
+    if isinstance(recipe, Recipe):
+        recipe = _as_document(recipe, flags)
+    if data is None:
+        assert recipe is not None  # checked by `sort_sources`
+        yield _load_recipe(caller, recipe, flags, model), None
+        return
+    pairs = False
+    if is_batched(data):
+        pairs, data = peek(cast(Iterable[object], data))
+    parts = data if isinstance(data, list | tuple) else ()
+    has_frames = len(parts) in (2, 4) and (is_frame(parts[0]) or is_sparse_matrix(parts[0]))
+    is_table = (is_stream(data) and not pairs) or is_frame(data) or has_frames
+    names = FRAME_FILES if is_table else (ARRAYS_FILE,)
+    paths = [(directory / name).absolute() for name in names]
+    try:
+        if is_table:
+            from nodes.builtin.data.tables.in_memory import write_frames  # slow to import
+
+            keys = write_frames(data, paths)
+        elif pairs:
+            keys = write_minibatches(cast(Iterable[object], data), paths[0])
+        else:
+            keys = write_arrays(data, paths[0])
+        for path in paths[: len(parts) // 2 or 1]:
+            track(path)
+        loaded = _load_recipe(
+            caller, recipe if recipe is not None else paths[0], {**flags, **keys}, model
+        )
+        schema: Schema | None = None
+        replaced_keys: list[str] = []  # these files of the recipe must not be read
+        if isinstance(data, Dataset):
+            schema, replaced_keys = data.schema, ["test_path", "validation_path"]
+        elif len(parts) > 2 and not is_table:
+            replaced_keys = ["test_path"]
+        own = loaded.data.model_copy(update=dict.fromkeys(replaced_keys))
+        yield loaded.model_copy(update={"data": own}), schema
+    except DataError as error:
+        message = str(error)
+        for path in paths:
+            message = message.replace(str(path), path.stem)
+        raise DataError(message) from None
+
+
+def _as_document(recipe: Recipe, flags: Mapping[str, object]) -> dict[str, object]:
+    """Return a recipe as a plain dict; peer counts in ``flags`` replace the recipe's."""
+    document = recipe.model_dump(mode="json", exclude_unset=True)
+    if any(f"cluster.{key}" in flags for key in TOPOLOGY):
+        for key in TOPOLOGY:
+            document.get("cluster", {}).pop(key, None)
+    return document
+
+
+def _load_recipe(
+    caller: str,
+    recipe: str | Path | Mapping[str, object],
+    flags: Mapping[str, object],
+    model: ModelConfig | None,
+) -> Recipe:
+    try:
+        return load_recipe(recipe, flags=flags, model=model).config
+    except ConfigurationError as error:
+        lines = [
+            line.replace(f"{COMMAND_LINE}: ", f"{caller}: ", 1)
+            if line.startswith(COMMAND_LINE)
+            else line
+            for line in str(error).splitlines()
+        ]
+        raise ConfigurationError("\n".join(lines), lines=lines) from None

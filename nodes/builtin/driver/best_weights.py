@@ -1,0 +1,84 @@
+"""`early_stopping.restore_best`: the weights of the best validation become the run's model."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.models.file import MODEL_FILE, map_rows
+from nodes.builtin.worker.compute import ModelCompute
+from nodes.builtin.worker.sparse_compute import SparseModelCompute
+from paramserver.base.arrays import Floats
+from paramserver.base.wording import echo
+from paramserver.checkpoint.rows import MappedRows, add_rows, dense_part
+from paramserver.config.spec.rows import Ids
+from paramserver.errors import ParamserverError
+from paramserver.scheduler.evaluation import EVAL_RANGE_SIZE
+from paramserver.training.driver.best_model import BEST_FILE, read_validation
+from paramserver.training.result import Result
+from paramserver_kernels.factory import open_engine
+
+
+async def restore_best_weights(task: RecipeTask, result: Result, directory: Path) -> None:
+    """Replace a finished run's model by its best one, and put that model's test metrics in ``result``.
+
+    The shards and the final checkpoint keep the last weights, so that a resumed run continues
+    exactly. The test split is therefore evaluated here, not by the workers.
+
+    Raises:
+        ParamserverError: The model cannot be read or written, or its test loss is not finite.
+    """
+    best = read_validation(directory / BEST_FILE)
+    if best is None:
+        echo(f"{BEST_FILE} was not saved: the model has the last weights")
+    source = directory / (BEST_FILE if best else MODEL_FILE)
+    weights = await asyncio.to_thread(task.load, source)
+    rows = await asyncio.to_thread(map_rows, source, task.model)
+    if best is not None:
+        await asyncio.to_thread(_save, task, directory / MODEL_FILE, weights, rows)
+        result.restored_epoch = int(str(best["epoch"]))
+    if payloads := await _evaluate(task, weights, rows):
+        result.metrics = task.test_report(payloads)
+        result.test_loss, result.accuracy = result.metrics["loss"], result.metrics.get("accuracy")
+
+
+def _save(task: RecipeTask, path: Path, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
+    """Replace a model file atomically: it is never without its rows."""
+    if not rows:
+        task.save(path, weights, {})
+        return
+    with dense_part(path) as dense:
+        task.save(dense, weights, {})
+        add_rows(dense, rows, path)
+
+
+@dataclass(frozen=True)
+class _FileReader:
+    """A `RowReader` of a model file."""
+
+    tables: Mapping[str, MappedRows]
+
+    def read(self, table: str, ids: Ids) -> Floats:
+        return self.tables[table].lookup(ids)
+
+
+async def _evaluate(
+    task: RecipeTask, weights: Floats, rows: Mapping[str, MappedRows]
+) -> list[bytes]:
+    """Return the metric states of the test split; the task can be cancelled between ranges."""
+    examples, payloads = len(task.dataset.test), []
+    engine = open_engine("numpy")
+    kind = SparseModelCompute if rows else ModelCompute
+    compute = kind(engine, task.model, task.dataset, seed=task.recipe.seed, max_batch=1)
+    if isinstance(compute, SparseModelCompute):
+        compute.use_rows(_FileReader(rows))
+    for start in range(0, examples, EVAL_RANGE_SIZE):
+        stop = min(start + EVAL_RANGE_SIZE, examples)
+        part = await asyncio.to_thread(compute.evaluate, None if start else weights, start, stop)
+        if not part.finite:
+            raise ParamserverError(f"the loss of test rows {start:,} to {stop:,} is not finite")
+        payloads.append(part.measured)
+    return payloads

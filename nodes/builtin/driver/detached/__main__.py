@@ -1,0 +1,178 @@
+"""The driver that a shard starts for a stored run; its arguments are ``JOB --lifeline FD``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+import time
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.data.blocks.cache import Cache
+from nodes.builtin.data.blocks.manifest import Manifest
+from nodes.builtin.driver.detached.submitting import (
+    DATA_PREFIX,
+    FINGERPRINT_INPUT,
+    MANIFEST_INPUT,
+    ROWS_INPUT,
+    WEIGHTS_INPUT,
+)
+from nodes.builtin.driver.detached.successor import SuccessorSession
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.recipe.loading import RECIPE_FILE
+from paramserver.base.identity import new_identity
+from paramserver.base.loop import run_loop
+from paramserver.base.timing import POLL_INTERVAL
+from paramserver.base.wording import echo
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR
+from paramserver.checkpoint.storage.directory import open_storage
+from paramserver.cli.console import start_logging
+from paramserver.config.spec.run import RECIPE_TASK
+from paramserver.config.untrusted import parse_strict
+from paramserver.errors import BlobUnavailable, InvalidDocument, ParamserverError, UserError
+from paramserver.monitor.events.progress_lines import ProgressLines
+from paramserver.monitor.events.run_page import RunPage
+from paramserver.peer.driver_process import DriverJob
+from paramserver.peer.launch.lifeline import die_with_launcher, read_bootstrap_info
+from paramserver.peer.peer import Peer
+from paramserver.training.detached.stored import StoredRun, Submission, parse
+from paramserver.training.detached.writer import LOG_FILE, RunWriter, StoredDriver
+from paramserver.training.driver.driver import missing_peers
+from paramserver.training.driver.plan import Plan
+from paramserver.training.events import EVENTS_FILE
+from paramserver.training.result import Result
+
+
+class HostedRun:
+    """Trains a stored run in ``writer``'s directory, through the running ``peer``."""
+
+    def __init__(self, peer: Peer, writer: RunWriter) -> None:
+        self._peer, self._writer = peer, writer
+        self._result = Result(writer.state.run, "")
+        self._session = SuccessorSession(self._result, writer.directory, self._connect)
+        self._running = False
+
+    async def run(self) -> None:
+        """Drive the run until it ends, or until it needs another driver; see `StoredDriver.run`."""
+        session = self._session
+        driver = StoredDriver(self._peer, self._writer, self._result, self._stop, session.waits_for)
+        with session:
+            await driver.run(self._train)
+
+    def _stop(self, reason: str) -> bool:
+        """Stop the session, but not before it has picked up what the cluster has trained."""
+        placed = self._result.run in self._peer.view.map.runs
+        if able := self._running and (self._session.started or not placed):
+            self._session.stop(reason)
+        return able
+
+    async def _train(self) -> None:
+        try:
+            await asyncio.to_thread(self._prepare)
+        except (InvalidDocument, BlobUnavailable, MemoryError) as error:
+            raise UserError(f"the submission cannot be trained: {error}") from None
+        self._running = True
+        try:
+            await self._session.run(ProgressLines())
+        finally:
+            self._result.total_seconds = time.time() - self._writer.state.submitted
+
+    def _prepare(self) -> None:
+        writer = self._writer
+        submission = parse(Submission, writer.read(writer.state.submission), "its document")
+        recipe, files = parse_strict(Recipe, submission.recipe), submission.files
+
+        def read(name: str) -> bytes:
+            if name not in files:
+                raise BlobUnavailable(f"it has no file {name:.100}")
+            return b"".join(map(writer.read, files[name]))
+
+        # Only these names are written: the directory also links to the shard's file of the output.
+        checkpoint = [name for name in files if name.startswith(f"{CHECKPOINTS_DIR}/")]
+        start = [*checkpoint, ROWS_INPUT]
+        initial = [RECIPE_FILE, EVENTS_FILE, *(() if writer.state.checkpoint else start)]
+        fresh = [name for name in initial if not (writer.directory / name).exists()]
+        writer.download({name: files[name] for name in fresh if name in files})
+        fingerprint = read(FINGERPRINT_INPUT).decode(errors="replace")
+        read(DATA_PREFIX + fingerprint)  # so that it cannot name other data in this machine's cache
+        dataset = Dataset.open(fingerprint, lambda digest: read(DATA_PREFIX + digest), recipe.name)
+        dataset = replace(dataset, schema=Manifest.from_bytes(read(MANIFEST_INPUT)).data_schema)
+        weights = None
+        if WEIGHTS_INPUT in files:
+            content = read(WEIGHTS_INPUT)
+            weights = np.frombuffer(content, np.float32, len(content) // 4).copy()
+        name = checkpoint[0].split("/")[1] if checkpoint else None
+        writer.inheritable.update(filter(None, [name]))
+        rows = (
+            writer.directory / ROWS_INPUT if ROWS_INPUT in fresh and ROWS_INPUT in files else None
+        )
+        self._session.take_over(
+            recipe,
+            dataset,
+            writer.state.term,
+            weights=weights,
+            rows=rows,
+            submitted_checkpoint=name,
+            inheritable=writer.inheritable.copy,
+        )
+
+    @contextlib.asynccontextmanager
+    async def _connect(self, plan: Plan[RecipeTask], page: RunPage) -> AsyncIterator[Peer]:
+        """Yield the peer once the cluster can train the run; until then, the run is queued."""
+        peer, least = self._peer, plan.task.recipe.cluster.min_workers
+        members = peer.coordinator.members
+        peer.show_run(page.document)
+        page.waits_for = lambda: missing_peers(
+            members.current.values(), plan.run, RECIPE_TASK, least, 1
+        )
+        await peer.maps.wait_for_newer(0, peer.config.cluster.timeout)
+        while not await peer.coordinator.changes.until(
+            lambda: page.waits_for() is None or plan.run in peer.view.map.runs, POLL_INTERVAL
+        ):
+            pass
+        yield peer
+
+
+async def _drive(job: DriverJob, secret: bytes, join: str | None, directory: Path) -> None:
+    storage = open_storage(job.config.cluster)
+    assert storage is not None
+    writer = RunWriter(StoredRun(storage, job.state.run), job.state, directory)
+    (directory / LOG_FILE.format(job.state.term)).symlink_to(job.log)
+    echo(f"run {job.state.run}: driving it on {job.state.host}")
+    peer = Peer(job.config, new_identity(job.name), secret, join=join, candidate=False)
+    async with peer.running():
+        await HostedRun(peer, writer).run()
+
+
+def main(job_file: str, lifeline: int) -> int:
+    """Drive the run of a `DriverJob`, and return the exit code."""
+    die_with_launcher(lifeline)
+    with contextlib.suppress(OSError):  # if memory runs out, Linux kills this, not the shard
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    start_logging(verbose=False)
+    job, info = (
+        DriverJob.model_validate_json(Path(job_file).read_bytes()),
+        read_bootstrap_info(lifeline),
+    )
+    with Cache.default().scratch() as directory:
+
+        async def drive() -> None:
+            try:
+                await _drive(job, bytes.fromhex(info.secret), info.join or None, directory)
+            except ParamserverError as error:
+                echo(str(error))
+                os._exit(error.exit_code)  # without waiting for a thread that the storage blocks
+
+        run_loop(drive())
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1], int(sys.argv[-1])))

@@ -1,0 +1,89 @@
+"""Copies a stored run into a run directory, without overwriting other work."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import json
+import shlex
+from pathlib import Path
+
+from nodes.builtin.recipe.loading import RECIPE_FILE, RECIPE_HEADER
+from paramserver.base.files import write_atomic
+from paramserver.checkpoint.runs.files import (
+    CHECKPOINTS_DIR,
+    MODEL_FILE,
+    is_ahead,
+    list_checkpoints,
+)
+from paramserver.errors import NotReady, UserError
+from paramserver.training.detached.client import StoredRuns
+from paramserver.training.detached.stored import RunState
+from paramserver.training.driver.directory import RunDirectory
+from paramserver.training.result import RESULT_FILE, Result
+
+
+def _header(run: str) -> bytes:
+    return f"{RECIPE_HEADER}{run}.\n".encode()
+
+
+def belongs_to(directory: Path, run: str) -> bool:
+    """Return True if a directory has the generated recipe file of this run."""
+    with contextlib.suppress(OSError), (directory / RECIPE_FILE).open("rb") as file:
+        return file.read(len(_header(run))) == _header(run)
+    return False
+
+
+def check_directory(directory: Path, run: str) -> None:
+    """Raise `UserError` unless a directory is new, empty, or this run's."""
+    if not belongs_to(directory, run) and glob.glob("*", root_dir=directory):
+        raise UserError(
+            f"{directory} is not empty, and is not run {run}'s: choose another --output"
+        )
+
+
+async def download_run(runs: StoredRuns, run: str, directory: Path) -> RunState:
+    """Copy a run's files, and make its result name them instead of the driver's copies.
+
+    Raises:
+        UserError: The directory has other files, or training that the cluster's copy lacks.
+        NotReady: It cannot be written, or the storage is unreachable.
+    """
+    check_directory(directory, run)
+    own = belongs_to(directory, run)
+    with RunDirectory(directory, resuming=own) as locked:
+        if local := list_checkpoints(directory / CHECKPOINTS_DIR):
+            stored = await runs.state(run)
+            if stored is not None and is_ahead(local[0].name, stored.checkpoint):
+                raise UserError(
+                    f"{directory} has checkpoint {local[0].name}, which is ahead of the cluster's "
+                    "copy of the run: choose another --output"
+                )
+        locked.keep()
+        if not own:  # so that the download can be repeated, even if it has no recipe yet
+            write_atomic(directory / RECIPE_FILE, _header(run))
+        try:
+            (directory / RESULT_FILE).unlink(missing_ok=True)
+            state = await runs.download(run, directory)
+        except OSError as error:
+            raise NotReady(f"cannot write {error.filename}: {error.strerror}") from error
+        if state.ended:
+            result = read_result(state, directory)
+            write_atomic(directory / RESULT_FILE, result.to_json().encode() + b"\n")
+    return state
+
+
+def read_result(state: RunState, directory: Path) -> Result:
+    """Return the result of a downloaded run that has ended. Without a driver, it has no file."""
+    result = Result(state.run, "", epochs=state.epochs, steps=state.steps, loss=state.loss)
+    with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
+        result = Result(**json.loads((directory / RESULT_FILE).read_bytes()))
+    result.status, result.error = state.status, result.error or state.error
+    result.output, result.exit_code = str(directory), state.exit_code
+    result.model_file = result.model_file and str(directory / MODEL_FILE)
+    result.checkpoint = state.checkpoint and str(directory / CHECKPOINTS_DIR / state.checkpoint)
+    resumes = state.checkpoint is not None and state.status != "done"
+    result.resume = (
+        shlex.join(["paramserver", "train", "--resume", str(directory)]) if resumes else None
+    )
+    return result

@@ -1,0 +1,140 @@
+"""Hands a recipe and its prepared data to a cluster that has storage."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shlex
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from pathlib import Path
+
+from nodes.builtin.data.progress import Progress
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.recipe.loading import RECIPE_FILE, recipe_file
+from nodes.run.joined import join_options
+from nodes.run.peers import peer_config
+from paramserver.base.wording import echo
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, checkpoint_name, is_ahead
+from paramserver.config.secrets import read_secret
+from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
+from paramserver.peer.peer import Peer
+from paramserver.training.detached.client import StoredRuns, connect_stored_runs
+from paramserver.training.detached.stored import RunState, already_training
+from paramserver.training.driver.directory import owning_directory
+from paramserver.training.driver.plan import Plan
+from paramserver.training.events import EVENTS_FILE
+
+DATA_PREFIX = "data/"
+"""Starts the names of the inputs that are the dataset's manifest and blocks."""
+MANIFEST_INPUT = "manifest.json"
+"""The input with the dataset's manifest; its schema has the names that the model file gets."""
+FINGERPRINT_INPUT = "fingerprint"
+WEIGHTS_INPUT = "weights.f32"
+"""The input with the initial weights of a warm start."""
+ROWS_INPUT = "rows.safetensors"
+"""The input with the model file of a warm start, if the run starts from its rows."""
+
+
+def _connect(
+    recipe: Recipe, join: str | None
+) -> contextlib.AbstractAsyncContextManager[StoredRuns]:
+    return connect_stored_runs(recipe.cluster, join, read_secret(peer_config(recipe), join))
+
+
+async def require_storage(recipe: Recipe, join: str | None) -> None:
+    """Raise `UserError` unless the cluster at ``join``, or at its ZooKeeper, has storage."""
+    async with _connect(recipe, join) as runs:
+        if not await runs.hosts():
+            raise UserError(
+                f"--detach: no shard of cluster {recipe.cluster.name} has cluster.storage: set it "
+                "on the shards, or train without --detach"
+            )
+
+
+async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
+    """Hand a run to the cluster, which starts a driver for it."""
+    async with _connect(plan.task.recipe, join) as runs:
+        await _submit(runs, plan, None)
+    command = ["paramserver", "attach", plan.run, *join_options(plan.task.recipe.cluster, join)]
+    echo(f"the cluster has run {plan.run}; follow it with `{shlex.join(command)}`")
+
+
+@contextlib.asynccontextmanager
+async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]:
+    """Let a cluster with storage take a run over if ``peer``, which drives it, vanishes.
+
+    Raises:
+        UserError: The cluster is already training a run of this name, or has trained it further.
+    """
+    cluster, state = plan.task.recipe.cluster, None
+    # The run does not depend on the storage, so it does not wait long for it.
+    patience = cluster.model_copy(update={"recovery_timeout": cluster.timeout})
+    runs = StoredRuns(peer.coordinator, peer.blob_pool, patience)
+    if plan.pause_timeout is not None and await runs.hosts():
+        try:
+            state = await _submit(runs, plan, peer.me)
+        except (NotReady, TryAgain) as error:
+            echo(f"the run will pause, not go on, if this process vanishes: {error}")
+    try:
+        yield
+    except LockLost:
+        state = None
+        raise
+    finally:
+        if state is not None:
+            try:
+                async with asyncio.timeout(2 * cluster.timeout):
+                    await runs.release(state)
+            except (ParamserverError, TimeoutError):
+                echo(f"the cluster will continue run {plan.run}: see `paramserver runs`")
+
+
+async def _check_replaceable(runs: StoredRuns, run: str, checkpoint: str) -> None:
+    """Raise `UserError` if resuming from ``checkpoint`` would lose what the cluster has trained."""
+    if (state := await runs.state(run)) is None:
+        return
+    if not state.ended:
+        raise already_training(run)
+    if is_ahead(state.checkpoint, checkpoint):
+        raise UserError(
+            f"the cluster has trained run {run} further, to checkpoint {state.checkpoint}: "
+            "`paramserver download` copies that, and `paramserver delete` discards it"
+        )
+
+
+def submitted_checkpoint(plan: Plan[RecipeTask]) -> str | None:
+    """Return the name under which the checkpoint that a run resumes from is submitted, if any."""
+    if plan.resume is None:
+        return None
+    saved = plan.resume.checkpoint
+    return checkpoint_name(plan.run, saved.spec.attempt, saved.step, stored=bool(saved.stored))
+
+
+async def _submit(
+    runs: StoredRuns, plan: Plan[RecipeTask], driver: tuple[str, int] | None
+) -> RunState:
+    recipe, dataset = plan.task.recipe, plan.task.dataset
+    files: dict[str, Callable[[], bytes] | Path] = {
+        RECIPE_FILE: partial(recipe_file, recipe, plan.run),
+        MANIFEST_INPUT: plan.task.model_info,
+        FINGERPRINT_INPUT: dataset.fingerprint().encode,
+        **{DATA_PREFIX + name: partial(dataset.store.read, name) for name in plan.task.blobs()},
+    }
+    if plan.weights is not None:
+        files[WEIGHTS_INPUT] = plan.weights.tobytes
+    if plan.rows and recipe.model.weights is not None:
+        files[ROWS_INPUT] = recipe.model.weights
+    if plan.resume is not None and (name := submitted_checkpoint(plan)):
+        checkpoint = plan.resume.checkpoint
+        await _check_replaceable(runs, plan.run, name)
+        folder = f"{CHECKPOINTS_DIR}/{name}"
+        paths = (path for path in checkpoint.directory.iterdir() if path.name[0] != ".")
+        files |= {f"{folder}/{path.name}": path for path in paths if path.is_file()}
+        if (home := owning_directory(checkpoint)) is not None and (home / EVENTS_FILE).is_file():
+            files[EVENTS_FILE] = home / EVENTS_FILE
+    with Progress("copying to the cluster", len(files), "files") as progress:
+        return await runs.submit(
+            plan.run, recipe.dump(), files, driver, lambda: progress.advance(1)
+        )

@@ -1,0 +1,117 @@
+"""The session of a driver that takes a run over, on a shard or with ``paramserver attach``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from pathlib import Path
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.driver.resume import resume_plan, without_operators_rate
+from nodes.builtin.driver.session import TrainingSession
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.models.warm_start import matching_rows
+from nodes.builtin.recipe.config import Recipe
+from nodes.run.joined import train_on_cluster
+from paramserver.base.arrays import Floats
+from paramserver.base.wording import echo
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, list_checkpoints, load_latest
+from paramserver.config.spec.run import MAX_EPOCHS
+from paramserver.errors import BadCheckpoint, UserError
+from paramserver.monitor.events.history import History
+from paramserver.monitor.events.run_page import RunPage
+from paramserver.peer.peer import Peer
+from paramserver.training.driver.directory import RunDirectory
+from paramserver.training.driver.plan import Plan
+from paramserver.training.events import EVENTS_FILE, EventStream
+from paramserver.training.result import RESULT_FILE, Result
+
+Connect = Callable[[Plan[RecipeTask], RunPage], AbstractAsyncContextManager[Peer]]
+"""Provides the driver's running peer for the duration of the run."""
+
+
+class SuccessorSession(TrainingSession):
+    """Continues a run from its state in the cluster, or else from the directory's last checkpoint.
+
+    The recipe comes from another machine. It describes the model and its training, and nothing else:
+    none of its paths is opened, and its sections on clusters, engines and trackers select nothing.
+
+    Args:
+        result: Updated as the run progresses.
+        directory: The run's directory, as the previous driver left it.
+        connect: Provides the peer.
+    """
+
+    def __init__(self, result: Result, directory: Path, connect: Connect) -> None:
+        super().__init__(result, output=directory)
+        self._directory = RunDirectory(directory, resuming=True)
+        self._connect_peer = connect
+
+    @property
+    def started(self) -> bool:
+        """True once the run's scheduler has replied to this driver."""
+        return self._driver is not None and self._driver.started
+
+    def waits_for(self) -> str | None:
+        """Describe what the run waits for; None if it is in progress."""
+        return self._page.waits_for() if self._page is not None else "its driver to start"
+
+    def take_over(
+        self,
+        recipe: Recipe,
+        dataset: Dataset,
+        term: int,
+        *,
+        weights: Floats | None = None,
+        rows: Path | None = None,
+        submitted_checkpoint: str | None = None,
+        inheritable: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
+        """Build the model and load the last checkpoint, in place of `prepare`. Blocks.
+
+        Args:
+            recipe: What to train.
+            dataset: Its prepared data.
+            term: This driver's term.
+            weights: The initial weights of a warm start, float32 [size].
+            rows: The model file with its initial rows, if it has any.
+            submitted_checkpoint: The name of the checkpoint that ``recipe`` was derived from, if any.
+            inheritable: See `Plan.inheritable`.
+
+        Raises:
+            UserError: The model, the weights or the checkpoint do not fit.
+        """
+        run, directory = self.result.run, self.directory
+        task = RecipeTask(recipe, dataset)
+        if weights is not None and weights.size != task.model.size:
+            raise UserError(f"{weights.size:,} initial weights for a model of {task.model.size:,}")
+        plan = replace(task.plan(run), weights=weights, cluster_options=(), inheritable=inheritable)
+        if rows is not None:
+            plan = replace(plan, rows=matching_rows(task.model, rows))
+        if list_checkpoints(directory / CHECKPOINTS_DIR):
+            checkpoint = load_latest(directory, echo)
+            if checkpoint.spec.name != run:
+                raise BadCheckpoint(f"{checkpoint.directory.name} is not a checkpoint of run {run}")
+            if checkpoint.directory.name == submitted_checkpoint:
+                checkpoint = without_operators_rate(checkpoint)
+            plan = replace(resume_plan(checkpoint, plan, directory), weights=None)
+        elif recipe.model.weights is not None and weights is None:
+            raise UserError(
+                f"run {run} has neither a checkpoint nor the weights of its warm start: start it again"
+            )
+        (directory / RESULT_FILE).unlink(missing_ok=True)
+        self.result.recipe, self.result.settings = recipe.name, recipe.dump()
+        plan = replace(plan, term=term, pause_timeout=recipe.cluster.pause_timeout)
+        self._commit(plan, recipe.checkpoint)
+
+    def _earlier_history(self) -> History:
+        history = History()
+        history.load(self.directory / EVENTS_FILE, MAX_EPOCHS)  # a restart drops the later epochs
+        return history
+
+    async def _drive(self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage) -> None:
+        async with self._connect_peer(plan, page) as peer:
+            await train_on_cluster(
+                peer, plan, self.result, self.directory, stream, self._on_driver, page
+            )

@@ -1,0 +1,203 @@
+"""Checks before and after training: the baseline loss, suspicious data, and advice after divergence."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.data.error_messages import join_first
+from nodes.builtin.inference.metric_state import cross_entropy
+from nodes.builtin.models import Model
+from nodes.builtin.models.forward import HostForward
+from nodes.builtin.models.pretraining.config import PretrainConfig
+from nodes.builtin.recipe.config import TrainConfig
+from nodes.errors import DataError
+from paramserver.base.arrays import Floats
+from paramserver.base.wording import pluralize
+from paramserver.config.spec.rates import CosineDecay
+from paramserver.config.spec.rows import Ids
+from paramserver.monitor.planning.local_steps import allowed_local_steps
+from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
+from paramserver.scheduler.run_document import RunDocument, epoch_ends
+from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader
+
+SAMPLE_ROWS = 64
+"""Number of training rows on which `sample_loss` is measured."""
+MAX_LISTED_NAMES = 5
+MIN_ROUNDS = 12
+
+
+def untrained_loss(
+    model: Model, dataset: Dataset, seed: int, class_weights: Floats | None = None
+) -> float | None:
+    """Return the reference loss for divergence detection; None for unusual loss functions.
+
+    It is the loss of the best constant prediction, or that of the initial weights if that is
+    greater, as
+    happens with unstandardized features.
+    """
+    (head, *others) = model.heads
+    usual = head.loss in ("cross_entropy", "mean_squared_error")
+    if others or not usual or head.weight * model.positions != 1:
+        return None
+    if dataset.task == "classification":
+        counts = dataset.class_counts() * (1.0 if class_weights is None else class_weights)
+        shares = counts[counts > 0] / counts.sum()
+        constant = float(-(shares * np.log(shares)).sum())
+    else:
+        constant = float(np.mean(dataset.manifest.targets.variance))
+    if model.size > MAX_PROBED_PARAMETERS:
+        return constant
+    found = max(constant, sample_loss(model, dataset, model.initial_weights(seed)))
+    return found if math.isfinite(found) else None
+
+
+class _RowTable(NamedTuple):
+    """One row table of a reader; it is empty if there is no reader."""
+
+    reader: RowReader | None
+    name: str
+    dim: int
+
+    def lookup(self, ids: Ids) -> Floats:
+        if self.reader is None:
+            return np.zeros((len(ids), self.dim), np.float32)
+        return self.reader.read(self.name, ids)
+
+
+def sample_loss(
+    model: Model, dataset: Dataset, weights: Floats, reader: RowReader | None = None
+) -> float:
+    """Return the mean loss of ``weights`` on `SAMPLE_ROWS` rows of the first training block.
+
+    Without a `reader`, row tables count as empty.
+    """
+    available = dataset.train.blocks[0].rows
+    rows = np.linspace(0, available - 1, min(SAMPLE_ROWS, available))
+    x, y = dataset.buffers(len(rows))
+    ids = dataset.batch(rows.astype(np.int64), x, y)
+    tables = {name: _RowTable(reader, name, spec.dim) for name, spec in model.row_tables.items()}
+    with np.errstate(all="ignore"):
+        outputs = HostForward(model, weights, tables)(x, ids)
+        if dataset.task == "classification":
+            return float(cross_entropy(outputs.reshape(y.size, -1), y.reshape(-1)).mean())
+        return float(np.square(outputs - y).mean())
+
+
+def suggest_learning_rate(
+    state: RunDocument, untrained: float | None, pretrain: PretrainConfig
+) -> str:
+    """Return a ``--set`` argument with a learning rate for resuming a run that diverged."""
+    ends = [(end.get("pretraining"), end["metrics"].get("loss")) for end in epoch_ends(state)]
+    if state["pretraining"] is not None or exploded_since_pretraining(ends, untrained):
+        return f"pretrain.learning_rate={min(pretrain.learning_rate) / 10:.3g}"
+    return f"train.learning_rate={rate_after_divergence(state, untrained):.3g}"
+
+
+def rate_after_divergence(state: RunDocument, untrained: float | None) -> float:
+    """Return the rate of the last stable epochs if it was lower than the final one, else a tenth
+    of it.
+    """
+    ends = [
+        end
+        for end in epoch_ends(state)
+        if end.get("pretraining") is None and not exploded(end["metrics"].get("loss"), untrained)
+    ]
+    last = float(state["learning_rate"])
+    good = min((float(end["learning_rate"]) for end in ends[-2:]), default=last)
+    return good if good < last else last / 10
+
+
+def check_data(dataset: Dataset, batch_size: int) -> list[str]:
+    """Return warnings about likely mistakes in a dataset or its batch size.
+
+    Raises:
+        DataError: Every training row has the same label, so there is nothing to learn.
+    """
+    name, lines = dataset.name, []
+    label = _constant_label(dataset)
+    if label is not None:
+        raise DataError(
+            f"{name}: the label is {label} in every training row, so there is nothing to learn: is "
+            "data.label the right column?"
+        )
+    if dataset.task == "regression":
+        constant = np.equal(dataset.manifest.targets.minimum, dataset.manifest.targets.maximum)
+        if constant.any():
+            which = join_first(
+                [str(number) for number in np.flatnonzero(constant)], MAX_LISTED_NAMES
+            )
+            lines.append(f"{name}: target {which} is the same in every training row")
+    elif dataset.schema.positions == 1 and 2 * dataset.outputs > max(len(dataset.train), 20):
+        lines.append(
+            f"{name}: the label has {dataset.outputs:,} classes in {len(dataset.train):,} training "
+            'rows: if it is continuous, set data.task = "regression"'
+        )
+    elif len(dataset.test) and dataset.schema.positions == 1:
+        rows = dataset.class_counts()
+        tested = dataset.test.class_counts()
+        few = np.flatnonzero((rows > 0) & (tested == 0))
+        if len(few):
+            named = join_first([dataset.schema.labels[code] for code in few], MAX_LISTED_NAMES)
+            most = pluralize(int(rows[few].max()), "training row")
+            lines.append(
+                f"{name}: no test row is of class {named} ({most}): the test says nothing about it"
+                if len(few) == 1
+                else f"{name}: no test row is of {len(few):,} classes ({named}; {most} at most): the "
+                "test says nothing about them"
+            )
+    if batch_size > dataset.examples:
+        lines.append(
+            f"train.batch_size = {batch_size} is more than there are training rows "
+            f"({dataset.examples:,}): each epoch is one step on all of them; a smaller one gives more "
+            "steps"
+        )
+    return lines
+
+
+def check_schedule(train: TrainConfig, examples: int) -> list[str]:
+    """Return a warning if much of a run comes after the end of its cosine schedule."""
+    rate = train.learning_rate
+    steps = train.epochs * -(-examples // (train.batch_size * train.local_steps))
+    if not isinstance(rate, CosineDecay) or train.solver or steps < 1.5 * rate.steps:
+        return []
+    return [
+        f"the learning rate stays at {rate.end:g} after {rate.steps:,} of {steps:,} steps: "
+        f"--set train.learning_rate.steps={steps} stretches its schedule"
+    ]
+
+
+def check_rounds(steps: int, local_steps: int, workers: int, validations: int) -> list[str]:
+    """Return a warning if a DiLoCo run is too short for its outer optimizer.
+
+    Args:
+        steps: The minibatches of the whole run, which the workers share.
+        local_steps: A worker's steps in a round.
+        workers: The workers with which the run starts.
+        validations: The run's validations, each of which ends a round early.
+    """
+    parts = max(validations, 1)
+    rounds = parts * math.ceil(steps / (parts * workers * local_steps))
+    if rounds >= MIN_ROUNDS or local_steps == 1:
+        return []
+    fewer = [f"--set train.local_steps={n}, or " for n in allowed_local_steps(steps, workers)]
+    return [
+        f"{pluralize(steps, 'step')} on {pluralize(workers, 'worker')} make about "
+        f"{pluralize(rounds, 'round')}, but DiLoCo needs dozens: "
+        f"{fewer[-1] if fewer else ''}train for more epochs"
+    ]
+
+
+def _constant_label(dataset: Dataset) -> str | None:
+    """Return the label that all training rows share; None if they differ."""
+    if dataset.task == "classification":
+        there = np.flatnonzero(dataset.class_counts())
+        return dataset.schema.labels[int(there[0])] if len(there) == 1 else None
+    targets, scale = dataset.manifest.targets, dataset.schema.target
+    if targets.minimum != targets.maximum:
+        return None
+    own = targets.minimum if scale is None else scale.inverse(np.array(targets.minimum))
+    return ", ".join(f"{value:g}" for value in own)

@@ -1,0 +1,189 @@
+"""Run a training session on a background thread, call its callbacks, and stop it on signals."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextvars import Context, copy_context
+from pathlib import Path
+from types import FrameType
+
+import numpy as np
+
+from nodes.builtin.driver.session import TrainingSession
+from paramserver.base.loop import run_loop
+from paramserver.cli.signals import SignalDebouncer
+from paramserver.monitor.events.mailbox import Mailbox
+from paramserver.monitor.events.progress import Progress
+from paramserver.training.events import Event
+
+Callback = Callable[[Event], object]
+"""Receives the events of a run, and returns True to stop it."""
+
+
+class _Abandoned(BaseException):
+    """A signal interrupted a callback after the run had ended."""
+
+
+class SessionRun:
+    """A session with its own event loop, run as the target of a thread.
+
+    Attributes:
+        outcome: Completes when the session has ended.
+        stopped_on_purpose: True once `stop_on_purpose` has been called.
+        in_callback: True while `call_back` is in a callback.
+    """
+
+    def __init__(
+        self, session: TrainingSession, progress: Progress, callbacks: Sequence[Callback] = ()
+    ) -> None:
+        self.name = session.result.run
+        self._session = session
+        self._progress = progress
+        self._callbacks = callbacks
+        self._mailbox = Mailbox()
+        self.stopped_on_purpose = self.in_callback = False
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._context: Context | None = None
+        self._stop_requests = 0
+        self._lock = threading.RLock()  # a signal's handler may run while its thread holds it
+        self.outcome: Future[None] = Future()
+
+    def __call__(self) -> None:
+        """Run the session to its end, and store any exception in ``outcome``."""
+        try:
+            run_loop(self._main())
+            self.outcome.set_result(None)
+        except BaseException as error:
+            self.outcome.set_exception(error)
+        finally:
+            self._mailbox.close()
+
+    async def _main(self) -> None:
+        with self._lock:
+            self._loop, self._context = asyncio.get_running_loop(), copy_context()
+            if self._stop_requests:
+                self._loop.call_soon(self._handle_stop, "an early interrupt")
+        try:
+            await self._session.run(self._progress, *([self._mailbox] if self._callbacks else []))
+        finally:
+            with self._lock:
+                self._loop = None
+
+    def request_stop(self, reason: str) -> None:
+        """Stop the run from any thread: gracefully on the first call, immediately on the second."""
+        with self._lock:
+            self._stop_requests += 1
+            if self._loop is not None:
+                # In the session's context, which says where its messages go.
+                self._loop.call_soon_threadsafe(self._handle_stop, reason, context=self._context)
+
+    def stop_on_purpose(self, reason: str) -> None:
+        """Stop the run gracefully from any thread, unless it is already stopping."""
+        with self._lock:
+            self.stopped_on_purpose = True
+            if not self._stop_requests:
+                self.request_stop(reason)
+
+    def call_back(self) -> None:
+        """Call the callbacks on this thread, where they cannot delay heartbeats, until the run ends."""
+        while self._callbacks and (event := self._mailbox.get()) is not None:
+            for callback in self._callbacks:
+                try:
+                    self.in_callback = True
+                    stop = callback(event)
+                finally:
+                    self.in_callback = False
+                # Not any true value: a lambda may return what `file.write` does.
+                if isinstance(stop, bool | np.bool_) and stop:
+                    self.stop_on_purpose("a callback")
+
+    def _handle_stop(self, reason: str) -> None:
+        if self._stop_requests > 1:
+            self._session.cancel()
+        else:
+            self._session.stop(reason)
+
+
+def run_in_thread(run: SessionRun) -> signal.Signals | None:
+    """Run a session to its end, regardless of this thread's event loop and signal handlers.
+
+    This thread calls the callbacks. An exception raised in it stops the run gracefully and is then
+    re-raised.
+
+    Returns:
+        The signal that stopped the run, or None.
+    """
+    thread = threading.Thread(target=copy_context().run, args=(run,), name=run.name)
+    raised: BaseException | None = None
+
+    def on_signal(name: str) -> None:
+        if run.in_callback and run.outcome.done():  # only callbacks are left to stop
+            raise _Abandoned
+        run.request_stop(name)
+
+    with handle_signals(on_signal) as received:
+        thread.start()
+        try:
+            run.call_back()
+        except _Abandoned:
+            pass
+        except BaseException as error:
+            raised = error
+            run.stop_on_purpose(type(error).__name__)
+        while thread.is_alive():
+            try:
+                run.outcome.exception()
+                thread.join()
+            except BaseException as error:
+                raised = error
+                run.request_stop(type(error).__name__)
+    if raised is not None:
+        raise raised
+    if received:
+        return received[0]
+    run.outcome.result()
+    return None
+
+
+@contextlib.contextmanager
+def handle_signals(request_stop: Callable[[str], None]) -> Iterator[list[signal.Signals]]:
+    """Turn termination signals into stop requests, and yield the list of signals received.
+
+    Signals that the application ignores or handles are left alone, except SIGINT: an event loop's
+    handler
+    could not run while this thread blocks.
+    """
+    received: list[signal.Signals] = []
+    requests = SignalDebouncer()
+
+    def handle(number: int, _frame: FrameType | None) -> None:
+        if not requests.is_new(number):
+            return
+        received.append(signal.Signals(number))
+        request_stop(received[-1].name)
+
+    before = {}
+    if threading.current_thread() is threading.main_thread():
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            own = signal.getsignal(number)
+            ours = number is signal.SIGINT and own not in (None, signal.SIG_IGN)
+            if ours or own is signal.SIG_DFL:
+                before[number] = signal.signal(number, handle)
+    try:
+        yield received
+    finally:
+        for number, own in before.items():
+            signal.signal(number, own)
+
+
+def reraise_signal(received: signal.Signals, what: str, directory: Path) -> None:
+    """Deliver the signal that stopped ``what``, such as "run NAME", with its default behavior."""
+    if received is signal.SIGINT:
+        raise KeyboardInterrupt(f"{what} was stopped: see {directory}")
+    os.kill(os.getpid(), received)

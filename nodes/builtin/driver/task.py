@@ -1,0 +1,264 @@
+"""The `Task` of the built-in models: a recipe with its dataset and model."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.data.blocks.serving import BlockFiles
+from nodes.builtin.data.images.augmentation import with_augmentation
+from nodes.builtin.driver.sanity_checks import sample_loss, untrained_loss
+from nodes.builtin.inference.baseline import find_warnings
+from nodes.builtin.inference.metric_state import deserialize_state, merge_states
+from nodes.builtin.inference.metrics import compute_metrics
+from nodes.builtin.models.file import DATA_KEY, read_model, write_model
+from nodes.builtin.models.pretraining.plan import Pretraining
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.worker.class_weights import resolve_class_weights
+from nodes.errors import DataError, ModelError
+from nodes.run.peers import count_options, resume_options
+from paramserver.base.arrays import Floats
+from paramserver.checkpoint.runs.files import Checkpoint
+from paramserver.config.sections import MAX_MICROBATCHES
+from paramserver.config.spec.run import EarlyStoppingSpec, RunSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import Combine, Optimizer, parse_table_spec
+from paramserver.errors import BadCheckpoint, ConfigurationError
+from paramserver.scheduler.early_stopping import exploded
+from paramserver.training.driver.plan import Plan
+from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader, RunSolver
+
+if TYPE_CHECKING:
+    from paramserver.training.context import PeerContext
+
+TABLES = ("classes", "confusion", "targets")
+MAX_TABLE_ROWS = 200
+"""Longer tables are omitted from a run's result; ``paramserver evaluate --json`` has them."""
+APPLY_DELTA = Optimizer(name="sgd", learning_rate=1.0)
+"""The shards' optimizer when workers train locally: it subtracts each push from the weights."""
+SOLVER_MICROBATCHES_PER_WORKER = 4
+"""Several microbatches per worker let fast workers take over a straggler's share of a solver's pass."""
+
+
+class RecipeTask:
+    """Trains the model that a recipe describes; implements `paramserver.training.task.Task`.
+
+    Attributes:
+        recipe: The run's settings.
+        dataset: Its training, validation and test data.
+        pretraining: Its layer-wise pretraining schedule, which may be empty.
+        model: The model to train.
+        class_weights: The factor of each class in the loss, if the recipe sets any.
+
+    Raises:
+        UserError: The recipe's model does not fit the dataset.
+    """
+
+    def __init__(self, recipe: Recipe, dataset: Dataset) -> None:
+        self.recipe = recipe
+        self.dataset = with_augmentation(dataset, recipe.data.augment)
+        self.pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
+        self.model = self.pretraining.model
+        self.class_weights = resolve_class_weights(recipe.train.class_weights, dataset)
+
+    @cached_property
+    def untrained_loss(self) -> float | None:
+        """The reference loss for divergence detection; None if there is none."""
+        return untrained_loss(self.model, self.dataset, self.recipe.seed, self.class_weights)
+
+    def plan(self, run: str, join: str | None = None) -> Plan[RecipeTask]:
+        """Return the plan of a new run; ``join`` is the coordinator's address, if one was given."""
+        options = resume_options(self.recipe, join)
+        cluster, launch = self.recipe.cluster, self.recipe.launch
+        if launch.max_peers and join is None and cluster.zookeeper.address is None:
+            options += count_options(cluster, launch.max_peers)  # a checkpoint has only the minimum
+        checkpoint = self.recipe.checkpoint
+        return Plan(
+            self,
+            run,
+            checkpoint.every,
+            checkpoint.keep,
+            cluster_options=options,
+            restores_best=self.recipe.early_stopping.restore_best,
+            model_info=self.model_info,
+        )
+
+    def model_info(self) -> bytes:
+        """Return the dataset's manifest, with the schema that the model file gets."""
+        dataset = self.dataset
+        return dataset.manifest.model_copy(update={"data_schema": dataset.schema}).to_bytes()
+
+    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+        """Translate the recipe into a run specification; see `Task.spec`."""
+        recipe, train, examples = self.recipe, self.recipe.train, self.dataset.examples
+        solves = train.solver is not None
+        batch_size = (
+            _balanced_batch_size(examples, train.batch_size) if solves else train.batch_size
+        )
+        if solves:
+            workers = min(SOLVER_MICROBATCHES_PER_WORKER * workers, MAX_MICROBATCHES, batch_size)
+        microbatches = microbatches or train.microbatches or workers
+        if recipe.consistency != "bsp":
+            microbatches = 1
+        self._check_microbatches(microbatches)
+        updates = -(-examples // (train.batch_size * train.local_steps))
+        optimizer = self.pretraining.schedule(train.build_optimizer(), updates)
+        if recipe.consistency == "bsp" and recipe.mode == "gradient":
+            # Only the shards see a whole step. Otherwise a worker has a whole minibatch, and clips it.
+            limits = {"clip_value": train.clip_value, "clip_norm": train.clip_norm}
+            optimizer = optimizer.model_copy(update=limits)
+        local = optimizer if recipe.mode in ("delta", "average", "diloco") else None
+        outer, diloco = APPLY_DELTA, None
+        min_slice_bytes = recipe.cluster.min_slice_bytes
+        if recipe.mode == "diloco":
+            outer, diloco = recipe.diloco.build_optimizer(), recipe.diloco.build_spec()
+            min_slice_bytes = min_slice_bytes or MIN_SLICE_BYTES  # fragments consist of slices
+        combine: Combine = "mean" if recipe.mode == "average" else "update"
+        pull_every = train.pull_every or train.local_steps
+        stopping = recipe.early_stopping  # restored weights are tested by the driver
+        return RunSpec(
+            name=name,
+            seed=recipe.seed,
+            table=parse_table_spec(
+                "model",
+                {
+                    "size": self.model.size,
+                    "optimizer": optimizer if local is None and not solves else outer,
+                    "consistency": recipe.consistency,
+                    "microbatches": microbatches,
+                    "combine": "solver" if solves else combine,
+                    "state": self.model.state,
+                    "min_slice_bytes": min_slice_bytes,
+                    "compression": train.build_compression(),
+                    "rows": self.model.row_specs(recipe.seed),
+                    "row_slices": train.row_slices,
+                },
+            ),
+            staleness=recipe.staleness,
+            batch_size=batch_size,
+            elastic_microbatches=train.microbatches is None and self._is_split_invariant,
+            local_steps=train.local_steps if not solves else 1,
+            local_optimizer=local,
+            diloco=diloco,
+            pull_every=pull_every if recipe.mode == "downpour" else None,
+            epochs=train.epochs + self.pretraining.epochs,
+            pretraining=self.pretraining.layers(),
+            examples=examples,
+            test_examples=0 if stopping.restore_best else len(self.dataset.test),
+            validation_examples=len(self.dataset.validation),
+            early_stopping=EarlyStoppingSpec(**stopping.model_dump(exclude={"restore_best"})),
+            untrained_loss=self.untrained_loss,
+            data_fingerprint=self.dataset.fingerprint(),
+            timeout=recipe.cluster.timeout,
+            recovery_timeout=recipe.cluster.recovery_timeout,
+            recipe=recipe.dump(),
+        )
+
+    @property
+    def _is_split_invariant(self) -> bool:
+        """True if the number of microbatches changes a BSP step's result only by rounding."""
+        recipe = self.recipe
+        return (
+            (recipe.consistency, recipe.mode, recipe.train.solver) == ("bsp", "gradient", None)
+            and not self.model.uses_batch_statistics
+            and not any(stage.chains for stage in self.pretraining.stages)
+        )
+
+    def _check_microbatches(self, microbatches: int) -> None:
+        """Raise `ConfigurationError` if a step cannot be split into this many microbatches."""
+        batch_size = self.recipe.train.batch_size
+        if self.model.uses_batch_statistics:
+            if self.recipe.consistency != "bsp" and self.recipe.mode != "diloco":
+                raise ConfigurationError(
+                    'model.layers: batch_norm needs consistency = "bsp", because stale updates '
+                    "corrupt its running statistics: use bsp, the mode diloco, or layer_norm"
+                )
+            if batch_size < 2 * microbatches:
+                raise ConfigurationError(
+                    f"train.batch_size: batch_norm needs 2 examples per microbatch, and {batch_size} "
+                    f"in {microbatches} microbatches is fewer: set {2 * microbatches} or more, or "
+                    "lower train.microbatches"
+                )
+            chunks = self.recipe.train.gradient_accumulation_steps
+            if batch_size < 2 * microbatches * chunks:
+                raise ConfigurationError(
+                    f"train.gradient_accumulation_steps: batch_norm needs 2 examples per chunk, and "
+                    f"{batch_size} in {microbatches * chunks} chunks is fewer: set "
+                    f"{batch_size // (2 * microbatches)} or less, or raise train.batch_size"
+                )
+        chains = [rbm.chains.shape[0] for rbm in self.pretraining.stages if rbm.chains]
+        if min(chains, default=microbatches) < microbatches:
+            raise ConfigurationError(
+                f"pretrain.chains: {chains[0]} cannot be split over {microbatches} microbatches: "
+                "raise it, or lower train.microbatches"
+            )
+
+    def blobs(self) -> Mapping[str, Path]:
+        """Return the files of the dataset's manifest and blocks; see `Task.blobs`."""
+        return BlockFiles(self.dataset.store)
+
+    def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
+        """Write a model file with the recipe and the data schema; see `Task.save`."""
+        recipe = json.dumps(self.recipe.dump_for_model())
+        metadata = {DATA_KEY: self.dataset.fingerprint(), **metadata}
+        write_model(path, weights, self.model, self.dataset.schema, recipe, metadata)
+
+    def load(self, path: Path) -> Floats:
+        """Return the weights of a model file with this task's layers; see `Task.load`."""
+        try:
+            saved = read_model(path)
+        except ModelError as error:
+            raise BadCheckpoint(str(error)) from error
+        if saved.model.layout != self.model.layout:
+            raise BadCheckpoint(f"{path}: its layers do not match the recipe's model")
+        return saved.weights
+
+    def has_diverged(self, weights: Floats) -> bool:
+        """Return True if the loss on a sample of the training data has exploded."""
+        return self.has_diverged_with_rows(weights, None)
+
+    def has_diverged_with_rows(self, weights: Floats, rows: RowReader | None) -> bool:
+        """Like `has_diverged`; see `paramserver.training.task.SparseTask`."""
+        if self.untrained_loss is None or self.model.size > MAX_PROBED_PARAMETERS:
+            return False
+        return exploded(sample_loss(self.model, self.dataset, weights, rows), self.untrained_loss)
+
+    def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
+        """Return the model's metrics on the test set; see `Task.test_report`."""
+        schema, examples = self.dataset.schema, len(self.dataset.test)
+        if not all(payloads):
+            raise DataError("no worker reported statistics for some test examples")
+        state = merge_states([deserialize_state(payload, schema) for payload in payloads])
+        if state.rows != examples * schema.positions:
+            raise DataError(f"workers evaluated {state.rows:,} rows of {examples:,} test examples")
+        metrics = compute_metrics(schema, state)
+        warnings = find_warnings(schema, metrics, weighted=self.class_weights is not None)
+        return without_long_tables(metrics) | {"warnings": warnings}
+
+    def solver(
+        self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None
+    ) -> RunSolver | None:
+        """Return the batch optimizer that ``train.solver`` names, if any."""
+        if not spec.uses_solver:
+            return None
+        from nodes.builtin.solvers.distributed.run import RecipeSolver
+
+        return RecipeSolver(self.recipe.train, self.model, spec, peer, checkpoint)
+
+
+def without_long_tables(metrics: dict[str, Any]) -> dict[str, Any]:
+    """Return ``metrics`` with None in place of each table of more than `MAX_TABLE_ROWS` rows."""
+    return metrics | {key: None for key in TABLES if len(metrics.get(key) or ()) > MAX_TABLE_ROWS}
+
+
+def _balanced_batch_size(examples: int, limit: int) -> int:
+    """Return a batch size up to ``limit`` that splits ``examples`` into nearly equal minibatches.
+
+    A solver would overfit a small remainder batch.
+    """
+    minibatches = -(-examples // limit)
+    return -(-examples // minibatches)

@@ -1,0 +1,238 @@
+"""Evaluation of a trained model on a file, on arrays, or on the test split of its recipe."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shlex
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import IO, Any
+
+from pydantic import ValidationError
+
+from nodes.builtin.data import DataConfig, Dataset, load_dataset
+from nodes.builtin.data.config import PATH_KEYS
+from nodes.builtin.data.readers.arrays import ARRAYS_FILE, SAVED_DATA_FILES, DataFrame, is_frame
+from nodes.builtin.inference.baseline import find_warnings
+from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
+from nodes.builtin.inference.metric_state import MetricState, compute_state, merge_states
+from nodes.builtin.inference.metrics import compute_metrics
+from nodes.builtin.inference.trained import TrainedModel
+from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
+from nodes.errors import DataError
+from paramserver.base.files import open_file
+from paramserver.base.wording import echo, pluralize
+from paramserver.checkpoint.storage.bucket import Bucket
+from paramserver.checkpoint.storage.urls import ObjectUrl
+from paramserver.config.documents import MAX_DOCUMENT_BYTES
+from paramserver.errors import UserError
+from paramserver.monitor.events.progress_lines import RowProgress
+from paramserver.training.result import RESULT_FILE
+from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.factory import open_engine
+
+LabeledData = str | Path | DataFrame | Sequence[Any]
+"""A file or a data frame with labeled rows, or (x, y)."""
+
+MAX_UNMERGED_STATES = 64
+
+
+def evaluate_model(
+    trained: TrainedModel,
+    data: LabeledData | None,
+    *,
+    label: str | None = None,
+    header: bool | None = None,
+    sql: str | None = None,
+    device: str = "auto",
+    data_root: Path | None = None,
+) -> dict[str, object]:
+    """Compute the metrics of a trained model on labeled data.
+
+    Args:
+        trained: The model.
+        data: The data to evaluate on; None for the test split of the model's recipe.
+        label: Label column of a table; by default the column used in training.
+        header: Whether a CSV file has a header row; by default as in training.
+        sql: A query over the table. The one in the model's recipe is never run.
+        device: Device selector, as for ``--device``.
+        data_root: Overrides the recipe's ``data.root`` when `data` is None.
+
+    Returns:
+        ``model``, ``data``, ``device``, ``task``, ``rows``, ``warnings``, and the metrics of
+        `nodes.builtin.inference.metrics.compute_metrics`. Each position of a sequence counts as a row.
+
+    Raises:
+        DataError: The data is invalid or does not match the model.
+        DeviceError: No device matches `device`.
+    """
+    schema = trained.schema
+    with contextlib.ExitStack() as stack:
+        if data is not None:
+            options = trained.input_options(label, header, sql)
+            inputs = stack.enter_context(open_inputs(data, schema, options, labeled=True))
+            in_memory = "a data frame" if is_frame(data) else "arrays"
+            description = str(data) if isinstance(data, str | Path) else in_memory
+        else:
+            dataset = _load_recipe_dataset(trained, data_root, sql)
+            inputs = InputBatches(len(dataset.test), _test_batches(dataset))
+            description = f"the test split of {dataset.name}"
+        forward, name = stack.enter_context(open_forward(device, trained))
+        echo(f"evaluating {trained!r} on {pluralize(inputs.rows, 'row')}: {description}")
+        states: list[MetricState] = []
+        progress, done = RowProgress(inputs.rows, time.monotonic()), 0
+        for outputs, targets in trained.run_batches(inputs, forward):
+            assert targets is not None
+            states.append(compute_state(schema, outputs, targets, inputs.rows))
+            if len(states) > MAX_UNMERGED_STATES:
+                states = [merge_states(states)]
+            done += len(outputs)
+            if line := progress.update(done, time.monotonic()):
+                echo(line)
+    state = merge_states(states)
+    metrics = compute_metrics(schema, state)
+    train = trained.recipe.get("train")
+    weighted = isinstance(train, dict) and train.get("class_weights") is not None
+    return {
+        "model": str(trained.path),
+        "data": str(data) if isinstance(data, str | Path) else None,
+        "device": name,
+        "task": schema.task,
+        "rows": state.rows,
+        **metrics,
+        "warnings": find_warnings(schema, metrics, weighted=weighted),
+    }
+
+
+def _test_batches(data: Dataset) -> Iterator[InputBatch]:
+    """Yield the test split's features, with its labels or its targets in their original units."""
+    target = data.schema.target
+    for start in range(0, len(data.test), MAX_BATCH_ROWS):
+        stop = min(start + MAX_BATCH_ROWS, len(data.test))
+        x, y = data.buffers(stop - start)
+        ids = data.test_batch(start, stop, x, y)
+        yield InputBatch(x, y if target is None else target.inverse(y), ids)
+
+
+@contextlib.contextmanager
+def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
+    """Open the device that matches `select` for inference with `trained`.
+
+    Yields:
+        The forward pass (None for NumPy on the host) and the device's name.
+    """
+    info = select_device(select)
+    echo(f"device: {info}")
+    if info.type == "numpy":
+        yield None, info.name
+        return
+    engine = open_engine(str(info.index))
+    try:
+        yield EngineForward(engine, trained.model, trained.weights, trained.rows), info.name
+    finally:
+        engine.close()
+
+
+def _load_recipe_dataset(
+    trained: TrainedModel, root: Path | None, sql: str | None = None
+) -> Dataset:
+    """Load the dataset named in the model's recipe.
+
+    Raises:
+        DataError: The dataset has no test split, or changed since the model was trained, or needs a
+            query that was not given.
+    """
+    try:
+        config = DataConfig.model_validate(
+            {**trained.recipe.get("data", {}), **_data_paths(trained.path)}
+        )
+    except (ValidationError, TypeError):
+        raise DataError(
+            f"{trained.path}: its recipe has no valid data section: pass DATA"
+        ) from None
+    if root is not None:
+        config = config.model_copy(update={"root": root})
+    if config.sql is not None and sql is None:
+        raise DataError(
+            f"{trained.path}: was trained on the result of a query, which is never run implicitly: "
+            f"pass DATA, or --sql {shlex.quote(' '.join(config.sql.split()))}"
+        )
+    table = trained.schema.table
+    base = trained.schema if table is not None and table.inherited else None
+    dataset = load_dataset(config.model_copy(update={"sql": sql}), base)
+    schema = dataset.schema
+    if _in_run_directory(config.path, trained.path) and schema.features == trained.schema.features:
+        schema = trained.schema  # an in-memory `Dataset` was saved already preprocessed
+        dataset = replace(dataset, schema=schema)
+    if schema != trained.schema:
+        raise DataError(
+            f"{trained.path}: {dataset.name} changed since training (its features, "
+            "their scale or its classes differ): pass DATA"
+        )
+    if not len(dataset.test):
+        raise DataError(f"{trained.path}: its recipe has no test split: pass DATA")
+    if config.test_path is None and trained.data_fingerprint not in (None, dataset.fingerprint()):
+        raise DataError(
+            f"{trained.path}: {dataset.name} changed since training, so its test split may now "
+            "have training rows: pass DATA"
+        )
+    return dataset
+
+
+def _in_run_directory(data: Path | None, model: Path) -> bool:
+    """Return True if `data` is the array file that the run of `model` wrote to its directory."""
+    return data is not None and data.name == ARRAYS_FILE and data.parent in model.absolute().parents
+
+
+def _data_paths(model: Path) -> dict[str, object]:
+    """Return the data paths of a model's run, from the result or manifest next to the model."""
+    from paramserver.checkpoint.runs.files import MANIFEST  # slow to import
+
+    for name, keys in ((RESULT_FILE, ("settings",)), (MANIFEST, ("spec", "recipe"))):
+        try:
+            with _open_beside(model, name) as file:
+                document = json.loads(file.read(MAX_DOCUMENT_BYTES))
+            for key in (*keys, "data"):
+                document = document[key]
+            paths = {key: document[key] for key in PATH_KEYS if document.get(key) is not None}
+            return {key: _uploaded_data(model, path) or path for key, path in paths.items()}
+        except (
+            UserError,
+            OSError,
+            ValueError,
+            RecursionError,
+            LookupError,
+            TypeError,
+            AttributeError,
+        ):
+            continue
+    return {}
+
+
+@contextlib.contextmanager
+def _open_beside(model: Path, name: str) -> Iterator[IO[bytes]]:
+    from nodes.builtin.data.remote.run_files import local_run_file  # slow to import
+
+    path = model.with_name(name)
+    with (
+        local_run_file(path)
+        if isinstance(path, ObjectUrl)
+        else contextlib.nullcontext(path) as local,
+        open_file(local) as file,
+    ):
+        yield file
+
+
+def _uploaded_data(model: Path, data: str) -> str | None:
+    """Return the URL of in-memory data that was uploaded with a model's run, if ``data`` is such."""
+    from paramserver.checkpoint.runs.remote.index import read_index  # slow to import
+    from paramserver.checkpoint.runs.remote.parts import run_url
+
+    if not isinstance(model, ObjectUrl) or (name := Path(data).name) not in SAVED_DATA_FILES:
+        return None
+    run = run_url(model.parent)
+    index = read_index(Bucket(run.bucket), run)
+    return str(run / name) if index is not None and name in index.files else None

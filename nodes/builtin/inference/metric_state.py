@@ -1,0 +1,218 @@
+"""Mergeable metric state, for distributed evaluation.
+
+Workers compute a state for their rows, and the states are merged. A state holds only integers,
+exact sums and the logits in row order, so the metrics are bit-identical for any partitioning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from safetensors import SafetensorError
+from safetensors.numpy import load, save
+
+from nodes.builtin.data.schema import Schema
+from nodes.builtin.inference.exact_sums import exact_sum, exact_sum_of_squares
+from nodes.errors import DataError
+from paramserver.base.arrays import Doubles, Floats
+
+TOP_K = 5
+"""The k of top-k accuracy."""
+MAX_SCORES = 1 << 22
+"""The most logits (rows times classes) stored for ROC AUC. Above this, ROC AUC is not computed."""
+CHUNK_SCORES = 1 << 22
+"""Logits processed at a time, to bound temporary memory."""
+EXACT_SUM_BYTES = 280
+"""The serialized size of an exact sum of up to 2**31 values."""
+
+Int64Array = npt.NDArray[np.int64]
+
+
+@dataclass(frozen=True, eq=False)
+class MetricState:
+    """The sufficient statistics from which `nodes.builtin.inference.metrics.compute_metrics` works.
+
+    The four arrays are empty in a regression.
+
+    Attributes:
+        rows: The number of rows accumulated.
+        sums: In a classification, the exact sum of the losses and the number of top-k hits. In a
+            regression, four exact sums per target: y, y², squared error and absolute error.
+        pairs: The nonzero cells of the confusion matrix as ``true * classes + predicted``, ascending.
+        counts: The number of rows in each of these cells.
+        scores: The logits [rows, classes] for ROC AUC; no rows if they would exceed `MAX_SCORES`.
+        labels: The true classes [rows] that go with ``scores``.
+    """
+
+    rows: int
+    sums: tuple[int, ...]
+    pairs: Int64Array
+    counts: Int64Array
+    scores: Floats
+    labels: npt.NDArray[np.int32]
+
+    def __repr__(self) -> str:
+        return f"<MetricState of {self.rows:,} rows>"
+
+
+def compute_state(
+    schema: Schema,
+    outputs: npt.NDArray[Any],
+    targets: npt.NDArray[Any],
+    examples: int | None = None,
+) -> MetricState:
+    """Compute the metric state of one batch.
+
+    Args:
+        schema: The model's schema.
+        outputs: Finite logits or regression outputs [rows, outputs]. For sequences, [rows,
+            positions * outputs]; each position then counts as a row.
+        targets: Class indices [rows] or [rows, positions], or regression targets [rows, outputs].
+        examples: The size of the whole evaluation set, if this batch is only a part of it. It
+            determines whether logits are stored for ROC AUC.
+
+    Returns:
+        The batch's state, for `merge_states` or `compute_metrics`.
+    """
+    if schema.task == "regression":
+        return merge_states(
+            [_regression_state(outputs.astype(np.float64), targets.astype(np.float64))]
+        )
+    total_scores = (
+        outputs.size if examples is None else examples * schema.positions * schema.outputs
+    )
+    outputs, targets = outputs.reshape(-1, schema.outputs), targets.reshape(-1)
+    step, keep_scores = max(1, CHUNK_SCORES // schema.outputs), total_scores <= MAX_SCORES
+    return merge_states(
+        [
+            _classification_state(
+                outputs[start : start + step], targets[start : start + step], keep_scores
+            )
+            for start in range(0, max(len(outputs), 1), step)
+        ]
+    )
+
+
+def merge_states(states: Sequence[MetricState]) -> MetricState:
+    """Merge the states of one or more consecutive batches, given in row order."""
+    rows = sum(state.rows for state in states)
+    pairs, inverse = np.unique(
+        np.concatenate([state.pairs for state in states]), return_inverse=True
+    )
+    counts = np.zeros(len(pairs), np.int64)
+    np.add.at(counts, inverse, np.concatenate([state.counts for state in states]))
+    scores, labels = states[0].scores[:0], states[0].labels[:0]
+    has_scores = all(len(state.labels) == state.rows for state in states)
+    if has_scores and rows * scores.shape[1] <= MAX_SCORES:
+        scores = np.concatenate([state.scores for state in states])
+        labels = np.concatenate([state.labels for state in states])
+    sums = tuple(map(sum, zip(*(state.sums for state in states), strict=True)))
+    return MetricState(rows, sums, pairs, counts, scores, labels)
+
+
+def cross_entropy(outputs: npt.NDArray[Any], labels: npt.NDArray[Any]) -> Doubles:
+    """Return the cross-entropy [rows] of logits [rows, classes] against class indices [rows]."""
+    shifted = outputs - outputs.max(axis=1, keepdims=True)
+    losses: Doubles = np.log(np.exp(shifted).sum(axis=1)) - shifted[np.arange(len(labels)), labels]
+    return losses
+
+
+def _classification_state(
+    outputs: npt.NDArray[Any], labels: npt.NDArray[Any], keep_scores: bool
+) -> MetricState:
+    outputs = np.ascontiguousarray(outputs, np.float64)
+    rows, classes = outputs.shape
+    true_logit = outputs[np.arange(rows), labels][:, None]
+    # Ties favor the lower class index, as in argmax.
+    tied_ahead = (outputs == true_logit) & (np.arange(classes) < labels[:, None])
+    top_k_hits = int((((outputs > true_logit) | tied_ahead).sum(axis=1) < TOP_K).sum())
+    pairs, counts = np.unique(
+        labels.astype(np.int64) * classes + outputs.argmax(axis=1), return_counts=True
+    )
+    kept = rows if keep_scores else 0
+    return MetricState(
+        rows,
+        (exact_sum(cross_entropy(outputs, labels)), top_k_hits),
+        pairs,
+        counts.astype(np.int64),
+        outputs[:kept].astype(np.float32),
+        labels[:kept].astype(np.int32),
+    )
+
+
+def _regression_state(outputs: Doubles, targets: Doubles) -> MetricState:
+    errors = outputs - targets
+    sums = [
+        total
+        for target, error in zip(targets.T, errors.T, strict=True)
+        for total in (
+            exact_sum(target),
+            exact_sum_of_squares(target),
+            exact_sum_of_squares(error),
+            exact_sum(np.abs(error)),
+        )
+    ]
+    none = np.empty(0, np.int64)
+    empty = np.empty((0, 0), np.float32), np.empty(0, np.int32)
+    return MetricState(len(targets), tuple(sums), none, none, *empty)
+
+
+def serialize_state(state: MetricState) -> bytes:
+    """Serialize a state in the safetensors format; see `deserialize_state`."""
+    sums = b"".join(total.to_bytes(EXACT_SUM_BYTES, "little", signed=True) for total in state.sums)
+    return save(
+        {
+            "rows": np.array([state.rows], np.int64),
+            "sums": np.frombuffer(sums, np.uint8).reshape(-1, EXACT_SUM_BYTES),
+            "pairs": state.pairs,
+            "counts": state.counts,
+            "scores": state.scores,
+            "labels": state.labels,
+        }
+    )
+
+
+def deserialize_state(data: bytes, schema: Schema) -> MetricState:
+    """Deserialize and validate a state received from a worker.
+
+    Raises:
+        DataError: The bytes are corrupt, or the state does not match ``schema``.
+    """
+    try:
+        tensors = load(data)
+        rows, sums = int(tensors.pop("rows")[0]), tensors.pop("sums")
+        state = MetricState(
+            rows,
+            tuple(int.from_bytes(total.tobytes(), "little", signed=True) for total in sums),
+            **tensors,
+        )
+        fits = _matches_schema(state, schema)
+    except (SafetensorError, LookupError, TypeError, ValueError, AttributeError) as error:
+        raise DataError(f"a worker's metrics are corrupt: {error!r}") from None
+    if not fits:
+        raise DataError("a worker's metrics do not match the model's outputs")
+    return state
+
+
+def _matches_schema(state: MetricState, schema: Schema) -> bool:
+    classes = schema.outputs if schema.task == "classification" else 0
+    arrays = state.pairs, state.counts, state.labels
+    kinds = [array.dtype.str for array in (*arrays, state.scores)]
+    return bool(
+        kinds == ["<i8", "<i8", "<i4", "<f4"]
+        and all(array.ndim == 1 for array in arrays)
+        and len(state.sums) == (2 if classes else 4 * schema.outputs)
+        and state.pairs.shape == state.counts.shape
+        and ((state.pairs >= 0) & (state.pairs < classes**2)).all()
+        and (state.counts > 0).all()
+        and int(state.counts.sum()) == (state.rows if classes else 0)
+        and (not classes or 0 <= state.sums[1] <= state.rows)
+        and state.scores.shape == (len(state.labels), classes)
+        and len(state.labels) in (0, state.rows)
+        and ((state.labels >= 0) & (state.labels < classes)).all()
+        and np.isfinite(state.scores).all()
+    )

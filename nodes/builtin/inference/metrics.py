@@ -1,0 +1,194 @@
+"""Classification and regression metrics, defined as in scikit-learn with ``zero_division=0``."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data.schema import Schema
+from nodes.builtin.inference.exact_sums import FRACTION_BITS, mean
+from nodes.builtin.inference.metric_state import TOP_K, MetricState
+from paramserver.base.arrays import Doubles, Floats
+
+MAX_CONFUSION_CLASSES = 1000
+"""The largest number of classes for which a confusion matrix is computed."""
+
+
+def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
+    """Compute the evaluation metrics from an accumulated state.
+
+    Classification metrics:
+
+    - `loss`: The mean cross-entropy (log loss).
+    - `accuracy`: The fraction of rows classified correctly.
+    - `top_5`: Top-5 accuracy; None with five classes or fewer. Ties favor the lower class index,
+      whereas scikit-learn favors the higher.
+    - `macro`, `micro`: The averaged `precision`, `recall` and `f1`. The macro average covers the
+      classes that occur as a label or a prediction.
+    - `mcc`: The Matthews correlation coefficient; 0 if all labels or all predictions are equal.
+    - `roc_auc`: The area under the ROC curve; for more than two classes, the one-vs-rest macro
+      average over the classes that occur. None if only one class occurs, or if rows times classes
+      exceeds `nodes.builtin.inference.metric_state.MAX_SCORES`.
+    - `balanced_accuracy`: The mean recall of the classes that occur as a label.
+    - `baseline`: The best constant prediction for these rows: the most frequent `class`, the
+      `accuracy` and `balanced_accuracy` of always predicting it, and the `loss` of predicting the
+      class frequencies.
+    - `classes`: Per class, its `name`, `rows` (support), the number of rows `predicted` as it,
+      `precision`, `recall` and `f1`.
+    - `confusion`: The confusion matrix [true class][predicted class]; None for more than
+      `MAX_CONFUSION_CLASSES` classes.
+
+    Regression metrics, averaged over the targets:
+
+    - `mse`, `mae`: The mean squared and mean absolute error, in the original units.
+    - `r2`: The coefficient of determination; None if a target is constant, where scikit-learn
+      returns 0 or 1.
+    - `loss`: The mean squared error on the scale used in training.
+    - `targets`: The `mse`, `mae` and `r2` of each target.
+    - `baseline`: The `mse` and `loss` of always predicting the mean of these rows, whose `r2` is 0.
+
+    Args:
+        schema: The model's schema.
+        state: The state of at least one row, from `compute_state` or `merge_states`.
+
+    Returns:
+        The metrics by name, as JSON-serializable values.
+
+    Examples:
+        >>> from nodes.builtin.inference.metric_state import compute_state
+        >>> schema = Schema("classification", (1,), 2)
+        >>> logits, labels = np.array([[2.0, 0.0], [1.0, 0.0]]), np.array([0, 1])
+        >>> compute_metrics(schema, compute_state(schema, logits, labels))["accuracy"]
+        0.5
+    """
+    return (
+        _regression(schema, state)
+        if schema.task == "regression"
+        else _classification(schema, state)
+    )
+
+
+def _classification(schema: Schema, state: MetricState) -> dict[str, object]:
+    classes, rows = schema.outputs, state.rows
+    labels, predictions = np.divmod(state.pairs, classes)
+    true, predicted, correct = (np.zeros(classes, np.int64) for _ in range(3))
+    np.add.at(true, labels, state.counts)
+    np.add.at(predicted, predictions, state.counts)
+    hits = labels == predictions
+    correct[labels[hits]] = state.counts[hits]
+    precision, recall = _ratio(correct, predicted), _ratio(correct, true)
+    f1 = _ratio(2 * correct, true + predicted)
+    accuracy = int(correct.sum()) / rows
+    present = true + predicted > 0
+    shares = true[true > 0] / rows
+    confusion = None
+    if classes <= MAX_CONFUSION_CLASSES:
+        matrix = np.zeros((classes, classes), np.int64)
+        matrix[labels, predictions] = state.counts
+        confusion = matrix.tolist()
+    return {
+        "loss": mean(state.sums[0], rows),
+        "accuracy": accuracy,
+        "top_5": state.sums[1] / rows if classes > TOP_K else None,
+        "macro": {
+            name: float(values[present].mean())
+            for name, values in (("precision", precision), ("recall", recall), ("f1", f1))
+        },
+        "micro": dict.fromkeys(("precision", "recall", "f1"), accuracy),
+        "mcc": _matthews(true.tolist(), predicted.tolist(), int(correct.sum())),
+        "roc_auc": _roc_auc(state.scores, state.labels),
+        "balanced_accuracy": float(recall[true > 0].mean()),
+        "baseline": {
+            "class": schema.labels[int(true.argmax())],
+            "accuracy": int(true.max()) / rows,
+            "balanced_accuracy": 1 / len(shares),
+            "loss": math.fsum(shares * np.log(1 / shares)),
+        },
+        "classes": [
+            {
+                "name": name,
+                "rows": int(true[code]),
+                "predicted": int(predicted[code]),
+                "precision": float(precision[code]),
+                "recall": float(recall[code]),
+                "f1": float(f1[code]),
+            }
+            for code, name in enumerate(schema.labels)
+        ],
+        "confusion": confusion,
+    }
+
+
+def _matthews(true: list[int], predicted: list[int], correct: int) -> float:
+    """Return the multiclass Matthews correlation coefficient (Gorodkin 2004)."""
+    rows = sum(true)
+    covariance = correct * rows - sum(t * p for t, p in zip(true, predicted, strict=True))
+    variances = (rows**2 - sum(t**2 for t in true)) * (rows**2 - sum(p**2 for p in predicted))
+    return covariance / math.sqrt(variances) if variances else 0.0
+
+
+def _roc_auc(scores: Floats, labels: npt.NDArray[np.int32]) -> float | None:
+    """Return the ROC AUC of logits [rows, classes], one-vs-rest and macro-averaged if multiclass."""
+    outputs = scores.astype(np.float64)
+    if scores.shape[1] == 2:
+        areas = [_binary_auc(outputs[:, 1] - outputs[:, 0], labels == 1)]
+    else:
+        # Log-probabilities rank rows as probabilities do, but do not underflow to 0.
+        outputs -= outputs.max(axis=1, keepdims=True, initial=-np.inf)
+        outputs -= np.log(np.exp(outputs).sum(axis=1, keepdims=True))
+        areas = [_binary_auc(outputs[:, code], labels == code) for code in np.unique(labels)]
+    defined = [area for area in areas if area is not None]
+    return _mean(defined) if defined else None
+
+
+def _binary_auc(scores: Doubles, positive: npt.NDArray[np.bool_]) -> float | None:
+    """Return the fraction of (positive, negative) pairs ranked correctly; a tie counts as half."""
+    _, ranks = np.unique(scores, return_inverse=True)
+    positives = np.bincount(ranks[positive], minlength=len(scores))
+    negatives = np.bincount(ranks[~positive], minlength=len(scores))
+    pairs = int(positives.sum()) * int(negatives.sum())
+    below = np.cumsum(negatives) - negatives
+    return int((positives * (2 * below + negatives)).sum()) / (2 * pairs) if pairs else None
+
+
+def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
+    rows = state.rows
+    scale = schema.target.std if schema.target is not None else (1.0,) * schema.outputs
+    mse, mae, variances, defined_r2 = [], [], [], []
+    r2: list[float | None] = []
+    for first in range(0, len(state.sums), 4):
+        total, squares, squared_errors, absolute_errors = state.sums[first : first + 4]
+        mse.append(mean(squared_errors, rows))
+        mae.append(mean(absolute_errors, rows))
+        variance = (rows * squares << FRACTION_BITS) - total**2
+        variances.append(max(variance, 0) / (rows**2 << 2 * FRACTION_BITS))
+        if variance > 0:
+            defined_r2.append((variance - (rows * squared_errors << FRACTION_BITS)) / variance)
+        r2.append(defined_r2[-1] if variance > 0 else None)
+    return {
+        "loss": _mean([error / std**2 for error, std in zip(mse, scale, strict=True)]),
+        "mse": _mean(mse),
+        "mae": _mean(mae),
+        "r2": _mean(defined_r2) if len(defined_r2) == len(r2) else None,
+        "baseline": {
+            "mse": _mean(variances),
+            "loss": _mean([error / std**2 for error, std in zip(variances, scale, strict=True)]),
+            "r2": 0.0,
+        },
+        "targets": [
+            dict(zip(("mse", "mae", "r2"), values, strict=True))
+            for values in zip(mse, mae, r2, strict=True)
+        ],
+    }
+
+
+def _mean(values: Sequence[float]) -> float:
+    return math.fsum(values) / len(values)
+
+
+def _ratio(numerator: npt.NDArray[np.int64], denominator: npt.NDArray[np.int64]) -> Doubles:
+    ratio: Doubles = numerator / np.maximum(denominator, 1)
+    return ratio

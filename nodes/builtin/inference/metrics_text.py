@@ -1,0 +1,157 @@
+"""Human-readable evaluation reports with the main metrics; ``--json`` prints all of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from paramserver.training.result import Result
+
+MAX_LISTED = 20
+"""Maximum number of classes or targets listed, and of classes in a printed confusion matrix."""
+
+SUMMARY_METRICS: dict[str, Callable[[Mapping[str, Any]], float | None]] = {
+    "balanced accuracy": lambda metrics: metrics["balanced_accuracy"] if _trades(metrics) else None,
+    "macro F1": lambda metrics: metrics["macro"]["f1"],
+    "ROC AUC": lambda metrics: metrics["roc_auc"],
+    "MCC": lambda metrics: metrics["mcc"],
+    "top-5 accuracy": lambda metrics: metrics["top_5"],
+}
+"""Classification metrics reported in addition to accuracy and loss, by display name."""
+
+
+def summary_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Return the `SUMMARY_METRICS` that are defined in a classifier's `metrics`."""
+    values = {name: getter(metrics) for name, getter in SUMMARY_METRICS.items()}
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def format_report(metrics: Mapping[str, Any]) -> str:
+    """Format the result of `evaluate_model` as a multi-line report."""
+    lines = _regression(metrics) if "mse" in metrics else _classification(metrics)
+    return "\n".join([*lines, *format_warnings(metrics)])
+
+
+def describe_baseline(metrics: Mapping[str, Any]) -> tuple[str, str]:
+    """Return what the best constant prediction is, and its metrics, as text."""
+    baseline = metrics["baseline"]
+    if "mse" in baseline:
+        return "baseline (always the mean)", f"R2 0  mean squared error {baseline['mse']:.6g}"
+    return (
+        f"baseline (always {_display_name(baseline['class'])})",
+        f"accuracy {baseline['accuracy']:.4f}  loss {baseline['loss']:.4f}"
+        + (f"  balanced accuracy {baseline['balanced_accuracy']:.4f}" if _trades(metrics) else ""),
+    )
+
+
+def _trades(metrics: Mapping[str, Any]) -> bool:
+    """Return True if a classifier is less accurate than the baseline, as class weights intend."""
+    return bool(metrics["accuracy"] < metrics["baseline"]["accuracy"])
+
+
+def format_warnings(metrics: Mapping[str, Any]) -> list[str]:
+    """Return a line for each of the warnings in `metrics`."""
+    return [f"warning: {line}" for line in metrics.get("warnings", ())]
+
+
+def _classification(metrics: Mapping[str, Any]) -> list[str]:
+    rows = metrics["rows"]
+    lines = [
+        f"rows {rows:,}  accuracy {metrics['accuracy']:.4f}  loss {metrics['loss']:.4f}",
+        "  ".join(f"{name} {value:.4f}" for name, value in summary_metrics(metrics).items()),
+        ": ".join(describe_baseline(metrics)),
+    ]
+    classes = [{**entry, "name": _display_name(entry["name"])} for entry in metrics["classes"]]
+    if len(classes) > MAX_LISTED:
+        present = sorted(
+            (entry for entry in classes if entry["rows"]),
+            key=lambda entry: (entry["f1"], -entry["rows"]),
+        )
+        worst = present[:MAX_LISTED]
+        lines.append(f"the {len(worst)} classes of {len(classes):,} with the lowest F1:")
+        return lines + _class_table(worst)
+    return lines + _class_table(classes) + _confusion_matrix(classes, metrics["confusion"], rows)
+
+
+def _class_table(classes: Sequence[Mapping[str, Any]]) -> list[str]:
+    width = max(len("class"), *(len(entry["name"]) for entry in classes))
+    return [
+        f"{'class':<{width}}     rows  precision  recall      f1",
+        *(
+            f"{entry['name']:<{width}}  {entry['rows']:>7,}  {entry['precision']:>9.4f}"
+            f"  {entry['recall']:>6.4f}  {entry['f1']:>6.4f}"
+            for entry in classes
+        ),
+    ]
+
+
+def _confusion_matrix(
+    classes: Sequence[Mapping[str, Any]], matrix: Sequence[Sequence[int]], rows: int
+) -> list[str]:
+    width = max(len("class"), *(len(entry["name"]) for entry in classes))
+    cell = max(len(str(rows)), *(len(entry["name"]) for entry in classes)) + 1
+    return [
+        "confusion matrix (rows: true class, columns: predicted class):",
+        " " * width + "".join(f"{entry['name']:>{cell}}" for entry in classes),
+        *(
+            f"{entry['name']:<{width}}" + "".join(f"{count:>{cell}}" for count in counts)
+            for entry, counts in zip(classes, matrix, strict=True)
+        ),
+    ]
+
+
+def _regression(metrics: Mapping[str, Any]) -> list[str]:
+    lines = [
+        f"rows {metrics['rows']:,}  R2 {_r2(metrics)}  mean absolute error {metrics['mae']:.6g}  "
+        f"mean squared error {metrics['mse']:.6g}"
+    ]
+    targets = metrics["targets"]
+    if 1 < len(targets) <= MAX_LISTED:
+        lines.append("target      R2  mean absolute error  mean squared error")
+        lines += [
+            f"{number:>6}  {_r2(entry):>6}  {entry['mae']:>19.6g}  {entry['mse']:>18.6g}"
+            for number, entry in enumerate(targets)
+        ]
+    return [*lines, ": ".join(describe_baseline(metrics))]
+
+
+def _r2(metrics: Mapping[str, Any]) -> str:
+    return f"{metrics['r2']:.4f}" if metrics["r2"] is not None else "none"
+
+
+def _display_name(name: str) -> str:
+    """Return a class name for display, quoted if it has unprintable characters or outer spaces."""
+    return name if name.isprintable() and name.strip() == name else repr(name)
+
+
+def main_metrics(result: Result) -> dict[str, float | None]:
+    """Return a run's test metrics by display name, without the details of built-in models."""
+    metrics = result.metrics
+    if "macro" in metrics:
+        return {"accuracy": result.accuracy, "loss": result.test_loss}
+    if "targets" in metrics:
+        return {
+            "R2": metrics["r2"],
+            "mean absolute error": metrics["mae"],
+            "mean squared error": metrics["mse"],
+            "loss": result.test_loss,
+        }
+    return dict(sorted(metrics.items()))
+
+
+def format_test_summary(result: Result) -> str:
+    """Return the main test metrics of an evaluated run as one line."""
+    fields = [
+        f"{name} {value:{'.6g' if name.endswith(' error') else '.4f'}}"  # in target units
+        for name, value in main_metrics(result).items()
+        if value is not None
+    ]
+    if "macro" in result.metrics:
+        summary = summary_metrics(result.metrics)
+        more = [
+            f"{name} {summary[name]:.4f}"
+            for name in ("balanced accuracy", "macro F1", "ROC AUC")
+            if name in summary
+        ]
+        return "  ".join(["  test ".join(fields), *more])
+    return "  ".join(fields)

@@ -1,0 +1,80 @@
+"""Dynamic batching: requests that arrive during one forward pass share the next."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from nodes.builtin.inference.serving.predictor import Outcome, Predictor, Rows
+
+ITERATIONS_PER_REQUEST = 3
+"""Iterations of the event loop from a readable socket to its request's `Batcher.submit`."""
+MAX_COLLECT_ROUNDS = 4
+
+
+class Batcher:
+    """Runs a predictor on one thread, so that the event loop stays responsive. Uses no timer.
+
+    The callers bound the number of waiting requests.
+
+    Args:
+        predictor: Computes the batches.
+        on_batch: Called with the number of rows of each batch.
+    """
+
+    def __init__(self, predictor: Predictor, on_batch: Callable[[int], None]) -> None:
+        self._predictor, self._on_batch = predictor, on_batch
+        self._queue: deque[tuple[Rows, asyncio.Future[Outcome]]] = deque()
+        self._arrived = asyncio.Event()
+
+    def submit(self, rows: Rows) -> asyncio.Future[Outcome]:
+        """Queue a request. Canceling the future before its batch starts saves the work."""
+        future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        self._queue.append((rows, future))
+        self._arrived.set()
+        return future
+
+    async def run(self) -> None:
+        """Compute batches until canceled. An unexpected error fails only its batch's futures."""
+        loop = asyncio.get_running_loop()
+        with ThreadPoolExecutor(1, "predict") as thread:
+            while True:
+                await self._wait_for_requests()
+                if not (batch := self._next_batch()):
+                    continue
+                requests = [rows for rows, _ in batch]
+                self._on_batch(sum(map(len, requests)))
+                try:
+                    outcomes = await loop.run_in_executor(thread, self._predictor.predict, requests)
+                except Exception as error:
+                    for _, future in batch:
+                        if not future.done():
+                            future.set_exception(error)
+                    continue
+                for (_, future), outcome in zip(batch, outcomes, strict=True):
+                    if not future.done():
+                        future.set_result(outcome)
+
+    async def _wait_for_requests(self) -> None:
+        """Wait for a request, and then until the event loop has queued all that it has received."""
+        if not self._queue:
+            self._arrived.clear()
+            await self._arrived.wait()
+        for _ in range(MAX_COLLECT_ROUNDS):
+            count = len(self._queue)
+            for _ in range(ITERATIONS_PER_REQUEST):
+                await asyncio.sleep(0)
+            if len(self._queue) == count:
+                return
+
+    def _next_batch(self) -> list[tuple[Rows, asyncio.Future[Outcome]]]:
+        batch: list[tuple[Rows, asyncio.Future[Outcome]]] = []
+        room = self._predictor.batch_rows
+        while self._queue and (not batch or len(self._queue[0][0]) <= room):
+            rows, future = self._queue.popleft()
+            if not future.done():
+                batch.append((rows, future))
+                room -= len(rows)
+        return batch

@@ -1,0 +1,164 @@
+"""Turns the JSON rows of several requests into predictions with one forward pass. No I/O."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from nodes.builtin.data.encoded import IdBatch
+from nodes.builtin.data.pipeline.values import Report
+from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
+from nodes.builtin.data.tables.model_inputs import load_pipeline
+from nodes.builtin.inference.inputs import MAX_BATCH_VALUES
+from nodes.builtin.inference.trained import TrainedModel
+from nodes.builtin.models.forward import MAX_BATCH_ROWS, Forward
+from nodes.errors import DataError, ModelError
+from paramserver.base.arrays import Floats
+from paramserver.base.wording import suppress_echo
+from paramserver.errors import UserError
+
+MAX_ROWS = 10_000
+MAX_RESPONSE_VALUES = 1 << 20
+
+Rows = Sequence[Any]
+Outcome = list[dict[str, Any]] | UserError
+"""The prediction for each row of a request, or what is wrong with the request."""
+
+_NUMBERS, _TEXT = (int, float, bool, type(None)), (str, type(None))
+_INTEGERS = (int, type(None))
+
+
+class Predictor:
+    """Computes what `TrainedModel.predict` does; no request affects the result of another.
+
+    Args:
+        trained: The model.
+        forward: Its forward pass on a device; None for NumPy.
+
+    Attributes:
+        max_rows: The most rows of one request.
+        batch_rows: The most rows for which batching is worthwhile.
+
+    Raises:
+        ModelError: The model cannot be served.
+    """
+
+    def __init__(self, trained: TrainedModel, forward: Forward | None = None) -> None:
+        trained.require_one_prediction_per_row()
+        self._trained, self._forward, schema = trained, forward, trained.schema
+        self.max_rows = max(min(MAX_ROWS, MAX_RESPONSE_VALUES // schema.outputs), 1)
+        self.batch_rows = max(min(MAX_BATCH_ROWS, MAX_BATCH_VALUES // max(schema.features, 1)), 1)
+        self._table, self._classes = schema.table, trained.class_names
+        self._pipeline = load_pipeline(schema.table) if schema.table is not None else None
+        self._plain_types: dict[str, tuple[type, ...]] = {}
+        if self._table is None or self._pipeline is None:
+            return
+        for column, source in zip(self._table.columns, self._pipeline.inputs, strict=True):
+            if source.kind == "image":
+                raise ModelError(
+                    f"{trained.path}: column {source.name!r} names image files, which would let "
+                    "clients read this machine's files: it cannot be served"
+                )
+            numbers = {"number": _NUMBERS, "id": _INTEGERS}.get(source.kind, ())
+            self._plain_types[source.name] = _TEXT if column.type == "text" else numbers
+
+    def describe(self) -> dict[str, Any]:
+        """Return what a request's rows must contain, and what the predictions mean."""
+        schema = self._trained.schema
+        description: dict[str, Any] = {"task": schema.task, "max_rows": self.max_rows}
+        if self._pipeline is not None:
+            description["columns"] = {one.name: one.kind for one in self._pipeline.inputs}
+        else:
+            description["shape"] = schema.shape
+        return description | ({"classes": self._classes} if self._classes else {})
+
+    def predict(self, requests: Sequence[Rows]) -> list[Outcome]:
+        """Return the outcome of each request. Blocks.
+
+        Requests whose values already have their columns' types share one pass. The general reader,
+        which costs milliseconds per call, parses each of the others, and words all errors.
+        """
+        outcomes: dict[int, Outcome] = {}
+        plain = [index for index, rows in enumerate(requests) if self._is_plain(rows)]
+        rows = [row for index in plain for row in requests[index]]
+        if 0 < len(rows) <= self.batch_rows:
+            with contextlib.suppress(UserError, ValueError, TypeError, OverflowError):
+                features, ids = self._encode(rows)
+                outputs = self._trained.run_preprocessed(features, self._forward, ids=ids)
+                predictions = iter(self._format(self._trained.postprocess(outputs)))
+                outcomes = {i: [next(predictions) for _ in requests[i]] for i in plain}
+        return [outcomes.get(i) or self._predict_alone(rows) for i, rows in enumerate(requests)]
+
+    def _is_plain(self, rows: Rows) -> bool:
+        if self._table is None:
+            return True
+        for row in rows:
+            if type(row) is not dict:
+                return False
+            for name, kinds in self._plain_types.items():
+                if type(row.get(name, ...)) not in kinds:
+                    return False
+        return True
+
+    def _encode(self, rows: Rows) -> tuple[Floats, IdBatch | None]:
+        schema = self._trained.schema
+        if self._pipeline is None:
+            x = np.array(rows)
+            if x.dtype.kind not in "iuf" or x.shape[1:] not in (schema.shape, (schema.features,)):
+                raise ValueError("not an array of the model's shape")
+            with np.errstate(over="ignore", invalid="ignore"):
+                features = schema.transform.apply(x.reshape(len(x), -1))
+            if not np.isfinite(features).all():
+                raise ValueError("not finite")
+            return features, None
+        columns = {}
+        for name, kinds in self._plain_types.items():
+            values = [row[name] for row in rows]
+            exact = pa.string() if kinds is _TEXT else pa.int64()
+            columns[name] = (
+                np.array(values, float) if kinds is _NUMBERS else pa.array(values, exact)
+            )
+        encoded = self._pipeline.transform(pa.record_batch(columns), Report())
+        features = encoded.to_dense()
+        if schema.transform.scale != 1:
+            features = features.copy()
+            features[:, : self._pipeline.dense_width] *= np.float32(schema.transform.scale)
+        return features, encoded.id_batch()
+
+    def _predict_alone(self, rows: Rows) -> Outcome:
+        if not rows:
+            return []
+        try:
+            data = self._select_columns(rows)
+            with suppress_echo():
+                outputs = self._trained.compute_outputs(data, self._forward)
+        except UserError as error:  # a client cannot change the recipe
+            return DataError(str(error).removesuffix(f": fix it, or {SKIP_ADVICE}"))
+        return self._format(self._trained.postprocess(outputs))
+
+    def _select_columns(self, rows: Rows) -> Rows:
+        """Check that each object has every column, since a misspelled name would be imputed."""
+        table = self._table
+        if table is None or not any(isinstance(row, dict) for row in rows):
+            return rows
+        for index, row in enumerate(rows):
+            if not isinstance(row, dict):
+                raise DataError(f"row {index}: expected an object, like the other rows")
+            if absent := [name for name in self._plain_types if name not in row]:
+                raise DataError(f"row {index}: no column {absent[0]!r}; send null if it is unknown")
+        if not table.named:
+            return [[row[name] for name in self._plain_types] for row in rows]
+        return [{name: row[name] for name in self._plain_types} for row in rows]
+
+    def _format(self, results: Floats) -> list[dict[str, Any]]:
+        rows, classes = results.tolist(), self._classes
+        if not classes:
+            return [{"y": row if len(row) > 1 else row[0]} for row in rows]
+        return [
+            {"class": classes[best], "probabilities": dict(zip(classes, row, strict=True))}
+            for best, row in zip(results.argmax(axis=1).tolist(), rows, strict=True)
+        ]

@@ -1,0 +1,206 @@
+"""The HTTP endpoints of the prediction service, and their limits."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import json
+import resource
+import socket
+import time
+from collections.abc import AsyncIterator
+from functools import lru_cache
+from typing import Any, cast
+
+from aiohttp import web
+from prometheus_client import (
+    CONTENT_TYPE_LATEST,
+    CollectorRegistry,
+    Counter,
+    Histogram,
+    ProcessCollector,
+    generate_latest,
+)
+
+from nodes.builtin.inference.serving.batching import Batcher
+from nodes.builtin.inference.serving.predictor import Predictor
+from paramserver.base.waiting import cancel_and_wait
+from paramserver.config.address import is_loopback, join_address
+from paramserver.errors import AddressInUse, NotReady, UserError
+from paramserver.monitor.status.connections import HttpConnection, evict_oldest
+from paramserver.monitor.status.host_check import is_allowed_host
+
+MAX_BODY_BYTES = 16 << 20
+MAX_PENDING_BYTES = 64 << 20
+"""The total size of the request bodies that have arrived and are not yet answered."""
+MAX_CONNECTIONS = 4096
+READ_TIMEOUT = 10.0
+"""Seconds for which a request's body may make no progress."""
+SHUTDOWN_GRACE = 10.0
+"""Seconds in which pending requests may finish at shutdown."""
+LATENCY_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1, 2.5, 10)
+
+
+class _Refusal(Exception):
+    """Ends a request with an HTTP status and a one-line message."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+class PredictionService:
+    """Serves ``POST /predict`` and ``GET /model``, ``/livez``, ``/readyz`` and ``/metrics``.
+
+    Args:
+        predictor: Computes the predictions.
+    """
+
+    def __init__(self, predictor: Predictor) -> None:
+        self._predictor = predictor
+        self._pending_bytes = 0
+        self._check_host = True
+        self._registry = registry = CollectorRegistry()
+        ProcessCollector(registry=registry)
+        options: dict[str, Any] = {"namespace": "paramserver_predict", "registry": registry}
+        self._requests = Counter("requests", "Requests by HTTP status.", ["status"], **options)
+        self._successes = self._requests.labels(200)
+        self._latency = Histogram(
+            "request_seconds", "Time to a prediction.", buckets=LATENCY_BUCKETS, **options
+        )
+        sizes = [4**power for power in range(7)]
+        rows = Histogram("batch_rows", "Rows per forward pass.", buckets=sizes, **options)
+        self._batcher = Batcher(predictor, rows.observe)
+
+    @contextlib.asynccontextmanager
+    async def listening(self, host: str, port: int) -> AsyncIterator[str]:
+        """Serve inside the context, and finish the pending requests after it.
+
+        Yields:
+            The bound ``host:port``.
+
+        Raises:
+            NotReady: The address cannot be bound.
+        """
+        loop, server = (
+            asyncio.get_running_loop(),
+            web.Server(self._handle, handler_cancellation=True),
+        )
+        # Only a service on loopback gains from it; behind a proxy the names are unknown.
+        self._check_host = is_loopback(host)
+        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        limit = MAX_CONNECTIONS if files < 0 else min(MAX_CONNECTIONS, files // 2)
+
+        def accept() -> HttpConnection:
+            if len(clients := cast("list[HttpConnection]", server.connections)) >= limit:
+                evict_oldest((client for client in clients if not client.closed), limit)
+            return HttpConnection(server, loop)
+
+        listener = await loop.create_server(accept, sock=_bind(host, port))
+        batching = asyncio.create_task(self._batcher.run())
+        try:
+            yield join_address(*listener.sockets[0].getsockname()[:2])
+        finally:
+            listener.close()
+            server.pre_shutdown()
+            try:
+                await server.shutdown(SHUTDOWN_GRACE)
+            finally:
+                await cancel_and_wait(batching)
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        client = cast(HttpConnection, request.protocol)
+        client.idle = False
+        try:
+            return await self._route(request)
+        except _Refusal as refusal:
+            self._requests.labels(refusal.status).inc()
+            headers = {"Retry-After": "1"} if refusal.status == 503 else None
+            return web.json_response(
+                {"error": str(refusal)}, status=refusal.status, headers=headers
+            )
+        finally:
+            client.idle, client.idle_since = True, asyncio.get_running_loop().time()
+
+    async def _route(self, request: web.BaseRequest) -> web.StreamResponse:
+        if self._check_host and not _is_local_name(request.headers.get("Host", "")):
+            raise _Refusal(403, "host not allowed: use an IP address or localhost")
+        match request.method, request.path:
+            case "POST", "/predict":
+                return await self._predict(request)
+            case "GET" | "HEAD", "/livez" | "/readyz":
+                return web.Response(text="ok\n")
+            case "GET" | "HEAD", "/" | "/model":
+                return web.json_response(self._predictor.describe())
+            case "GET" | "HEAD", "/metrics":
+                body = generate_latest(self._registry)
+                return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+            case _, "/predict":
+                raise _Refusal(405, "method not allowed: POST rows as JSON")
+        raise _Refusal(404, "not found: use POST /predict, or GET /model, /readyz or /metrics")
+
+    async def _predict(self, request: web.BaseRequest) -> web.Response:
+        started, body = time.monotonic(), bytearray()
+        try:
+            await self._read(request, body)
+            document = _parse(body)
+            rows = document if isinstance(document, list) else [document]
+            if len(rows) > (limit := self._predictor.max_rows):
+                raise _Refusal(413, f"{len(rows):,} rows: send at most {limit:,} per request")
+            outcome = await self._batcher.submit(rows)
+        finally:
+            self._pending_bytes -= len(body)
+        if isinstance(outcome, UserError):
+            raise _Refusal(422, str(outcome).removeprefix("data: "))
+        self._successes.inc()
+        self._latency.observe(time.monotonic() - started)
+        return web.json_response(outcome if rows is document else outcome[0])
+
+    async def _read(self, request: web.BaseRequest, body: bytearray) -> None:
+        """Append a request's body to ``body``, and count it as pending."""
+        too_large = f"the body exceeds {MAX_BODY_BYTES >> 20} MiB: send fewer rows"
+        if (request.content_length or 0) > MAX_BODY_BYTES:
+            raise _Refusal(413, too_large)
+        if request.headers.get("Expect", "").lower() == "100-continue":
+            await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            request.writer.output_size = 0
+        content = request.content
+        while not content.at_eof():
+            if not (chunk := content.read_nowait()):
+                try:
+                    chunk = await asyncio.wait_for(content.readany(), READ_TIMEOUT)
+                except TimeoutError:
+                    raise _Refusal(408, f"the body stalled for {READ_TIMEOUT:g} s") from None
+            if len(body) + len(chunk) > MAX_BODY_BYTES:
+                raise _Refusal(413, too_large)
+            if self._pending_bytes + len(chunk) > MAX_PENDING_BYTES:
+                raise _Refusal(503, "too many requests are pending: try again")
+            body += chunk
+            self._pending_bytes += len(chunk)
+
+
+@lru_cache(maxsize=16)
+def _is_local_name(host: str) -> bool:
+    """Guard against DNS rebinding. Parsing a name costs a tenth of a request, hence the cache."""
+    return is_allowed_host(host, ())
+
+
+def _parse(body: bytearray) -> dict[str, Any] | list[Any]:
+    try:
+        document = json.loads(body)
+    except (ValueError, RecursionError) as error:
+        raise _Refusal(400, f"the body is not valid JSON: {error}") from None
+    if not isinstance(document, dict | list):
+        raise _Refusal(400, "expected one row as a JSON object, or an array of rows")
+    return document
+
+
+def _bind(host: str, port: int) -> socket.socket:
+    try:
+        family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        return socket.create_server(cast("tuple[str, int]", address), family=family)
+    except OSError as error:
+        kind = AddressInUse if error.errno == errno.EADDRINUSE else NotReady
+        reason = str(error.strerror).partition(" (while")[0]
+        raise kind(f"--listen {join_address(host, port)}: {reason}: use another address") from error

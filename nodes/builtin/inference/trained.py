@@ -1,0 +1,383 @@
+"""Loads a trained model and predicts with it, using only numpy."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from pydantic import ValidationError
+
+from nodes.builtin.data.assemble import fits_float32
+from nodes.builtin.data.config import TABLE_SOURCES, DataConfig, infer_source, parse_column
+from nodes.builtin.data.encoded import IdBatch
+from nodes.builtin.data.label_encoding import label_key
+from nodes.builtin.data.readers.arrays import DataFrame
+from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.types import Labels
+from nodes.builtin.inference.inputs import InputBatches, InputOptions, open_inputs
+from nodes.builtin.models.file import MODEL_FILE, SavedModel, map_rows, read_model
+from nodes.builtin.models.forward import Forward, HostForward
+from nodes.builtin.models.model import Model
+from nodes.errors import DataError, ModelError
+from paramserver.base.arrays import Doubles, Floats
+from paramserver.base.wording import pluralize
+from paramserver.checkpoint.rows import MappedRows, add_rows
+from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
+from paramserver.checkpoint.tensors import write_safetensors
+from paramserver.config.error_messages import format_first_error
+from paramserver.config.sections import expand_path
+from paramserver.errors import BadCheckpoint, UserError
+
+Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | Mapping[str, Any] | DataFrame | str | Path
+"""The inputs that `TrainedModel.predict` accepts."""
+
+READING_KEYS = ("header", "missing", "on_error", "delimiter", "decimal", "encoding")
+"""The keys of a stored recipe that apply to later files. `sql` must never be among them."""
+
+
+def load(path: str | Path) -> TrainedModel:
+    """Load a trained model for prediction. This needs neither a cluster nor OpenCL.
+
+    The rows of sparse layers are memory-mapped, so a model may be larger than the machine's memory.
+
+    Args:
+        path: A run directory, a checkpoint directory or a `.safetensors` model file, or the URL of
+            one in an object store.
+
+    Returns:
+        The model, including the preprocessing fitted in training.
+
+    Raises:
+        ModelError: The file is missing or corrupt, or is not a paramserver model.
+        NotReady: The object store is unreachable.
+
+    Examples:
+        ```python
+        model = paramserver.load("runs/digits-20261120-220620-1c2d")
+        probabilities = model.predict(images)  # [rows, 8, 8] -> [rows, 10]
+        ```
+    """
+    try:
+        file = parse_location(expand_path(path))
+    except ValueError as error:
+        raise ModelError(str(error)) from None
+    if isinstance(file, ObjectUrl):
+        return _download(file if file.key.endswith(".safetensors") else file / MODEL_FILE)
+    if file.is_dir():
+        if not (file / MODEL_FILE).is_file():
+            other = min(file.glob("*.safetensors"), default=None)  # a search has only its best
+            raise ModelError(
+                f"{file}: contains no {MODEL_FILE}: pass the directory of a finished run or a "
+                "checkpoint, or a .safetensors file" + (f", such as {other}" if other else "")
+            )
+        file = file / MODEL_FILE
+    elif file.suffix and infer_source(file) is not None and file.is_file():
+        raise ModelError(
+            f"{file}: this is a data file, not a model: pass a run directory or a .safetensors file"
+        )
+    return _read(file, file)
+
+
+def _read(file: Path, shown: Path) -> TrainedModel:
+    """Read a model's dense weights and map its rows; `shown` becomes its path."""
+    identity = _identity(file)
+    saved = read_model(file)
+    rows = map_rows(file, saved.model)
+    if rows and _identity(file) != identity:
+        raise ModelError(f"{file}: was replaced while it was read: try again")
+    return TrainedModel(shown, saved, rows)
+
+
+def _identity(file: Path) -> tuple[int, int] | None:
+    try:
+        status = file.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_mtime_ns
+
+
+def _download(url: ObjectUrl) -> TrainedModel:
+    from nodes.builtin.data.remote.run_files import local_run_file  # slow to import
+
+    try:
+        with local_run_file(url) as file:
+            try:
+                return _read(file, url)
+            except ModelError as error:
+                raise ModelError(str(error).replace(str(file), str(url))) from None
+    except UserError as error:
+        raise ModelError(str(error)) from None
+
+
+class TrainedModel:
+    """A trained model with its preprocessing, as returned by `load`.
+
+    It takes raw features and preprocesses them exactly as in training. Instances are thread-safe
+    and can be pickled, which copies all rows of sparse layers.
+
+    Attributes:
+        path: The model file.
+        model: The network architecture.
+        schema: The input shape, columns, preprocessing and class names.
+        weights: All dense parameters as a flat float32 vector, in the order of `model.layout`.
+        rows: The row table of each sparse layer; `lookup(ids)` returns rows, and `len` their number.
+        data_fingerprint: Identifies the data that it was trained on; None if that is unknown.
+    """
+
+    def __init__(
+        self, path: Path, saved: SavedModel, rows: Mapping[str, MappedRows] | None = None
+    ) -> None:
+        self.path = path
+        self.model: Model = saved.model
+        self.schema: Schema = saved.schema
+        self.weights = saved.weights
+        self.rows = dict(rows or {})
+        self.data_fingerprint = saved.data_fingerprint
+        self._recipe = saved.recipe
+
+    def __repr__(self) -> str:
+        nouns = ("class", "classes") if self.schema.task == "classification" else ("target",)
+        features, size = pluralize(self.schema.features, "feature"), self.model.size
+        parameters = pluralize(size, "parameter")
+        if self.rows:
+            features = f"ids and {features}" if self.schema.features else "ids"
+            count = sum(map(len, self.rows.values()))
+            parameters = f"{pluralize(count, 'row')}, {pluralize(size, 'dense parameter')}"
+        outputs = pluralize(self.schema.outputs, *nouns)
+        return f"<TrainedModel {self.path}: {features}, {outputs}, {parameters}>"
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state to pickle, without the cached forward pass, which is rebuilt on demand."""
+        state = {name: value for name, value in vars(self).items() if name != "_forward"}
+        return state | {"rows": {name: one.read(0, len(one)) for name, one in self.rows.items()}}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore a pickled model. Its rows move to a file that is deleted, but stays mapped."""
+        vars(self).update(state)
+        if state["rows"]:
+            with tempfile.TemporaryDirectory() as directory:
+                file = Path(directory) / MODEL_FILE
+                write_safetensors(file, {}, {})
+                add_rows(file, state["rows"])
+                self.rows = MappedRows.open(file)
+
+    @property
+    def recipe(self) -> Mapping[str, Any]:
+        """The recipe that the model was trained with; empty if the file has none."""
+        try:
+            recipe = json.loads(self._recipe or "{}")
+        except (ValueError, RecursionError) as error:
+            raise ModelError(
+                f"{self.path}: corrupt: its recipe is not valid JSON: {error}"
+            ) from None
+        return recipe if isinstance(recipe, dict) else {}
+
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        """The class names, in the order of `predict`'s columns; empty in a regression."""
+        return self.schema.labels
+
+    @property
+    def class_labels(self) -> npt.NDArray[Any]:
+        """The value that `predict_classes` returns for each of `class_names`."""
+        keys: Sequence[object] = [label_key(name) for name in self.class_names]
+        words = [name.lower() for name in self.class_names]
+        if words == ["false", "true"] and not self.schema.text_labels:
+            keys = [False, True]
+        elif self.schema.text_labels or not all(isinstance(key, int) for key in keys):
+            keys = self.class_names
+        return np.array(keys)
+
+    def predict(self, x: Inputs, *, sql: str | None = None) -> Floats:
+        """Predict class probabilities or regression values.
+
+        The computation runs in float64, so that a row's result does not depend on the rest of the
+        batch.
+
+        For a model trained on a table, columns are matched by name and extra ones are ignored.
+        Values that are imputed, clipped or not recognized are counted on stderr.
+
+        Args:
+            x: Raw features [rows, features], or [rows, *shape] with the example shape used in
+                training, or the path of a file. A model trained on a table also accepts a pandas or
+                Polars data frame, an Arrow table, a dict of columns, a dict of scalars for one row,
+                a list of such dicts, or a list of rows with the training table's columns in order.
+            sql: A query that derives the model's columns from the table, which it calls `data`. The
+                query used in training is never run implicitly.
+
+        Returns:
+            float32 probabilities [rows, classes], or regression values [rows, targets] in the
+            original units. For a language model, [rows, positions * classes].
+
+        Raises:
+            DataError: `x` has the wrong shape, lacks a column, or has a non-finite value.
+            ModelError: An output overflows float32.
+
+        Examples:
+            ```python
+            model.predict(np.zeros((5, 64)))  # a model trained on 8x8 images
+            model.predict({"age": 31, "city": "Oslo"})  # one row of a table
+            ```
+        """
+        batches = [np.empty((0, self.schema.outputs * self.schema.positions), np.float32)]
+        return np.concatenate([*batches, *self.predict_batches(x, sql=sql)])
+
+    def predict_batches(self, x: Inputs, *, sql: str | None = None) -> Iterator[Floats]:
+        """Yield the result of `predict` in consecutive batches, for a table larger than memory."""
+        return map(self.postprocess, self.iter_outputs(x, sql=sql))
+
+    def predict_classes(self, x: Inputs, *, sql: str | None = None) -> npt.NDArray[Any]:
+        """Predict the most probable class of each row.
+
+        Args:
+            x: Raw features, as for `predict`.
+            sql: A query, as for `predict`.
+
+        Returns:
+            The class labels [rows]. They are integers or booleans if all class names are, unless
+            the training labels had a string type; otherwise strings.
+
+        Raises:
+            DataError: `x` is invalid; see `predict`.
+            ModelError: The model is a regression model.
+        """
+        if self.schema.task == "regression":
+            raise ModelError(f"{self.path}: a regression model has no classes: use predict()")
+        self.require_one_prediction_per_row()
+        best = [outputs.argmax(axis=1) for outputs in self.iter_outputs(x, sql=sql)]
+        labels: npt.NDArray[Any] = self.class_labels[np.concatenate([np.empty(0, np.intp), *best])]
+        return labels
+
+    def require_one_prediction_per_row(self) -> None:
+        """Raise `ModelError` for a language model, which predicts a class at every position."""
+        if self.schema.positions > 1:
+            raise ModelError(
+                f"{self.path}: a language model predicts a character at each position: use "
+                "`paramserver generate`, or predict() in Python"
+            )
+
+    def compute_outputs(self, x: Inputs, forward: Forward | None = None) -> Doubles:
+        """Compute the logits, or the regression values in their original units.
+
+        Args:
+            x: Raw features, as for `predict`.
+            forward: The forward pass to use; by default numpy on the host.
+
+        Returns:
+            float64 [rows, outputs]; for sequences, [rows, positions * outputs].
+
+        Raises:
+            DataError: `x` is invalid; see `predict`.
+            ModelError: An output overflows float32.
+        """
+        empty = np.empty((0, self.schema.outputs * self.schema.positions))
+        return np.concatenate([empty, *self.iter_outputs(x, forward)])
+
+    def iter_outputs(
+        self, x: Inputs, forward: Forward | None = None, *, sql: str | None = None
+    ) -> Iterator[Doubles]:
+        """Yield the result of `compute_outputs` in consecutive batches."""
+        with open_inputs(x, self.schema, self.input_options(sql=sql)) as inputs:
+            for outputs, _ in self.run_batches(inputs, forward):
+                yield outputs
+
+    def run_batches(
+        self, inputs: InputBatches, forward: Forward | None = None
+    ) -> Iterator[tuple[Doubles, Labels | Doubles | None]]:
+        """Yield the result of `run_preprocessed` for each batch, with the batch's labels."""
+        start = 0
+        for features, labels, ids in inputs.batches:
+            yield self.run_preprocessed(features, forward, start, ids=ids), labels
+            start += len(features)
+
+    def input_options(
+        self, label: str | None = None, header: bool | None = None, sql: str | None = None
+    ) -> InputOptions:
+        """Return how to read a table: as in training, but for the arguments that are given.
+
+        Args:
+            label: The label column, by name or index.
+            header: Whether a CSV file has a header row.
+            sql: A query to run over the table.
+
+        Raises:
+            DataError: The recipe stored in the model file is corrupt.
+        """
+        config = self._reading_config
+        if header is not None:
+            config = config.model_copy(update={"header": header})
+        column = parse_column(label) if label is not None else None
+        return InputOptions(config, column, sql, self._known_ids if self.rows else None)
+
+    def _known_ids(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+        known = np.zeros(len(ids), np.bool_)
+        for table in self.rows.values():  # each has its own admission and expiry
+            known[~known] = table.contains(ids[~known])
+        return known
+
+    @cached_property
+    def _reading_config(self) -> DataConfig:
+        recipe = self.recipe.get("data")
+        stored = recipe if isinstance(recipe, dict) else {}
+        keys = {key: stored[key] for key in READING_KEYS if key in stored}
+        source = stored.get("source")  # only table formats need the source
+        keys |= {"source": source, "path": "."} if source in TABLE_SOURCES else {"source": "digits"}
+        try:
+            return DataConfig.model_validate(keys)
+        except ValidationError as error:
+            description = format_first_error(error, DataConfig)
+            raise DataError(f"{self.path}: corrupt recipe: data.{description}") from None
+
+    def run_preprocessed(
+        self,
+        features: Floats,
+        forward: Forward | None = None,
+        first_row: int = 0,
+        *,
+        ids: IdBatch | None = None,
+    ) -> Doubles:
+        """Run the network on features that are already preprocessed.
+
+        Args:
+            features: float32 [rows, features].
+            forward: The forward pass to use; by default numpy on the host.
+            first_row: The index of the first row, for error messages.
+            ids: The rows' ids, if the model has sparse layers.
+
+        Returns:
+            The outputs, as for `compute_outputs`.
+
+        Raises:
+            ModelError: An output overflows float32, or a row of the model file is corrupt.
+        """
+        with np.errstate(over="ignore", invalid="ignore"):
+            try:
+                outputs = (forward if forward is not None else self._forward)(features, ids)
+            except BadCheckpoint as error:
+                raise ModelError(str(error)) from None
+            outputs = self.model.predictions(outputs)
+            if self.schema.target is not None:
+                outputs = self.schema.target.inverse(outputs)
+        fits = fits_float32(outputs)
+        if not fits.all():
+            row = int(np.argwhere(~fits)[0][0])
+            raise ModelError(f"row {first_row + row}: the model's output is not a finite float32")
+        return outputs
+
+    def postprocess(self, outputs: Doubles) -> Floats:
+        """Convert the result of `compute_outputs` to float32, applying softmax in a classification."""
+        if self.schema.task == "classification":
+            logits = outputs.reshape(-1, self.schema.outputs)  # one row per position of a sequence
+            scores = np.exp(logits - logits.max(axis=1, keepdims=True))
+            outputs = (scores / scores.sum(axis=1, keepdims=True)).reshape(outputs.shape)
+        return outputs.astype(np.float32)
+
+    @cached_property
+    def _forward(self) -> HostForward:
+        return HostForward(self.model, self.weights, self.rows)

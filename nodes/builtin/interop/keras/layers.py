@@ -1,0 +1,293 @@
+"""Converts the Keras layers that are neither spatial nor recurrent."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.interop.keras.config import KerasLayer
+from nodes.builtin.interop.keras.network import Network, Tensor
+from nodes.builtin.interop.keras.support import ACTIVATIONS, TRAINING_ONLY
+
+Converter = Callable[[Network, KerasLayer, Tensor], Tensor]
+MERGES = {
+    "Add": "add", "Subtract": "add", "Multiply": "multiply", "Average": "average",
+    "Maximum": "max", "Concatenate": "concatenate",
+}  # fmt: skip
+OLD_HARD_SIGMOID_SLOPE = 0.2
+"""Before Keras 3, which changed it to 1/6."""
+_UNFUSED = ("softmax", "sigmoid", "hard_sigmoid", "leaky_relu")
+"""These need a key of their own, or may become part of the loss."""
+
+
+def take(layer: KerasLayer, **shapes: Sequence[int] | None) -> dict[str, npt.NDArray[Any]]:
+    """Name all of a layer's weights, in order. A shape of None means that the weight is absent.
+
+    Raises:
+        ModelError: The layer has other weights.
+    """
+    expected = {name: list(shape) for name, shape in shapes.items() if shape is not None}
+    found = [list(values.shape) for _, values in layer.weights]
+    if found != list(expected.values()):
+        raise layer.error(f"has weights of shapes {found}, expected {list(expected.values())}")
+    weights, layer.weights = layer.weights, []
+    return {name: values for name, (_, values) in zip(expected, weights, strict=True)}
+
+
+def has_bias(layer: KerasLayer) -> bool:
+    """Return the option `use_bias`."""
+    return bool(layer.options.get("use_bias", True))
+
+
+def off(enabled: object) -> bool | None:
+    """Return the value of a key that is true by default: False, or None to omit it."""
+    return None if enabled else False
+
+
+def add_activated(net: Network, layer: KerasLayer, kind: str, x: Tensor, **keys: Any) -> Tensor:
+    """Add a dense or convolution layer; `finish` must follow once the result has its shape."""
+    name = ACTIVATIONS[layer.options.get("activation")]
+    fused = "identity" if name in _UNFUSED else name
+    return net.add(kind, x, activation=fused, bias=off(has_bias(layer)), **keys)
+
+
+def finish(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    """Add the activation that `add_activated` left out."""
+    is_fused = ACTIVATIONS[layer.options.get("activation")] not in _UNFUSED
+    return x if is_fused else _activation(net, layer, x)
+
+
+def _activation(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    name = ACTIVATIONS[layer.options["activation"]]
+    if name == "identity":
+        return x
+    slopes = {
+        "leaky_relu": 0.2,
+        "hard_sigmoid": OLD_HARD_SIGMOID_SLOPE if net.version < 3 else None,
+    }
+    x = net.arrange(x) if name == "softmax" else x
+    return net.add("activation", x, activation=name, alpha=slopes.get(name))
+
+
+def _softmax(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    return net.add("activation", net.arrange(x), activation="softmax")
+
+
+def _rectifier(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    name = {"ReLU": "relu", "LeakyReLU": "leaky_relu", "ELU": "elu"}[layer.kind]
+    alpha = float(_value(layer.options.get("negative_slope", layer.options.get("alpha", 0))))
+    limit = _value(layer.options.get("max_value"))
+    slope = None if name == "relu" and not alpha else alpha
+    return net.add("activation", x, activation=name, alpha=slope, max_value=limit)
+
+
+def _value(option: Any) -> Any:
+    """Return an option's value, which Keras wraps if it is an array."""
+    return option.get("config", option)["value"] if isinstance(option, dict) else option
+
+
+def _prelu(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    shared = [axis_of(layer, x, axis) for axis in layer.options.get("shared_axes") or () if axis]
+    shape = [1 if axis in shared else size for axis, size in enumerate(x.shape)]
+    weights = {"weight": take(layer, alpha=shape)["alpha"].transpose(x.order)}
+    axes = [x.order.index(axis) for axis in shared]
+    return net.add("prelu", x, weights=weights, shared_axes=axes or None)
+
+
+def axis_of(layer: KerasLayer, x: Tensor, axis: Any) -> int:
+    """Convert a Keras axis, which counts the batch axis, to an index of `x.shape`."""
+    axes, rank = axis if isinstance(axis, list) else [axis], len(x.shape)
+    if len(axes) != 1 or not 1 <= abs(axes[0]) <= rank:
+        raise layer.error(f"axis={axis} is not supported for an input of shape {list(x.shape)}")
+    return int(axes[0] - 1 if axes[0] > 0 else axes[0] + rank)
+
+
+def _dense(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    (*outer, features), units = x.shape, layer.options["units"]
+    weights = take(layer, weight=(features, units), bias=(units,) if has_bias(layer) else None)
+    steps = [math.prod(outer)] if outer else []
+    rows = net.reshape(net.arrange(x), (*steps, features))
+    y = add_activated(
+        net,
+        layer,
+        "dense",
+        rows,
+        weights=weights,
+        units=units,
+        time_distributed=bool(outer) or None,
+    )
+    y = net.reshape(Tensor.plain(y.name, (*steps, units)), (*outer, units))
+    return finish(net, layer, replace(y, mask=x.mask))
+
+
+def _embedding(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    size, units = layer.options["input_dim"], layer.options["output_dim"]
+    if layer.options.get("mask_zero") and len(x.shape) > 1:
+        raise layer.error("mask_zero is supported only for an input [steps]")
+    mask = net.mask(x, 0) if layer.options.get("mask_zero") else None
+    weights = take(layer, weight=(size, units))
+    y = net.add("embedding", net.arrange(x), weights=weights, vocab_size=size, units=units)
+    return Tensor.plain(y.name, (*x.shape, units), mask)
+
+
+def _masking(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    if len(x.shape) != 2:
+        raise layer.error("only an input [steps, features] is supported")
+    value = layer.options["mask_value"]
+    x = replace(x, mask=net.mask(x, value))
+    return net.zero_masked(x) if value else x
+
+
+def _dropout(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    rate, shared = layer.options["rate"], None
+    if layer.kind != "Dropout":
+        channels = 0 if layer.options.get("data_format") == "channels_first" else len(x.shape) - 1
+        shared = [index for index, axis in enumerate(x.order) if axis != channels]
+    return net.add("dropout", x, rate=rate, shared_axes=shared) if rate and not net.inference else x
+
+
+def _flatten(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    if layer.options.get("data_format") == "channels_first":  # Keras moves the channels last
+        x = net.arrange(x, (*range(1, len(x.shape)), 0))
+        return net.reshape(x, [math.prod(x.shape)])
+    return net.flatten(x)
+
+
+def _reshape(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    shape = layer.options["target_shape"]
+    rest = math.prod(x.shape) // math.prod(int(size) for size in shape if size != -1)
+    return net.reshape(net.arrange(x), [rest if size == -1 else int(size) for size in shape])
+
+
+def _permute(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    axes = [axis_of(layer, x, axis) for axis in layer.options["dims"]]
+    return Tensor(x.name, tuple(x.shape[a] for a in axes), tuple(map(axes.index, x.order)))
+
+
+def _repeat_vector(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    (features,), count = x.shape, int(layer.options["n"])
+    y = net.add("upsample", net.reshape(x, (1, features)), factors=[count, 1])
+    return y.resized((count, features))
+
+
+def _gain_and_bias(layer: KerasLayer, size: int) -> dict[str, tuple[int] | None]:
+    keys = {"weight": "scale", "bias": "center"}
+    return {name: (size,) if layer.options.get(key, True) else None for name, key in keys.items()}
+
+
+def _batch_norm(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    axis = axis_of(layer, x, layer.options["axis"])
+    size = x.shape[axis]
+    weights = take(layer, **_gain_and_bias(layer, size), mean=(size,), variance=(size,))
+    weights["running"] = np.stack([weights.pop("mean"), weights.pop("variance")])
+    if (weights["running"][1] + layer.options["epsilon"] <= 0).any():
+        raise layer.error("its moving variance is negative")
+    if net.inference and not net.frozen:
+        net.notes.append("batch normalization that is called with training=False is frozen")
+    if x.mask and not net.frozen:
+        net.notes.append("in training, batch normalization includes the masked time steps")
+    return net.add(
+        "batch_norm",
+        x,
+        weights=weights,
+        axis=x.order.index(axis),
+        decay=layer.options["momentum"],
+        epsilon=layer.options["epsilon"],
+        scale=off("weight" in weights),
+        bias=off("bias" in weights),
+        frozen=net.frozen or net.inference or None,
+    )
+
+
+def _layer_norm(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    if axis_of(layer, x, layer.options["axis"]) != len(x.shape) - 1:
+        raise layer.error("only the last axis is supported")
+    weights = take(layer, **_gain_and_bias(layer, x.shape[-1]))
+    keys = {"scale": off("weight" in weights), "bias": off("bias" in weights)}
+    epsilon = layer.options["epsilon"]
+    return net.add("layer_norm", net.arrange(x), weights=weights, epsilon=epsilon, **keys)
+
+
+def _affine(net: Network, x: Tensor, axis: int, mean: Any, gain: Any, bias: Any) -> Tensor:
+    """Add `(x - mean) * gain + bias`, with constants that are scalars or vary along one axis."""
+    constants = [np.asarray(one, np.float64).reshape(-1) for one in (mean, gain, bias)]
+    if all(one.size == 1 for one in constants):
+        before, factor, after = (float(one[0]) for one in constants)
+        x = net.add("shift", x, offset=-before) if before else x
+        x = net.add("scale", x, factor=factor) if factor != 1 else x
+        return net.add("shift", x, offset=after) if after else x
+    mean, gain, bias = np.broadcast_arrays(*constants)
+    # The variance and epsilon add up to exactly 1.
+    weights = {"weight": gain, "bias": bias, "running": np.stack([mean, np.full_like(mean, 0.5)])}
+    index = x.order.index(axis)
+    return net.add("batch_norm", x, weights=weights, axis=index, epsilon=0.5, frozen=True)
+
+
+def _rescaling(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    scale, offset = (np.asarray(_value(layer.options[key]), float) for key in ("scale", "offset"))
+    if any(one.ndim and one.size != one.shape[-1] for one in (scale, offset)):
+        raise layer.error("scale and offset may vary only along the last axis")
+    return _affine(net, x, len(x.shape) - 1, 0, scale, offset)
+
+
+def _normalization(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+    options, per_feature = layer.options, layer.options["axis"] not in (None, [])
+    axis = axis_of(layer, x, options["axis"]) if per_feature else 0
+    if options.get("mean") is None:
+        shape = (x.shape[axis],) if per_feature else ()
+        options = take(layer, mean=shape, variance=shape, count=())
+    mean, variance = (np.asarray(_value(options[key]), float) for key in ("mean", "variance"))
+    if (variance < 0).any() or (not per_feature and max(mean.size, variance.size) > 1):
+        raise layer.error("its mean or variance is invalid")
+    return _affine(net, x, axis, mean, 1 / np.maximum(np.sqrt(variance), 1e-7), 0)
+
+
+def merge(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> Tensor:
+    """Convert one of `MERGES`."""
+    rank, masks = max(len(x.shape) for x in inputs), {x.mask for x in inputs}
+    inputs = [
+        x if len(x.shape) == rank else net.reshape(net.arrange(x), (*[1] * rank, *x.shape)[-rank:])
+        for x in inputs
+    ]
+    largest = max(inputs, key=lambda x: math.prod(x.shape))
+    first, *others = (net.arrange(x, largest.order) for x in inputs)
+    shape = [max(sizes) for sizes in zip(*(x.shape for x in inputs), strict=True)]
+    axis = axis_of(layer, first, layer.options["axis"]) if layer.kind == "Concatenate" else None
+    # The versions of Keras combine masks differently, and some zero the masked steps.
+    if masks != {None} and (len(masks) > 1 or axis != rank - 1):
+        raise layer.error("masked inputs are supported only in a concatenation of their features")
+    if axis is not None:
+        shape[axis] = sum(x.shape[axis] for x in inputs)
+    if layer.kind == "Subtract":
+        others = [net.add("scale", x, factor=-1.0) for x in others]
+    if not others:
+        return first
+    stored = None if axis is None else first.order.index(axis)
+    y = net.add(MERGES[layer.kind], first, *(x.name for x in others), axis=stored)
+    return replace(y, shape=tuple(shape))
+
+
+CONVERTERS: dict[str, Converter] = {
+    **dict.fromkeys(("InputLayer", "Identity", *TRAINING_ONLY), lambda net, layer, x: x),
+    **dict.fromkeys(("ReLU", "LeakyReLU", "ELU"), _rectifier),
+    **dict.fromkeys(("Dropout", "SpatialDropout1D", "SpatialDropout2D"), _dropout),
+    "Activation": _activation,
+    "Softmax": _softmax,
+    "PReLU": _prelu,
+    "Dense": _dense,
+    "Embedding": _embedding,
+    "Masking": _masking,
+    "Flatten": _flatten,
+    "Reshape": _reshape,
+    "Permute": _permute,
+    "RepeatVector": _repeat_vector,
+    "BatchNormalization": _batch_norm,
+    "LayerNormalization": _layer_norm,
+    "Rescaling": _rescaling,
+    "Normalization": _normalization,
+}

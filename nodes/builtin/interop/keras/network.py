@@ -1,0 +1,158 @@
+"""Collects our layers and their weights, and tracks the layout of each Keras tensor.
+
+Keras usually has channels last, and our convolutions have them first. A tensor stays in whichever
+order its layer produced, and is transposed only for a layer that needs another.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy.typing as npt
+
+from nodes.builtin.models.graph import INPUT_NAME
+from nodes.builtin.models.layers.interface import Shape
+
+Arrays = Mapping[str, npt.NDArray[Any]]
+UNCERTAIN_MASK = "?"
+"""Stands for a mask that only some releases of Keras 3 pass on."""
+
+
+@dataclass(frozen=True)
+class Tensor:
+    """A Keras tensor, without its batch axis.
+
+    Attributes:
+        name: The layer or input that holds its values.
+        shape: Its shape in Keras.
+        order: The Keras axis of each stored axis.
+        mask: The `mask` layer that marks its valid time steps, if it has one.
+    """
+
+    name: str
+    shape: Shape
+    order: Shape
+    mask: str | None = None
+
+    @classmethod
+    def plain(cls, name: str, shape: Iterable[int], mask: str | None = None) -> Tensor:
+        """Return a tensor that is stored as in Keras."""
+        shape = tuple(shape)
+        return cls(name, shape, tuple(range(len(shape))), mask)
+
+    @property
+    def stored(self) -> Shape:
+        """The shape in which it is stored."""
+        return tuple(self.shape[axis] for axis in self.order)
+
+    def resized(self, stored: Sequence[int]) -> Tensor:
+        """Return a tensor in the same order with another stored shape, and without a mask."""
+        shape = tuple(stored[self.order.index(axis)] for axis in range(len(stored)))
+        return Tensor(self.name, shape, self.order)
+
+
+@dataclass
+class Network:
+    """The layers of a model, or of a time-distributed block.
+
+    Attributes:
+        version: The major version of Keras.
+        theano: Whether the weights are Theano's.
+        notes: What the user should know about the result.
+        fixed_batch: Whether the Keras model has a fixed batch size.
+        layers: The configuration of each layer, by name.
+        weights: The weights, by `<layer>.<weight>`.
+        reserved: The names of the inputs.
+        scope: The Keras layer being converted, after which new layers are named.
+        frozen: Whether that layer is not trainable.
+        inference: Whether that layer is called with `training=False`.
+    """
+
+    version: int
+    theano: bool
+    notes: list[str]
+    fixed_batch: bool = False
+    layers: dict[str, dict[str, Any]] = field(default_factory=dict)
+    weights: dict[str, npt.NDArray[Any]] = field(default_factory=dict)
+    reserved: set[str] = field(default_factory=lambda: {INPUT_NAME})
+    scope: str = "model"
+    frozen: bool = False
+    inference: bool = False
+    _shared: dict[object, str] = field(default_factory=dict)
+
+    def new_name(self, wanted: str) -> str:
+        """Return an unused, valid layer name that resembles `wanted`."""
+        name = base = re.sub(r"[^A-Za-z0-9_-]", "_", wanted)[-56:] or "layer"
+        count = 1
+        while name in self.layers or name in self.reserved:
+            count += 1
+            name = f"{base}-{count}"
+        return name
+
+    def add(
+        self, kind: str, x: Tensor, *more: str, weights: Arrays | None = None, **keys: Any
+    ) -> Tensor:
+        """Add a layer that reads `x` and the layers `more`. The result has the shape of `x`."""
+        is_glue = kind in ("transpose", "reshape", "mask", "pad", "flip") or (
+            kind == "activation" and self.scope in self.layers
+        )
+        name = self.new_name(f"{self.scope}-{kind}" if is_glue else self.scope)
+        keys = {"frozen": True if weights and self.frozen else None, **keys}
+        given = {key: value for key, value in keys.items() if value is not None}
+        self.layers[name] = {"type": kind, "name": name, "inputs": [x.name, *more], **given}
+        self.weights |= {f"{name}.{key}": values for key, values in (weights or {}).items()}
+        return replace(x, name=name)
+
+    def _add_once(self, kind: str, x: Tensor, **keys: Any) -> str:
+        key = kind, x.name, *keys.values()
+        if key not in self._shared:
+            self._shared[key] = self.add(kind, x, **keys).name
+        return self._shared[key]
+
+    def arrange(self, x: Tensor, order: Iterable[int] | None = None) -> Tensor:
+        """Return `x` stored in `order`; by default as in Keras."""
+        result = replace(x, order=tuple(range(len(x.shape)) if order is None else order))
+        if result.order == x.order:
+            return x
+        if [a for a in x.order if x.shape[a] > 1] == [a for a in result.order if x.shape[a] > 1]:
+            return replace(result, name=self._add_once("reshape", x, shape=result.stored))
+        axes = tuple(x.order.index(axis) for axis in result.order)
+        return replace(result, name=self._add_once("transpose", x, axes=axes))
+
+    def reshape(self, x: Tensor, shape: Iterable[int]) -> Tensor:
+        """Return the stored values of `x` in another shape, without a mask."""
+        shape = tuple(shape)
+        name = x.name if shape == x.stored else self._add_once("reshape", x, shape=shape)
+        return Tensor.plain(name, shape)
+
+    def flatten(self, x: Tensor) -> Tensor:
+        """Return `x` as a vector, in Keras's order."""
+        return self.reshape(self.arrange(x), [math.prod(x.shape)])
+
+    def mask(self, x: Tensor, value: float) -> str:
+        """Return the layer that marks the time steps in which `x` differs from `value`."""
+        return self._add_once("mask", self.arrange(x), value=float(value))
+
+    def zero_masked(self, x: Tensor) -> Tensor:
+        """Return a sequence [steps, features], with zeros in its masked steps."""
+        assert x.mask is not None
+        column = self.reshape(Tensor.plain(x.mask, x.shape[:1]), (x.shape[0], 1))
+        return self.add("multiply", self.arrange(x), column.name)
+
+    def configs(self, outputs: Iterable[str]) -> list[dict[str, Any]]:
+        """Return the layers on which `outputs` depend, without the `inputs` that are implied."""
+        needed, layers = set(outputs), list[dict[str, Any]]()
+        for name, layer in reversed(self.layers.items()):
+            if name in needed:
+                needed.update(layer["inputs"])
+                layers.insert(0, dict(layer))
+        previous = INPUT_NAME
+        for layer in layers:
+            if layer["inputs"] == [previous]:
+                del layer["inputs"]
+            previous = layer["name"]
+        return layers

@@ -1,0 +1,10 @@
+"""Estimators and a model for ``pyspark.ml``. Users import them from `paramserver.spark`."""
+
+from paramserver.base.extras import import_optional
+
+import_optional("pyspark.ml", "paramserver.spark", "spark")
+
+from nodes.builtin.interop.spark.estimators import SparkClassifier, SparkRegressor  # noqa: E402
+from nodes.builtin.interop.spark.model import SparkModel  # noqa: E402
+
+__all__ = ["SparkClassifier", "SparkModel", "SparkRegressor"]

@@ -1,0 +1,8 @@
+"""The built-in models: configuration, parameter layout, initialization and execution."""
+
+from nodes.builtin.models.config import ModelConfig
+from nodes.builtin.models.layer_config import LayerConfig
+from nodes.builtin.models.layers.interface import Layer
+from nodes.builtin.models.model import Model, TensorSpec
+
+__all__ = ["Layer", "LayerConfig", "Model", "ModelConfig", "TensorSpec"]

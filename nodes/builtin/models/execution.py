@@ -1,0 +1,190 @@
+"""Execution of a model's forward and backward passes on an engine."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.models.backward_plan import VertexBuffers, live_ranges
+from nodes.builtin.models.buffer_plan import assign_offsets
+from nodes.builtin.models.graph import INPUT_VERTEX, Source
+from nodes.builtin.models.layers.interface import InputGrad, LayerContext
+from nodes.builtin.models.model import Model
+from nodes.builtin.models.row_buffers import RowBuffers
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.ops.activations import activate_gradient
+from paramserver_kernels.ops.vectors import affine, fill
+
+FIRST_STREAM_ID = 16
+"""The random stream id of vertex 0. `nodes.run.sampling` uses the lower ids."""
+
+
+class Parameters:
+    """A flat device vector laid out like the cluster's table: weights or their gradient.
+
+    Attributes:
+        flat: float32 [model.size].
+        layers: For each vertex, its tensors as views of `flat`.
+    """
+
+    def __init__(self, model: Model, flat: Array) -> None:
+        self.flat = flat
+        self.layers = [[tensor.view(flat) for tensor in group] for group in model.vertex_tensors]
+
+
+@dataclass(frozen=True, slots=True)
+class ActivationPlan:
+    """The memory layout of a minibatch's buffers in one array.
+
+    Attributes:
+        regions: (offset, size) of every buffer, vertex by vertex, in the order of `VertexBuffers`.
+        total: The array's size in elements.
+        rows: The largest minibatch, in examples.
+        training: Whether the buffers of the backward pass are included.
+    """
+
+    regions: tuple[tuple[int, int], ...]
+    total: int
+    rows: int
+    training: bool
+
+
+def plan_activations(model: Model, rows: int, *, training: bool) -> ActivationPlan:
+    """Lay out a minibatch's buffers, so that buffers that are never live together share memory.
+
+    Args:
+        model: The model to run.
+        rows: The largest minibatch, in examples.
+        training: Whether to include the buffers of the backward pass.
+
+    Returns:
+        The layout, for `Activations`.
+    """
+    vertices, outputs = model.vertices, model.output_vertices
+    per_vertex = live_ranges(vertices, outputs, model.backward_plan, rows, training=training)
+    buffers = [buffer for group in per_vertex for buffer in group]
+    offsets, total = assign_offsets(buffers)
+    regions = tuple(zip(offsets, (b.size for b in buffers), strict=True))
+    return ActivationPlan(regions, total, rows, training)
+
+
+class Activations:
+    """Runs a model's forward and backward passes, and owns their buffers.
+
+    Methods only enqueue work on the engine. A returned array is valid until the next pass.
+
+    Args:
+        engine: The engine to compute on.
+        model: The model to run.
+        plan: The buffer layout, from `plan_activations`.
+
+    Attributes:
+        sparse: The arrays of the sparse layers, to be loaded before a pass; None if there are none.
+    """
+
+    def __init__(self, engine: Engine, model: Model, plan: ActivationPlan) -> None:
+        self._engine = engine
+        self._model = model
+        memory = engine.empty((plan.total,))
+        views = [memory.view(offset, (size,)) for offset, size in plan.regions]
+        count = len(VertexBuffers._fields)
+        self._outputs, self._grad_outputs, self._saved, *self._scratch, self._partial_grads = (
+            views[field::count] for field in range(count)
+        )
+        self._rng_state = engine.staging((4,), np.int32)
+        self.sparse: RowBuffers | None = None
+        if model.row_tables:
+            self.sparse = RowBuffers(engine, model, plan.rows, training=plan.training)
+
+    def set_rng_stream(self, state: npt.NDArray[np.int32]) -> None:
+        """Set the next step's random state, from `paramserver_kernels.ops.random.rng_state`."""
+        self._rng_state.put(state)
+
+    def forward(self, x: Array, parameters: Parameters, *, training: bool) -> list[Array]:
+        """Enqueue the forward pass of `x` [rows, inputs], and return the output of each head."""
+        for index, vertex in enumerate(self._model.vertices):
+            vertex.layer.forward(self._context(index, x, parameters, training=training))
+        return self.outputs(x.shape[0])
+
+    def outputs(self, rows: int) -> list[Array]:
+        """Return each head's output [rows, ...] from the last forward pass."""
+        sources = (head.source for head in self._model.heads)
+        return [self._outputs[vertex].view(0, (rows, *shape)) for vertex, shape in sources]
+
+    def layer_input(self, index: int, x: Array, parameters: Parameters) -> Array:
+        """Run the vertices before `index` on `x` in inference mode; return that vertex's input."""
+        for earlier, vertex in enumerate(self._model.vertices[:index]):
+            vertex.layer.forward(self._context(earlier, x, parameters, training=False))
+        return self._read(self._model.vertices[index].sources[0], x)
+
+    def grad_output(self, head: int, rows: int) -> Array:
+        """Return the buffer that receives the loss's gradient with respect to a head's output."""
+        source = self._model.heads[head].source
+        return self._grad_outputs[source.vertex].view(0, (rows, *source.shape))
+
+    def backward(self, x: Array, parameters: Parameters, gradients: Parameters) -> None:
+        """Enqueue the backward pass into `gradients`. Call after `forward(x)` and the losses."""
+        engine, rows, plan = self._engine, x.shape[0], self._model.backward_plan
+        for index, vertex in reversed(list(enumerate(self._model.vertices))):
+            layer = vertex.layer
+            if vertex.frozen:
+                for gradient in gradients.layers[index]:
+                    fill(engine, gradient, 0.0)
+            if not plan.requires_grad[index]:
+                continue
+            ctx = self._context(index, x, parameters, gradients, training=True)
+            grad_output = self._grad_outputs[index].view(0, ctx.out.shape)
+            if layer.activation != "identity" and not plan.fused[index]:
+                activate_gradient(engine, layer.activation, grad_output, ctx.out, grad_output)
+            grads = [self._grad_input(index, slot, rows) for slot in range(len(vertex.sources))]
+            layer.backward(ctx, grad_output, grads)
+            for slot, (source, grad) in enumerate(zip(vertex.sources, grads, strict=True)):
+                if grad is not None and plan.accumulates(index, slot, source):
+                    total = self._grad_outputs[source.vertex].view(0, grad.out.shape)
+                    affine(engine, grad.out, total, accumulate=True)
+
+    def _grad_input(self, index: int, slot: int, rows: int) -> InputGrad | None:
+        """Return where a vertex writes the gradient of input `slot`; None if it is not needed."""
+        plan, sources = self._model.backward_plan, self._model.vertices[index].sources
+        source, shape = sources[slot].vertex, (rows, *sources[slot].shape)
+        if source == INPUT_VERTEX or not plan.requires_grad[source]:
+            return None
+        if (index, slot) in plan.first_edges:
+            layer = self._model.vertices[source].layer
+            activation = layer.activation if plan.fused[source] else "identity"
+            return InputGrad(self._grad_outputs[source].view(0, shape), activation)
+        offset = rows * plan.accumulated_size(index, sources[:slot])
+        return InputGrad(self._partial_grads[index].view(offset, shape), "identity")
+
+    def _read(self, source: Source, x: Array) -> Array:
+        """Return the vertex output or model input that `source` refers to, in the source's shape."""
+        array = x if source.vertex == INPUT_VERTEX else self._outputs[source.vertex]
+        return array.view(0, (x.shape[0], *source.shape))
+
+    def _context(
+        self,
+        index: int,
+        x: Array,
+        weights: Parameters,
+        grads: Parameters | None = None,
+        *,
+        training: bool,
+    ) -> LayerContext:
+        """Return a vertex's context: for the backward pass if `grads` is given, else the forward."""
+        vertex, rows = self._model.vertices[index], x.shape[0]
+        layer, scratch = vertex.layer, self._scratch[0 if grads is None else 1][index]
+        return LayerContext(
+            self._engine,
+            tuple(self._read(source, x) for source in vertex.sources),
+            self._outputs[index].view(0, (rows, *layer.outputs)),
+            weights.layers[index],
+            None if grads is None or vertex.frozen else grads.layers[index],
+            self._saved[index].view(0, (layer.saved_size(rows),)),
+            scratch.view(0, (layer.scratch_size(rows, training=training),)),
+            self._rng_state.array,
+            FIRST_STREAM_ID + index,
+            training and not vertex.frozen,
+            self.sparse.arrays(rows) if self.sparse and not vertex.sources else {},
+        )

@@ -1,0 +1,370 @@
+"""The model file, `model.safetensors`: the weights and all that is needed to predict from raw data.
+
+The same weights and recipe always produce a byte-identical file. It is plain safetensors:
+
+    from safetensors import safe_open
+    with safe_open("model.safetensors", "numpy") as file:
+        weight, metadata = file.get_tensor("layers.0.weight"), file.metadata()
+
+Tensors. `<i>` is the layer's name or, if it has none, its index. A dense layer computes
+`activation(x @ weight + bias)`; a convolution matches PyTorch's conv2d followed by its activation.
+
+    layers.<i>.weight   float32 [inputs, units]; conv2d: [filters, channels, height, width]
+    layers.<i>.bias     float32 [units]; conv2d: [filters]
+    layers.<i>.<...>    float32, for other layer types: see their classes in nodes.builtin.models.layers
+    pretraining.<...>   float32, used only by pretraining
+    rows.<i>.keys       uint64 [rows], only for a sparse layer: see paramserver.checkpoint.rows
+    rows.<i>.weights    float32 [rows, dim]
+    rows.<i>.checksums  uint64 [pages]
+    input.mean          float64 [features], only if the data was standardized
+    input.factor        float64 [features], only if the data was standardized
+
+The first layer's input is `(raw - input.mean) * input.factor`, or `raw * scale` without those
+tensors; for a table it is the output of the pipeline. In a regression, the prediction is the last
+layer's output, or `output * std + mean` if the metadata has a `target`.
+In a classification, apply softmax to get probabilities.
+
+Metadata (all values are strings):
+
+    format      paramserver-model/9
+    model       JSON with these keys:
+        task         classification or regression
+        shape        shape of one example; its product is the number of features
+        outputs      number of classes or targets
+        class_names  empty if the classes are integers from 0
+        scale        factor for raw features that are not standardized
+        table        null, or the training table's columns and their fitted pipeline: see
+                     nodes.builtin.data.schema.TableSchema
+        positions    targets per example: 1, or the sequence length
+        extras       name, shape and state flag of the tensors that belong to no layer
+        network      the recipe's model section, with defaults resolved
+        target       mean and std of each target; null if targets were not standardized
+        text_labels  true if the labels were an array of strings
+        image        how the files of a directory are decoded, resized and normalized, or null
+        ids          null, or if examples have ids, their fixed number (fields) or null
+    recipe      JSON: the recipe keys that determine the weights; result.json has the full recipe
+    validation  JSON, only in a run's best model: epoch, steps and metrics of its validation
+    data        the fingerprint of the prepared dataset, with its splits. Optional.
+    checksum    xxh3-128 (hex) of the strings model and recipe, then of the tensors' bytes in name
+                order, except rows, which have their own. Optional: remove it if you edit the file.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Annotated, Any
+
+import numpy as np
+import numpy.typing as npt
+import xxhash
+from pydantic import Field, ValidationError, model_validator
+from safetensors import SafetensorError, safe_open
+
+from nodes.builtin.data import Schema, Transform
+from nodes.builtin.data.config import Task
+from nodes.builtin.data.images.format import ImageFormat
+from nodes.builtin.data.schema import IdSchema, TableSchema
+from nodes.builtin.data.transforms.target import TargetScale
+from nodes.builtin.models.config import CLASSIFICATION_LOSSES, ModelConfig
+from nodes.builtin.models.layers.interface import Weight
+from nodes.builtin.models.model import Model
+from nodes.errors import DataError, ModelError
+from paramserver.base.arrays import Floats
+from paramserver.base.files import regular_file_size
+from paramserver.checkpoint.rows import ROWS_PREFIX, MappedRows
+from paramserver.checkpoint.tensors import write_safetensors
+from paramserver.config.sections import PositiveInt, Section, field_error
+from paramserver.errors import BadCheckpoint
+
+FORMAT = "paramserver-model/9"
+MEAN, FACTOR = "input.mean", "input.factor"
+
+DATA_KEY = "data"
+MODEL_FILE = "model.safetensors"
+
+
+@dataclass(frozen=True, eq=False)
+class SavedModel:
+    """The contents of a model file.
+
+    Attributes:
+        model: The architecture.
+        schema: The input format and preprocessing of the training data.
+        weights: float32 [model.size], in the order of `model.layout`.
+        recipe: The recipe as JSON; empty if the file has none.
+        data_fingerprint: The `Dataset.fingerprint` of its data, or None if the file has none.
+    """
+
+    model: Model
+    schema: Schema
+    weights: Floats
+    recipe: str
+    data_fingerprint: str | None = None
+
+
+class _TargetScale(Section):
+    """The mean and standard deviation of each regression target."""
+
+    mean: tuple[float, ...]
+    std: tuple[Annotated[float, Field(gt=0)], ...]
+
+
+class _ExtraTensor(Section):
+    """A tensor that belongs to no layer."""
+
+    name: str
+    shape: tuple[PositiveInt, ...]
+    state: bool
+
+
+class _ModelInfo(Section):
+    """The schema of the metadata entry `model`."""
+
+    task: Task
+    shape: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)]
+    outputs: PositiveInt
+    class_names: tuple[str, ...]
+    scale: float
+    table: TableSchema | None
+    positions: PositiveInt
+    extras: tuple[_ExtraTensor, ...]
+    network: ModelConfig
+    target: _TargetScale | None
+    text_labels: bool
+    image: ImageFormat | None
+    ids: IdSchema | None
+
+    @model_validator(mode="after")
+    def _check(self) -> _ModelInfo:
+        if 0 in self.shape and (self.ids is None or len(self.shape) > 1):
+            raise field_error("shape", "has no features")
+        if self.class_names and len(self.class_names) != self.outputs:
+            raise field_error(
+                "class_names", f"{len(self.class_names)} names for {self.outputs} classes"
+            )
+        for output in self.network.output_configs:
+            loss = output.loss or self.network.loss or "cross_entropy"
+            if (self.task == "classification") != (loss in CLASSIFICATION_LOSSES):
+                raise field_error("task", f"{self.task} cannot use the loss {loss}")
+        if self.image and (self.image.size is None or self.image.shape != self.shape):
+            raise field_error("image", f"does not produce the shape {self.shape}")
+        target = self.target
+        if target and not len(target.mean) == len(target.std) == self.outputs:
+            raise field_error("target", f"mean and std must each have {self.outputs} values")
+        return self
+
+
+def write_model(
+    path: Path,
+    weights: Floats,
+    model: Model,
+    schema: Schema,
+    recipe: str,
+    extra_metadata: Mapping[str, str] | None = None,
+) -> None:
+    """Write a model file atomically.
+
+    Args:
+        path: The destination.
+        weights: float32 [model.size].
+        model: The architecture.
+        schema: The input format and preprocessing of the training data.
+        recipe: The recipe as JSON.
+        extra_metadata: Additional metadata entries, which the checksum does not cover.
+
+    Raises:
+        NotReady: The file cannot be written.
+    """
+    tensors: dict[str, npt.NDArray[Any]] = {
+        t.name: np.ascontiguousarray(weights[t.span]).reshape(t.shape) for t in model.layout
+    }
+    transform = schema.transform
+    optional = {MEAN: transform.mean, FACTOR: transform.factor}
+    tensors |= {name: value for name, value in optional.items() if value is not None}
+    network = model.resolved()
+    info = _ModelInfo(
+        task=schema.task,
+        shape=schema.shape,
+        outputs=schema.outputs,
+        class_names=schema.class_names,
+        scale=transform.scale,
+        table=schema.table,
+        positions=schema.positions,
+        extras=tuple(_ExtraTensor(name=e.name, shape=e.shape, state=e.state) for e in model.extras),
+        network=network,
+        target=_TargetScale(**asdict(schema.target)) if schema.target is not None else None,
+        text_labels=schema.text_labels,
+        image=schema.image,
+        ids=schema.ids,
+    ).model_dump_json()
+    metadata = {
+        "format": FORMAT,
+        "model": info,
+        "recipe": recipe,
+        "checksum": _checksum(tensors, info, recipe),
+    }
+    write_safetensors(path, tensors, {**metadata, **(extra_metadata or {})})
+
+
+def read_model(path: Path) -> SavedModel:
+    """Read and validate a model file, except for its rows; see `map_rows`.
+
+    Args:
+        path: The safetensors file.
+
+    Returns:
+        The model, its weights and its preprocessing.
+
+    Raises:
+        ModelError: The file is missing, corrupt, or not a model in the current format.
+    """
+    try:
+        regular_file_size(path)
+        with safe_open(path, "numpy") as file:
+            return _parse(path, file)
+    except FileNotFoundError:
+        raise ModelError(f"{path}: no such file") from None
+    except OSError as error:
+        raise ModelError(f"{path}: cannot be read: {error.strerror or error}") from None
+    except SafetensorError as error:
+        if path.suffix.lower() in (".keras", ".h5", ".hdf5"):
+            raise ModelError(f"{path}: convert a Keras model with `paramserver import`") from None
+        raise ModelError(f"{path}: corrupt, or not a safetensors file: {error}") from None
+
+
+def map_rows(path: Path, model: Model) -> dict[str, MappedRows]:
+    """Map the row tables of a model file, without reading them.
+
+    Raises:
+        ModelError: They are corrupt, or are not those of the file's `model`.
+    """
+    if not model.row_tables:
+        return {}
+    try:
+        tables = MappedRows.open(path)
+    except BadCheckpoint as error:
+        raise ModelError(str(error)) from None
+    found = {name: table.dim for name, table in tables.items()}
+    expected = {name: spec.dim for name, spec in model.row_tables.items()}
+    if found != expected:
+        raise ModelError(f"{path}: corrupt: its row tables have the widths {found}, not {expected}")
+    return tables
+
+
+def _parse(path: Path, file: Any) -> SavedModel:
+    metadata: Mapping[str, str] = file.metadata() or {}
+    file_format = metadata.get("format", "")
+    if not file_format.startswith("paramserver-model/"):
+        raise ModelError(f"{path}: not a paramserver model: its metadata has no format {FORMAT!r}")
+    if file_format != FORMAT:
+        raise ModelError(
+            f"{path}: unsupported model format {file_format!r}, expected {FORMAT!r}: retrain the "
+            "model, or load it with the version of paramserver that wrote it"
+        )
+    try:
+        info = _ModelInfo.model_validate_json(metadata.get("model", ""))
+    except ValidationError as error:
+        first = error.errors(include_url=False)[0]
+        key = ".".join(str(part) for part in ("model", *first["loc"]))
+        raise ModelError(f"{path}: corrupt: metadata {key}: {first['msg']}") from None
+    schema = Schema(
+        *(info.task, info.shape, info.outputs, info.class_names),
+        table=info.table,
+        positions=info.positions,
+        text_labels=info.text_labels,
+        image=info.image,
+        ids=info.ids,
+    )
+    if schema.table is not None:
+        _check_pipeline(path, schema.table, schema)
+    extras = [Weight(e.name, e.shape, state=e.state) for e in info.extras]
+    try:
+        model = Model(
+            info.network, schema.shape, schema.outputs, schema.positions, extras, ids=info.ids
+        )
+    except ModelError as error:
+        raise ModelError(f"{path}: corrupt: metadata {error}") from None
+    expected = {tensor.name: ("F32", list(tensor.shape)) for tensor in model.layout}
+    names = {name for name in file.keys() if not name.startswith(ROWS_PREFIX)}  # noqa: SIM118
+    if MEAN in names or FACTOR in names:
+        expected |= dict.fromkeys((MEAN, FACTOR), ("F64", [schema.features]))
+    # Check all shapes first, so that a malformed file cannot cause a huge allocation.
+    for name in sorted(names | set(expected)):
+        stored = file.get_slice(name) if name in names else None
+        actual = (stored.get_dtype(), stored.get_shape()) if stored is not None else "missing"
+        if name not in expected:
+            raise ModelError(f"{path}: unexpected tensor {name}: it belongs to no layer")
+        if actual != expected[name]:
+            raise ModelError(
+                f"{path}: tensor {name} is {_describe(actual)}, not {_describe(expected[name])}"
+            )
+    tensors = {name: file.get_tensor(name) for name in expected}
+    non_finite = next((name for name in expected if not np.isfinite(tensors[name]).all()), None)
+    if non_finite is not None:
+        raise ModelError(f"{path}: corrupt: tensor {non_finite} is not finite")
+    checksum = _checksum(tensors, metadata["model"], metadata.get("recipe", ""))
+    if metadata.get("checksum", checksum) != checksum:
+        raise ModelError(f"{path}: corrupt: checksum mismatch")
+    weights = np.empty(model.size, np.float32)
+    for tensor in model.layout:
+        weights[tensor.span] = tensors[tensor.name].reshape(-1)
+    transform = Transform(info.scale, *(tensors.get(name) for name in (MEAN, FACTOR)))
+    target = TargetScale(**info.target.model_dump()) if info.target is not None else None
+    schema = replace(schema, transform=transform, target=target)
+    return SavedModel(model, schema, weights, metadata.get("recipe", ""), metadata.get(DATA_KEY))
+
+
+def _check_pipeline(path: Path, table: TableSchema, schema: Schema) -> None:
+    from nodes.builtin.data.tables.model_inputs import load_pipeline  # slow to import
+
+    try:
+        pipeline = load_pipeline(table)
+    except DataError as error:
+        raise ModelError(f"{path}: corrupt: {error}") from None
+    width, shape = pipeline.width, schema.shape
+    if pipeline.ids != schema.ids:
+        raise ModelError(f"{path}: corrupt: its pipeline does not make the ids that it reads")
+    if (width,) != shape:
+        raise ModelError(f"{path}: corrupt: its pipeline makes {width} features, not {list(shape)}")
+
+
+def read_table_schema(path: Path) -> Schema | None:
+    """Return the schema of a model that was trained on a table; None for any other file.
+
+    Raises:
+        ModelError: It is such a model, but is corrupt.
+    """
+    try:
+        regular_file_size(path)
+        with safe_open(path, "numpy") as file:
+            metadata = file.metadata() or {}
+        is_table = metadata["format"] == FORMAT and json.loads(metadata["model"])["table"]
+    except (OSError, SafetensorError, ValueError, LookupError, TypeError, RecursionError):
+        return None
+    return read_model(path).schema if is_table else None
+
+
+def read_recipe(path: Path) -> dict[str, Any]:
+    """Return the recipe in a model file, without reading its weights; empty for any other file."""
+    try:
+        regular_file_size(path)
+        with safe_open(path, "numpy") as file:
+            return dict(json.loads(file.metadata()["recipe"]))
+    except (OSError, SafetensorError, ValueError, LookupError, TypeError, RecursionError):
+        return {}
+
+
+def _checksum(tensors: Mapping[str, npt.NDArray[Any]], *texts: str) -> str:
+    digest = xxhash.xxh3_128()
+    for text in texts:
+        digest.update(text.encode())
+    for name in sorted(tensors):
+        digest.update(np.ascontiguousarray(tensors[name]).reshape(-1).view(np.uint8).data)
+    return digest.hexdigest()
+
+
+def _describe(actual: tuple[str, list[int]] | str) -> str:
+    return actual if isinstance(actual, str) else f"{actual[0]} {actual[1]}"

@@ -1,0 +1,126 @@
+"""The convolution layers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from nodes.builtin.models.layers.interface import (
+    InputGrads,
+    Layer,
+    LayerContext,
+    Shape,
+    Weight,
+)
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.window import Window
+from paramserver_kernels.ops.grouped_convolution import (
+    grouped_convolve,
+    grouped_convolve_backward_data,
+    grouped_convolve_backward_filter,
+)
+from paramserver_kernels.ops.reductions import column_sum
+from paramserver_kernels.ops.strided import View, scatter
+
+
+@dataclass(frozen=True)
+class Conv2d(Layer):
+    """A 2-D convolution over inputs [C, H, W], with a fused bias and activation.
+
+    Attributes:
+        inputs: One example's shape, [C, H, W].
+        filters: The number of output channels.
+        window: The kernel size, stride, padding and dilation.
+        activation: The activation applied to the output.
+    """
+
+    inputs: Shape
+    filters: int
+    window: Window
+    activation: str = "identity"
+    fuses_activation_grad = True
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape, [filters, out_height, out_width]."""
+        _, height, width = self.inputs
+        return (self.filters, *self.window.output_size((height, width)))
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """`weight` [filters, C, kernel_height, kernel_width] and `bias` [filters]."""
+        taps = self.window.taps
+        fans = self.inputs[0] * taps, self.filters * taps
+        weight = Weight("weight", (self.filters, self.inputs[0], *self.window.size), fans=fans)
+        return weight, Weight("bias", (self.filters,))
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the convolution with bias and activation."""
+        weight, bias = ctx.weights
+        epilogue = Epilogue(bias, self.activation)
+        ctx.engine.convolve(ctx.inputs[0], weight, ctx.out, self.window, epilogue)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradients with respect to the filters, the bias and the input."""
+        engine, (x,) = ctx.engine, ctx.inputs
+        if ctx.grad_weights is not None:
+            weight, bias = ctx.grad_weights
+            engine.convolve_backward_filter(x, grad_output, weight, self.window, grad_bias=bias)
+        if (grad_input := grad_inputs[0]) is not None:
+            epilogue = Epilogue(derivative=(grad_input.activation, x))
+            weight, out = ctx.weights[0], grad_input.out
+            engine.convolve_backward_data(grad_output, weight, out, self.window, epilogue)
+
+
+@dataclass(frozen=True)
+class GroupedConv2d(Layer):
+    """A 2-D convolution whose channels and filters are split into independent groups.
+
+    With one input channel per group, it is a depthwise convolution.
+
+    Attributes:
+        inputs: One example's shape, [C, H, W].
+        filters: The number of output channels.
+        window: The kernel size, stride, padding and dilation.
+        groups: The number of groups, which divides C and `filters`.
+    """
+
+    inputs: Shape
+    filters: int
+    window: Window
+    groups: int
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape, [filters, out_height, out_width]."""
+        _, height, width = self.inputs
+        return (self.filters, *self.window.output_size((height, width)))
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """`weight` [filters, C / groups, kernel_height, kernel_width] and `bias` [filters]."""
+        channels, taps = self.inputs[0] // self.groups, self.window.taps
+        fans = channels * taps, self.filters // self.groups * taps
+        weight = Weight("weight", (self.filters, channels, *self.window.size), fans=fans)
+        return weight, Weight("bias", (self.filters,))
+
+    def scratch_size(self, rows: int, *, training: bool) -> int:
+        """Return the size of the bias's gradient per example."""
+        return rows * self.filters if training else 0
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the convolution with its bias."""
+        weight, bias = ctx.weights
+        grouped_convolve(ctx.engine, ctx.inputs[0], weight, bias, ctx.out, self.window)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradients with respect to the filters, the bias and the input."""
+        engine, (x,), window = ctx.engine, ctx.inputs, self.window
+        if ctx.grad_weights is not None:
+            weight, bias = ctx.grad_weights
+            grouped_convolve_backward_filter(engine, x, grad_output, weight, window)
+            sums = ctx.scratch.view(0, (x.shape[0], self.filters))
+            scatter(engine, grad_output, View((sums.size, *self.outputs[1:]), (1, 0, 0)), sums)
+            column_sum(engine, sums, bias)
+        if (grad := grad_inputs[0]) is not None:
+            grouped_convolve_backward_data(engine, grad_output, ctx.weights[0], grad.out, window)

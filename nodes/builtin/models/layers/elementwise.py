@@ -1,0 +1,208 @@
+"""Elementwise layers: activations, constant scaling and dropout."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from nodes.builtin.models.layers.interface import (
+    InputGrads,
+    LayerContext,
+    SameShapeLayer,
+    Shape,
+    Weight,
+    as_matrix,
+)
+from nodes.builtin.models.layers.rearranging import broadcast_view
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.ops.activations import activate, gelu, gelu_gradient, softmax
+from paramserver_kernels.ops.merge import combine
+from paramserver_kernels.ops.nonlinearities import (
+    Nonlinearity,
+    nonlinearity,
+    nonlinearity_gradient,
+    softmax_gradient,
+)
+from paramserver_kernels.ops.random import dropout
+from paramserver_kernels.ops.reductions import column_sum
+from paramserver_kernels.ops.strided import gather, scatter
+from paramserver_kernels.ops.vectors import affine, difference, fill
+
+_RELU = Nonlinearity("relu")
+
+
+@dataclass(frozen=True)
+class Activation(SameShapeLayer):
+    """A standalone activation whose derivative can be computed from its output."""
+
+    activation: str = "identity"
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the activation."""
+        activate(ctx.engine, self.activation, ctx.inputs[0], ctx.out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Copy `grad_output`, which the caller already multiplied by the activation's derivative."""
+        if (grad_input := grad_inputs[0]) is not None:
+            affine(ctx.engine, grad_output, grad_input.out)
+
+
+@dataclass(frozen=True)
+class Gelu(SameShapeLayer):
+    """The exact (erf) Gaussian error linear unit (Hendrycks and Gimpel 2016)."""
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the activation."""
+        gelu(ctx.engine, ctx.inputs[0], ctx.out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the input."""
+        if (grad_input := grad_inputs[0]) is not None:
+            gelu_gradient(ctx.engine, grad_output, ctx.inputs[0], grad_input.out)
+
+
+@dataclass(frozen=True)
+class Nonlinear(SameShapeLayer):
+    """An activation that has parameters, or whose derivative needs its input."""
+
+    function: Nonlinearity
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the activation."""
+        nonlinearity(ctx.engine, self.function, ctx.inputs[0], ctx.out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the input."""
+        if (grad := grad_inputs[0]) is not None:
+            nonlinearity_gradient(ctx.engine, self.function, grad_output, ctx.inputs[0], grad.out)
+
+
+@dataclass(frozen=True)
+class Softmax(SameShapeLayer):
+    """The softmax over the last axis."""
+
+    needs_output = True
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the softmax."""
+        softmax(ctx.engine, *(as_matrix(one, self.shape[-1]) for one in (ctx.inputs[0], ctx.out)))
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the input."""
+        if (grad_input := grad_inputs[0]) is not None:
+            arrays = (grad_output, ctx.out, grad_input.out)
+            softmax_gradient(ctx.engine, *(as_matrix(one, self.shape[-1]) for one in arrays))
+
+
+@dataclass(frozen=True)
+class Prelu(SameShapeLayer):
+    """A ReLU with learned slopes below zero (He et al. 2015).
+
+    Attributes:
+        slopes: The shape of the slopes: that of the input, with 1 for each axis that shares them.
+    """
+
+    slopes: Shape
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """The slopes, `weight`."""
+        return (Weight("weight", self.slopes, fill=0.25),)
+
+    def scratch_size(self, rows: int, *, training: bool) -> int:
+        """Return the size of two minibatches."""
+        return 2 * rows * math.prod(self.shape)
+
+    def _buffers(self, ctx: LayerContext) -> tuple[Array, Array]:
+        """Enqueue the broadcast of the slopes; return them and a free buffer, both [rows, size]."""
+        rows, size = ctx.out.shape[0], math.prod(self.shape)
+        slopes, free = (ctx.scratch.view(offset, (rows, size)) for offset in (0, rows * size))
+        view = broadcast_view(self.slopes, self.shape).batched(rows, 0)
+        gather(ctx.engine, ctx.weights[0], view, slopes)
+        return slopes, free
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue `relu(x) + slopes * (x - relu(x))`."""
+        engine, (x,), (slopes, below) = ctx.engine, ctx.inputs, self._buffers(ctx)
+        nonlinearity(engine, _RELU, x, ctx.out)
+        difference(engine, x, ctx.out, below)
+        combine(engine, "multiply", (slopes, below), below)
+        affine(engine, below, ctx.out, accumulate=True)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradients with respect to the input and the slopes."""
+        engine, (x,), (slopes, below) = ctx.engine, ctx.inputs, self._buffers(ctx)
+        nonlinearity_gradient(engine, _RELU, grad_output, x, below)
+        if (grad_input := grad_inputs[0]) is not None:
+            affine(engine, below, grad_input.out)
+        difference(engine, grad_output, below, below)  # the gradient where x <= 0
+        if grad_input is not None:
+            combine(engine, "multiply", (slopes, below), slopes)
+            affine(engine, slopes, grad_input.out, accumulate=True)
+        if ctx.grad_weights is not None:
+            combine(engine, "multiply", (x, below), below)
+            sums = slopes.view(0, slopes.shape[1:])
+            column_sum(engine, below, sums)
+            scatter(engine, sums, broadcast_view(self.slopes, self.shape), ctx.grad_weights[0])
+
+
+@dataclass(frozen=True)
+class Affine(SameShapeLayer):
+    """Computes `x * scale + shift` for constant `scale` and `shift`."""
+
+    scale: float = 1.0
+    shift: float = 0.0
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the scaling and the shift."""
+        affine(ctx.engine, ctx.inputs[0], ctx.out, scale=self.scale, shift=self.shift)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the input."""
+        if (grad_input := grad_inputs[0]) is not None:
+            affine(ctx.engine, grad_output, grad_input.out, scale=self.scale)
+
+
+@dataclass(frozen=True)
+class Dropout(SameShapeLayer):
+    """Dropout (Srivastava et al. 2014), active only in training.
+
+    An example's mask depends on the seed, the epoch and its position in the epoch, not on the worker.
+
+    Attributes:
+        rate: The probability of dropping an element.
+        noise_shape: The mask's shape, with 1 for each axis that shares it; None for the input's.
+    """
+
+    rate: float
+    noise_shape: Shape | None = None
+    is_stochastic = True
+
+    def scratch_size(self, rows: int, *, training: bool) -> int:
+        """Return the size of a shared mask, before and after its broadcast."""
+        if self.noise_shape is None or not training:
+            return 0
+        return rows * (math.prod(self.noise_shape) + math.prod(self.shape))
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue dropout in training mode, and a copy otherwise."""
+        self._mask(ctx, ctx.inputs[0], ctx.out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Apply the forward pass's mask to the gradient."""
+        if (grad_input := grad_inputs[0]) is not None:
+            self._mask(ctx, grad_output, grad_input.out)
+
+    def _mask(self, ctx: LayerContext, x: Array, out: Array) -> None:
+        engine, rate, noise = ctx.engine, self.rate, self.noise_shape
+        if not ctx.training:
+            affine(engine, x, out)
+        elif noise is None:
+            dropout(engine, x, out, ctx.rng_state, rate=rate, stream_id=ctx.stream_id)
+        else:
+            rows, size = x.shape[0], math.prod(noise)
+            mask, whole = ctx.scratch.view(x.size, (rows, size)), ctx.scratch.view(0, x.shape)
+            fill(engine, mask, 1.0)
+            dropout(engine, mask, mask, ctx.rng_state, rate=rate, stream_id=ctx.stream_id)
+            gather(engine, mask, broadcast_view(noise, self.shape).batched(rows, size), whole)
+            combine(engine, "multiply", (x, whole), out)

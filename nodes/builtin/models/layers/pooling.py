@@ -1,0 +1,49 @@
+"""The pooling layer."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from nodes.builtin.models.layers.interface import InputGrads, Layer, LayerContext, Shape
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.window import Pair, Window
+from paramserver_kernels.ops.pooling import Pooling, pool, pool_gradient
+
+
+@dataclass(frozen=True)
+class Pool2d(Layer):
+    """Max or average pooling over inputs [C, H, W].
+
+    `extra` is further padding at the bottom and on the right.
+    """
+
+    kind: Pooling
+    inputs: Shape
+    window: Window
+    extra: Pair = (0, 0)
+    fuses_activation_grad = True
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape, [C, out_height, out_width]."""
+        channels, height, width = self.inputs
+        return (channels, *self.window.output_size((height + self.extra[0], width + self.extra[1])))
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the pooling."""
+        pool(ctx.engine, self.kind, ctx.inputs[0], ctx.out, self.window, extra=self.extra)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the input."""
+        if (grad_input := grad_inputs[0]) is not None:
+            (x,), (out, name) = ctx.inputs, grad_input
+            pool_gradient(
+                ctx.engine,
+                self.kind,
+                grad_output,
+                x,
+                out,
+                self.window,
+                extra=self.extra,
+                derivative=name,
+            )

@@ -1,0 +1,127 @@
+"""Layers that only move elements: permuting and flipping axes, repeating and padding."""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from dataclasses import dataclass
+
+from nodes.builtin.models.layers.interface import InputGrads, Layer, LayerContext, Shape
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.ops.strided import View, contiguous_strides, gather, scatter
+from paramserver_kernels.ops.vectors import fill
+
+
+@dataclass(frozen=True)
+class _Gather(Layer):
+    """A layer whose output is a view of its input that covers every element."""
+
+    inputs: Shape
+
+    @property
+    @abstractmethod
+    def view(self) -> View:
+        """The view of one example."""
+
+    def _view(self, ctx: LayerContext) -> View:
+        return self.view.batched(ctx.out.shape[0], math.prod(self.inputs))
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the copy."""
+        gather(ctx.engine, ctx.inputs[0], self._view(ctx), ctx.out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the copy of the gradient in the opposite direction."""
+        if (grad_input := grad_inputs[0]) is not None:
+            scatter(ctx.engine, grad_output, self._view(ctx), grad_input.out)
+
+
+@dataclass(frozen=True)
+class Permute(_Gather):
+    """Reorders the axes: output axis i is input axis `axes[i]`."""
+
+    axes: tuple[int, ...]
+
+    @property
+    def outputs(self) -> Shape:
+        """The permuted shape."""
+        return tuple(self.inputs[axis] for axis in self.axes)
+
+    @property
+    def view(self) -> View:
+        """The input with permuted strides."""
+        strides = contiguous_strides(self.inputs)
+        return View(self.outputs, tuple(strides[axis] for axis in self.axes))
+
+
+@dataclass(frozen=True)
+class Flip(_Gather):
+    """Reverses the order of the elements along `axis`."""
+
+    axis: int
+
+    @property
+    def outputs(self) -> Shape:
+        """The input's shape."""
+        return self.inputs
+
+    @property
+    def view(self) -> View:
+        """The input with one negated stride."""
+        strides = list(contiguous_strides(self.inputs))
+        offset = (self.inputs[self.axis] - 1) * strides[self.axis]
+        strides[self.axis] *= -1
+        return View(self.inputs, tuple(strides), offset)
+
+
+@dataclass(frozen=True)
+class Repeat(_Gather):
+    """Repeats each element `factors[i]` times along axis i: nearest-neighbor upsampling."""
+
+    factors: tuple[int, ...]
+
+    @property
+    def outputs(self) -> Shape:
+        """The input's shape times the factors."""
+        return tuple(size * factor for size, factor in zip(self.inputs, self.factors, strict=True))
+
+    @property
+    def view(self) -> View:
+        """The input with an axis of stride 0 after each axis."""
+        shape = (size for pair in zip(self.inputs, self.factors, strict=True) for size in pair)
+        strides = (step for stride in contiguous_strides(self.inputs) for step in (stride, 0))
+        return View(tuple(shape), tuple(strides))
+
+
+@dataclass(frozen=True)
+class Pad(Layer):
+    """Surrounds the input with zeros; `widths` has (before, after) for each axis."""
+
+    inputs: Shape
+    widths: tuple[tuple[int, int], ...]
+
+    @property
+    def outputs(self) -> Shape:
+        """The padded shape."""
+        return tuple(size + sum(pair) for size, pair in zip(self.inputs, self.widths, strict=True))
+
+    def _interior(self, ctx: LayerContext) -> View:
+        strides = contiguous_strides(self.outputs)
+        offset = sum(pair[0] * stride for pair, stride in zip(self.widths, strides, strict=True))
+        return View(self.inputs, strides, offset).batched(ctx.out.shape[0], math.prod(self.outputs))
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the zeros and the copy."""
+        fill(ctx.engine, ctx.out, 0.0)
+        scatter(ctx.engine, ctx.inputs[0], self._interior(ctx), ctx.out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue a copy of the gradient's interior."""
+        if (grad_input := grad_inputs[0]) is not None:
+            gather(ctx.engine, grad_output, self._interior(ctx), grad_input.out)
+
+
+def broadcast_view(source: Shape, target: Shape) -> View:
+    """Return the view of `source` that repeats its axes of size 1 to the sizes of `target`."""
+    strides = zip(source, contiguous_strides(source), strict=True)
+    return View(target, tuple(stride if size > 1 else 0 for size, stride in strides))

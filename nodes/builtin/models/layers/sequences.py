@@ -1,0 +1,293 @@
+"""Layers for sequences [steps, features]: embeddings, masks, recurrence and self-attention."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from nodes.builtin.models.layers.interface import (
+    InputGrads,
+    Layer,
+    LayerContext,
+    SameShapeLayer,
+    Shape,
+    Weight,
+    as_matrix,
+)
+from paramserver_kernels.engine.cell import STANDARD_CELL, CellActivations
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.ops.attention import attention, attention_gradient, attention_saved_size
+from paramserver_kernels.ops.embedding import embedding, embedding_gradient
+from paramserver_kernels.ops.lstm import (
+    LstmWeights,
+    lstm,
+    lstm_gradient,
+    lstm_saved_size,
+    lstm_workspace_size,
+)
+from paramserver_kernels.ops.nonlinearities import any_differs
+from paramserver_kernels.ops.recurrent import (
+    Cell,
+    recurrent,
+    recurrent_gradient,
+    recurrent_workspace_size,
+)
+from paramserver_kernels.ops.reductions import column_sum
+from paramserver_kernels.ops.vectors import add_row, affine, fill
+
+
+@dataclass(frozen=True)
+class Embedding(Layer):
+    """Looks up rows of `weight` [vocab_size, units] by integer id."""
+
+    inputs: Shape
+    vocab_size: int
+    units: int
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape: the input shape followed by `units`."""
+        return (*self.inputs, self.units)
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """The embedding table, `weight` [vocab_size, units]."""
+        return (Weight("weight", (self.vocab_size, self.units), fans=(self.units, self.units)),)
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the lookup."""
+        embedding(ctx.engine, ctx.weights[0], ctx.inputs[0], ctx.out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the embedding table. The ids get a zero gradient."""
+        if ctx.grad_weights is not None:
+            embedding_gradient(ctx.engine, grad_output, ctx.inputs[0], ctx.grad_weights[0])
+        _zero_grads(ctx, grad_inputs)
+
+
+@dataclass(frozen=True)
+class PositionEmbedding(SameShapeLayer):
+    """Adds a learned vector to each time step of a sequence [steps, features]."""
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """The position vectors, `weight` [steps, features]."""
+        return (Weight("weight", self.shape, fans=(self.shape[-1], self.shape[-1])),)
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the addition of the position vectors."""
+        size = math.prod(self.shape)
+        x, out = as_matrix(ctx.inputs[0], size), as_matrix(ctx.out, size)
+        add_row(ctx.engine, x, ctx.weights[0].view(0, (size,)), out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradients with respect to the position vectors and the input."""
+        size = math.prod(self.shape)
+        if ctx.grad_weights is not None:
+            column_sum(
+                ctx.engine, as_matrix(grad_output, size), ctx.grad_weights[0].view(0, (size,))
+            )
+        if (grad_input := grad_inputs[0]) is not None:
+            affine(ctx.engine, grad_output, grad_input.out)
+
+
+@dataclass(frozen=True)
+class Lstm(Layer):
+    """An LSTM (Hochreiter and Schmidhuber 1997) over a sequence [steps, features].
+
+    An optional second input [steps] is a mask: a time step with mask 0 leaves the state unchanged.
+    The gates are in PyTorch's order: input, forget, cell, output.
+    """
+
+    steps: int
+    features: int
+    units: int
+    activations: CellActivations = STANDARD_CELL
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape, [steps, units]: the hidden state after each time step."""
+        return self.steps, self.units
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """The input weights `weight`, the hidden-state weights `recurrent`, and `bias`."""
+        gates = 4 * self.units
+        return (
+            Weight("weight", (self.features, gates), fans=(self.features, self.units)),
+            Weight("recurrent", (self.units, gates), fans=(self.units, self.units)),
+            Weight("bias", (gates,)),
+        )
+
+    def saved_size(self, rows: int) -> int:
+        """Return the size of the saved gates and cell states of all time steps."""
+        return lstm_saved_size(rows, self.steps, self.units)
+
+    def scratch_size(self, rows: int, *, training: bool) -> int:
+        """Return the size of the workspace that carries values between time steps."""
+        return lstm_workspace_size(rows, self.units)
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the recurrence over all time steps."""
+        x, *masks = ctx.inputs
+        mask = masks[0] if masks else None
+        weights = LstmWeights(*ctx.weights)
+        lstm(
+            ctx.engine,
+            weights,
+            x,
+            ctx.out,
+            ctx.saved,
+            ctx.scratch,
+            mask=mask,
+            activations=self.activations,
+        )
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue backpropagation through time."""
+        x, *masks = ctx.inputs
+        lstm_gradient(
+            ctx.engine,
+            LstmWeights(*ctx.weights),
+            grad_output,
+            x,
+            ctx.saved,
+            ctx.scratch,
+            LstmWeights(*ctx.grad_weights) if ctx.grad_weights is not None else None,
+            grad_input=grad_inputs[0].out if grad_inputs[0] is not None else None,
+            mask=masks[0] if masks else None,
+            activations=self.activations,
+        )
+        _zero_grads(ctx, grad_inputs[1:])
+
+
+@dataclass(frozen=True)
+class Recurrent(Layer):
+    """A simple RNN or a GRU over a sequence [steps, features], with a mask as in `Lstm`.
+
+    `paramserver_kernels.ops.recurrent` has the equations.
+    """
+
+    steps: int
+    features: int
+    units: int
+    cell: Cell
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape, [steps, units]: the hidden state after each time step."""
+        return self.steps, self.units
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """`weight` (W), `bias` (b) and `recurrent` (U).
+
+        A GRU also has `candidate` (V) and, with `reset_after`, `recurrent_bias` (c) and
+        `candidate_bias` (d).
+        """
+        names = ("weight", "bias", "recurrent", "candidate", "recurrent_bias", "candidate_bias")
+        shapes = self.cell.weight_shapes(self.features, self.units)
+        return tuple(
+            Weight(name, shape, fans=(shape[0], self.units) if len(shape) == 2 else None)
+            for name, shape in zip(names, shapes, strict=False)
+        )
+
+    def saved_size(self, rows: int) -> int:
+        """Return the size of the saved inputs, gates and states of all time steps."""
+        return self.cell.saved_size(rows, self.steps, self.features, self.units)
+
+    def scratch_size(self, rows: int, *, training: bool) -> int:
+        """Return the size of the workspace that carries values between time steps."""
+        return recurrent_workspace_size(rows, self.steps, self.units)
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the recurrence over all time steps."""
+        x, *masks = ctx.inputs
+        arrays, mask = (x, ctx.out, ctx.saved, ctx.scratch), masks[0] if masks else None
+        recurrent(ctx.engine, self.cell, ctx.weights, *arrays, mask=mask)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue backpropagation through time."""
+        recurrent_gradient(
+            ctx.engine,
+            self.cell,
+            ctx.weights,
+            grad_output,
+            ctx.saved,
+            ctx.scratch,
+            ctx.grad_weights,
+            grad_input=grad_inputs[0].out if grad_inputs[0] is not None else None,
+            mask=ctx.inputs[1] if len(ctx.inputs) > 1 else None,
+        )
+        _zero_grads(ctx, grad_inputs[1:])
+
+
+@dataclass(frozen=True)
+class Mask(Layer):
+    """Maps [steps] or [steps, features] to [steps]: 0 where all features equal `value`, else 1."""
+
+    inputs: Shape
+    value: float
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape, [steps]."""
+        return self.inputs[:1]
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the comparison."""
+        x = as_matrix(ctx.inputs[0], math.prod(self.inputs[1:]))
+        any_differs(ctx.engine, x, self.value, ctx.out.view(0, (ctx.out.size,)))
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue a gradient of zero."""
+        _zero_grads(ctx, grad_inputs)
+
+
+@dataclass(frozen=True)
+class Attention(Layer):
+    """Multi-head scaled dot-product attention (Vaswani et al. 2017), without the projections.
+
+    The input [steps, 3 * units] is the concatenated query, key and value of each time step. With
+    `causal`, a time step attends only to itself and earlier ones. An optional second input [steps]
+    is a mask: time steps with mask 0 are not attended to.
+    """
+
+    steps: int
+    units: int
+    heads: int
+    causal: bool
+    needs_output = True
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape, [steps, units]."""
+        return self.steps, self.units
+
+    def saved_size(self, rows: int) -> int:
+        """Return the size of the softmax values saved for the backward pass."""
+        return attention_saved_size(rows, self.steps, self.heads)
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the attention of all heads."""
+        x, *masks = ctx.inputs
+        mask = masks[0] if masks else None
+        attention(
+            ctx.engine, x, ctx.out, ctx.saved, heads=self.heads, causal=self.causal, mask=mask
+        )
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the queries, keys and values."""
+        x, *masks = ctx.inputs
+        if (grad_input := grad_inputs[0]) is not None:
+            arrays = grad_output, x, ctx.out, ctx.saved, grad_input.out
+            mask = masks[0] if masks else None
+            attention_gradient(ctx.engine, *arrays, heads=self.heads, causal=self.causal, mask=mask)
+        _zero_grads(ctx, grad_inputs[1:])
+
+
+def _zero_grads(ctx: LayerContext, grad_inputs: InputGrads) -> None:
+    """Zero the gradients of ids and masks, in case they come from a trainable layer."""
+    for grad_input in grad_inputs:
+        if grad_input is not None:
+            fill(ctx.engine, grad_input.out, 0.0)

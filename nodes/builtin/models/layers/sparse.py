@@ -1,0 +1,131 @@
+"""Layers that read an example's ids, and whose weights are the rows of a row table."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from nodes.builtin.models.layers.interface import (
+    InputGrads,
+    Layer,
+    LayerContext,
+    RowArrays,
+    Shape,
+    Weight,
+)
+from paramserver.config.spec.rows import RowsSpec
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.ops import sparse
+
+
+@dataclass(frozen=True)
+class SparseLayer(Layer):
+    """A layer without input arrays: it reads `LayerContext.rows`.
+
+    Attributes:
+        table: The name of its row table.
+        spec: That table's width, optimizer and limits. The run replaces its seed.
+    """
+
+    table: str
+    spec: RowsSpec
+
+    def _arrays(self, ctx: LayerContext) -> RowArrays:
+        return ctx.rows[self.table]
+
+
+@dataclass(frozen=True)
+class EmbeddingBag(SparseLayer):
+    """The weighted sum of an example's rows; with factors, a factorization machine (Rendle 2010).
+
+    Attributes:
+        bag: The number of units and factors, and the pooling.
+        width: The number of outputs: zeros, followed by the units.
+        bias: Whether a dense bias is added.
+    """
+
+    bag: sparse.BagSpec
+    width: int
+    bias: bool
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape: [width]."""
+        return (self.width,)
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """`bias` [units], if there is one."""
+        return (Weight("bias", (self.bag.units,)),) if self.bias else ()
+
+    def saved_size(self, rows: int) -> int:
+        """Return the size of the summed factors."""
+        return rows * self.bag.units * self.bag.rank
+
+    def _sums(self, ctx: LayerContext) -> Array | None:
+        shape = (ctx.out.shape[0], self.bag.units * self.bag.rank)
+        return ctx.saved.view(0, shape) if self.bag.rank else None
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the sums."""
+        (bags, table, _), bias = self._arrays(ctx), ctx.weights[0] if self.bias else None
+        sparse.embedding_bag(
+            ctx.engine, self.bag, bags, table, ctx.out, bias=bias, sums=self._sums(ctx)
+        )
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradients with respect to the rows and the bias."""
+        bags, table, grad_table = self._arrays(ctx)
+        assert grad_table is not None
+        sparse.embedding_bag_gradient(
+            *(ctx.engine, self.bag, bags, table, grad_output, grad_table),
+            grad_bias=ctx.grad_weights[0] if ctx.grad_weights else None,
+            sums=self._sums(ctx),
+        )
+
+
+@dataclass(frozen=True)
+class SparseEmbedding(SparseLayer):
+    """The weighted rows of an example's first `length` ids, padded with zeros."""
+
+    length: int
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape: [length, units]."""
+        return (self.length, self.spec.dim)
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the lookup."""
+        bags, table, _ = self._arrays(ctx)
+        sparse.sparse_embedding(ctx.engine, bags, table, ctx.out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the rows."""
+        bags, _, grad_table = self._arrays(ctx)
+        assert grad_table is not None
+        sparse.sparse_embedding_gradient(ctx.engine, bags, grad_output, grad_table)
+
+
+@dataclass(frozen=True)
+class Interactions(Layer):
+    """The pairwise term of a factorization machine, of embeddings [fields, units, rank].
+
+    Attributes:
+        width: The number of outputs: zeros, followed by the units.
+    """
+
+    width: int
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape: [width]."""
+        return (self.width,)
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the sum of the dot products of all pairs of fields."""
+        sparse.interactions(ctx.engine, ctx.inputs[0], ctx.out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the embeddings."""
+        if (grad_input := grad_inputs[0]) is not None:
+            sparse.interactions_gradient(ctx.engine, ctx.inputs[0], grad_output, grad_input.out)

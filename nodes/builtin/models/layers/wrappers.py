@@ -1,0 +1,130 @@
+"""Layers that apply another layer in a modified way."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from nodes.builtin.models.layers.elementwise import Dropout
+from nodes.builtin.models.layers.interface import InputGrads, Layer, LayerContext, Shape, Weight
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.ops.vectors import fill
+
+_TRAITS = ("activation", "fuses_activation_grad", "needs_output", "uses_batch_statistics")
+
+
+@dataclass(frozen=True)
+class Wrapper(Layer):
+    """A layer with the activation and the other traits of the `layer` that it applies."""
+
+    layer: Layer
+
+    def __post_init__(self) -> None:
+        for name in _TRAITS:
+            object.__setattr__(self, name, getattr(self.layer, name))
+
+
+@dataclass(frozen=True)
+class TimeDistributed(Wrapper):
+    """Applies a layer to each index of its inputs' first axis, as if those were examples."""
+
+    steps: int
+
+    @property
+    def outputs(self) -> Shape:
+        """The layer's output shape, after an axis of `steps`."""
+        return (self.steps, *self.layer.outputs)
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """The layer's weights, which all steps share."""
+        return self.layer.weights
+
+    def saved_size(self, rows: int) -> int:
+        """Return what the layer saves for all steps."""
+        return self.layer.saved_size(rows * self.steps)
+
+    def scratch_size(self, rows: int, *, training: bool) -> int:
+        """Return the layer's workspace for all steps."""
+        return self.layer.scratch_size(rows * self.steps, training=training)
+
+    def _context(self, ctx: LayerContext) -> LayerContext:
+        return replace(ctx, inputs=tuple(map(_fold, ctx.inputs)), out=_fold(ctx.out))
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the layer's forward pass."""
+        self.layer.forward(self._context(ctx))
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the layer's backward pass."""
+        grads = [one and one._replace(out=_fold(one.out)) for one in grad_inputs]
+        self.layer.backward(self._context(ctx), _fold(grad_output), grads)
+
+
+def _fold(array: Array) -> Array:
+    return array.view(0, (array.shape[0] * array.shape[1], *array.shape[2:]))
+
+
+def time_distributed(layer: Layer, steps: int) -> Layer:
+    """Return a layer that applies `layer` to each of `steps` time steps."""
+    if isinstance(layer, Dropout):  # its random numbers are keyed by the example's row
+        noise = layer.noise_shape and (steps, *layer.noise_shape)
+        return Dropout((steps, *layer.shape), layer.rate, noise)
+    return TimeDistributed(layer, steps)
+
+
+@dataclass(frozen=True)
+class WithoutWeights(Wrapper):
+    """Applies a layer whose `omitted` weights are constants: a bias of 0, or a gain of 1."""
+
+    omitted: frozenset[str]
+
+    @property
+    def outputs(self) -> Shape:
+        """The layer's output shape."""
+        return self.layer.outputs
+
+    @property
+    def weights(self) -> tuple[Weight, ...]:
+        """The layer's other weights."""
+        return tuple(weight for weight in self.layer.weights if weight.name not in self.omitted)
+
+    @property
+    def _constants(self) -> list[Weight]:
+        return [weight for weight in self.layer.weights if weight.name in self.omitted]
+
+    def saved_size(self, rows: int) -> int:
+        """Return what the layer saves, plus the constants and their unused gradients."""
+        return self.layer.saved_size(rows) + 2 * sum(weight.size for weight in self._constants)
+
+    def scratch_size(self, rows: int, *, training: bool) -> int:
+        """Return the layer's workspace."""
+        return self.layer.scratch_size(rows, training=training)
+
+    def _context(self, ctx: LayerContext) -> LayerContext:
+        offset = size = self.layer.saved_size(ctx.out.shape[0])
+        weights, grads = list(ctx.weights), list(ctx.grad_weights or ())
+        for index, weight in enumerate(self.layer.weights):
+            if weight.name in self.omitted:
+                weights.insert(index, ctx.saved.view(offset, weight.shape))
+                grads.insert(index, ctx.saved.view(offset + weight.size, weight.shape))
+                offset += 2 * weight.size
+        given = grads if ctx.grad_weights is not None else None
+        return replace(ctx, weights=weights, grad_weights=given, saved=ctx.saved.view(0, (size,)))
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the constants and the layer's forward pass."""
+        inner = self._context(ctx)
+        for weight, array in zip(self.layer.weights, inner.weights, strict=True):
+            if weight.name in self.omitted:
+                assert isinstance(weight.fill, float)
+                fill(ctx.engine, array, weight.fill)
+        self.layer.forward(inner)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the layer's backward pass."""
+        self.layer.backward(self._context(ctx), grad_output, grad_inputs)
+
+
+def unwrap(layer: Layer) -> Layer:
+    """Return the layer inside any wrappers."""
+    return unwrap(layer.layer) if isinstance(layer, Wrapper) else layer

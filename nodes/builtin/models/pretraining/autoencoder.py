@@ -1,0 +1,77 @@
+"""Denoising autoencoders with tied weights (Vincent et al. 2008)."""
+
+from __future__ import annotations
+
+from nodes.builtin.models.pretraining.plan import Stage
+from nodes.builtin.models.pretraining.step import (
+    FIRST_STREAM_ID,
+    ReconstructionLoss,
+    StepContext,
+    copy_decoder_gradient,
+)
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.ops.random import masking_noise
+from paramserver_kernels.ops.reductions import column_sum
+from paramserver_kernels.ops.vectors import fill
+
+
+class Autoencoder:
+    """Trains one dense layer to reconstruct its input from a corrupted copy.
+
+    The encoder is `code = activation(corrupted @ W + b)`, and the decoder is `code @ W.T + c`. The
+    gradient of the tied weight W is a single matrix product of row-wise stacked matrices:
+    `[corrupted; grad_decoded].T @ [grad_code; code]`.
+
+    Args:
+        engine: The engine to compute on.
+        stage: The layer's settings and tensors.
+        rows: The largest minibatch, in examples.
+    """
+
+    def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
+        self._engine = engine
+        self._stage = stage
+        self._reconstruction = ReconstructionLoss(engine, stage, rows)
+        self._left = engine.empty((2 * rows, stage.inputs))
+        self._right = engine.empty((2 * rows, stage.units))
+        self._decoded = engine.empty((rows, stage.inputs))
+
+    def __call__(self, step: StepContext) -> None:
+        """Enqueue the gradient of a minibatch, summed over its examples."""
+        engine, stage, rows = self._engine, self._stage, step.x.shape[0]
+        weight = stage.weight.view(step.weights)
+        bias, visible_bias = (
+            tensor.view(step.weights) for tensor in (stage.bias, stage.visible_bias)
+        )
+        left = self._left.view(0, (2 * rows, stage.inputs))
+        right = self._right.view(0, (2 * rows, stage.units))
+        corrupted, grad_decoded = (
+            left.view(0, step.x.shape),
+            left.view(rows * stage.inputs, step.x.shape),
+        )
+        grad_code = right.view(0, (rows, stage.units))
+        code = right.view(rows * stage.units, (rows, stage.units))
+        decoded = self._decoded.view(0, step.x.shape)
+
+        masking_noise(
+            engine,
+            step.x,
+            corrupted,
+            step.rng_state,
+            rate=stage.corruption,
+            stream_id=FIRST_STREAM_ID,
+        )
+        engine.matmul(corrupted, weight, code, Epilogue(bias, stage.activation))
+        engine.matmul(code, weight, decoded, Epilogue(visible_bias), layout="nt")
+        self._reconstruction.enqueue(decoded, step.x, grad_decoded, step.stats)
+        fill(engine, step.stats.view(1, (1,)), 0.0)  # the loss wrote its correct count here
+
+        derivative = Epilogue(derivative=(stage.activation, code))
+        engine.matmul(grad_decoded, weight, grad_code, derivative)
+        grad_weight = stage.weight.view(step.gradient)
+        engine.matmul(left, right, grad_weight, layout="tn")
+        column_sum(engine, grad_code, stage.bias.view(step.gradient))
+        grad_visible_bias = stage.visible_bias.view(step.gradient)
+        column_sum(engine, grad_decoded, grad_visible_bias)
+        copy_decoder_gradient(engine, stage, step.gradient)

@@ -1,0 +1,399 @@
+"""The pretraining plan: which layer is trained in which epochs, and where its tensors are."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import TypeVar
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.models import Model, ModelConfig
+from nodes.builtin.models.graph import INPUT_VERTEX, Vertex
+from nodes.builtin.models.layers.dense import Dense
+from nodes.builtin.models.layers.elementwise import Gelu, Nonlinear, Softmax
+from nodes.builtin.models.layers.interface import Weight
+from nodes.builtin.models.layers.wrappers import WithoutWeights
+from nodes.builtin.models.model import TensorSpec
+from nodes.builtin.models.pretraining.config import Method, PretrainConfig, UnitType
+from nodes.errors import ModelError
+from paramserver.base.arrays import Floats
+from paramserver.config.spec.run import PretrainedLayer
+from paramserver.config.spec.table import Optimizer, OptimizerPhase
+
+T = TypeVar("T")
+
+MAX_LAYERS = 64
+"""The limit on pretrained layers, each of which has an entry in the run specification."""
+
+HIDDEN_UNITS: dict[str, UnitType] = {
+    **dict.fromkeys(("sigmoid", "tanh", "hardtanh"), "binary"),
+    "identity": "gaussian",
+}
+"""The default hidden unit type for a layer's activation; "rectified" if not listed."""
+VISIBLE_UNITS: dict[str, UnitType] = {
+    "sigmoid": "binary",
+    **dict.fromkeys(("relu", "softplus"), "rectified"),
+}
+"""The default visible unit type for the previous layer's activation; "gaussian" if not listed."""
+UNIT_INTERVAL_TYPES: tuple[UnitType, ...] = ("binary", "softmax", "continuous")
+"""The unit types that require values in [0, 1]."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """The pretraining of one layer, as an RBM or an autoencoder.
+
+    The fields from `method` to `corruption` are this layer's values of the `PretrainConfig` keys.
+
+    Attributes:
+        vertex: The layer's vertex index in the model.
+        activation: The layer's activation.
+        weight: The layer's weight, [inputs, units].
+        bias: The layer's bias, [units].
+        visible_bias: The bias of the reconstruction, [inputs]; with `unroll`, the decoder's bias.
+        decoder_weight: With `unroll`, the decoder layer's weight, which is `weight` transposed.
+        chains: The hidden states of the persistent Gibbs chains, [chains, units].
+    """
+
+    vertex: int
+    activation: str
+    method: Method
+    epochs: int
+    learning_rate: float
+    momentum: float
+    visible: UnitType
+    hidden: UnitType
+    k: int
+    sparsity: float | None
+    sparsity_cost: float
+    corruption: float
+    weight: TensorSpec
+    bias: TensorSpec
+    visible_bias: TensorSpec
+    decoder_weight: TensorSpec | None
+    chains: TensorSpec | None
+
+    @property
+    def inputs(self) -> int:
+        """The number of visible units."""
+        return self.weight.shape[0]
+
+    @property
+    def units(self) -> int:
+        """The number of hidden units."""
+        return self.weight.shape[1]
+
+    @property
+    def tensors(self) -> tuple[TensorSpec, ...]:
+        """The tensors that this stage trains."""
+        tensors = (self.weight, self.bias, self.visible_bias)
+        return tensors if self.decoder_weight is None else (*tensors, self.decoder_weight)
+
+    @property
+    def is_binary(self) -> bool:
+        """True for an RBM with binary visible and hidden units, which reports a pseudo-likelihood."""
+        return self.method == "rbm" and self.visible == self.hidden == "binary"
+
+
+class Pretraining:
+    """A model together with its layer-wise pretraining plan.
+
+    Args:
+        config: The recipe's `model` section.
+        pretrain: The recipe's `pretrain` section. Without a method, there are no stages.
+        dataset: The training data.
+
+    Attributes:
+        model: The model, including the extra tensors that pretraining needs.
+        stages: One stage per pretrained layer, in training order.
+        frozen_tensors: The tensors that fine-tuning does not change: the extra tensors, and those
+            of pretrained layers that are `frozen`.
+
+    Raises:
+        ModelError: A key does not match the model or the data. The message names the key.
+    """
+
+    def __init__(self, config: ModelConfig, pretrain: PretrainConfig, dataset: Dataset) -> None:
+        self.model = Model.for_dataset(config, dataset)
+        self.stages: tuple[Stage, ...] = ()
+        self.frozen_tensors: tuple[TensorSpec, ...] = ()
+        self._end_epochs: tuple[int, ...] = ()
+        if pretrain.method is None:
+            return
+        dense = _dense_layers(self.model)
+        pretrained = _pretrained_layers(self.model, dense, unroll=pretrain.unroll)
+        _check_layers(self.model, pretrained, dense if pretrain.unroll else pretrained)
+        frozen = [
+            self.model.vertices[index].name
+            for index in pretrained
+            if self.model.vertices[index].frozen
+        ]
+        config = _unfreeze(config, frozen)
+        extras = _extras(self.model, pretrained, pretrain)
+        self.model = Model.for_dataset(config, dataset, extras)
+        self.stages = tuple(_build_stages(self.model, dense, pretrained, pretrain, dataset))
+        self._end_epochs = tuple(accumulate(stage.epochs for stage in self.stages))
+        groups = self.model.vertex_tensors
+        fixed = [index for index in pretrained if self.model.vertices[index].name in frozen]
+        self.frozen_tensors = (*groups[-1], *(tensor for i in fixed for tensor in groups[i]))
+
+    @property
+    def start_epochs(self) -> tuple[int, ...]:
+        """The first epoch of each stage, followed by the first epoch of fine-tuning."""
+        return (0, *self._end_epochs)
+
+    @property
+    def epochs(self) -> int:
+        """The total number of pretraining epochs, which precede `train.epochs`."""
+        return self._end_epochs[-1] if self._end_epochs else 0
+
+    def stage_at(self, epoch: int) -> int | None:
+        """Return the index of the stage that trains in `epoch`, or None during fine-tuning."""
+        return next((index for index, end in enumerate(self._end_epochs) if epoch < end), None)
+
+    def layers(self) -> tuple[PretrainedLayer, ...]:
+        """Return the description of each stage for the run specification."""
+        count = len(self.stages)
+        return tuple(
+            PretrainedLayer(
+                name=f"layer {number} of {count} ({stage.method} {stage.inputs}-{stage.units})",
+                epochs=stage.epochs,
+            )
+            for number, stage in enumerate(self.stages, 1)
+        )
+
+    def schedule(self, optimizer: Optimizer, updates: int) -> Optimizer:
+        """Return the optimizer for the whole run, with one phase per stage and one for fine-tuning.
+
+        Args:
+            optimizer: The fine-tuning optimizer. Its schedule starts from 0 after pretraining.
+            updates: The number of updates per epoch.
+
+        Returns:
+            A copy of `optimizer` with phases, or `optimizer` itself if there are no stages.
+        """
+        if not self.stages:
+            return optimizer
+        phases = [
+            OptimizerPhase(
+                first=self.start_epochs[index] * updates,
+                learning_rate=stage.learning_rate,
+                momentum=stage.momentum,
+                trainable=self.trainable_spans(index),
+            )
+            for index, stage in enumerate(self.stages)
+        ]
+        fine_tuning = OptimizerPhase(
+            first=self.epochs * updates,
+            learning_rate=optimizer.learning_rate,
+            warmup=optimizer.warmup,
+            momentum=optimizer.momentum,
+            trainable=self.trainable_spans(None),
+        )
+        return optimizer.model_copy(update={"phases": (*phases, fine_tuning)})
+
+    def trainable_spans(self, index: int | None) -> tuple[tuple[int, int], ...] | None:
+        """Return the (start, stop) ranges of the flat vector that stage `index` trains.
+
+        An `index` of None selects fine-tuning. Returns None, meaning everything, if there are no
+        stages.
+        """
+        if not self.stages:
+            return None
+        if index is not None:
+            return _merge_spans(self.stages[index].tensors)
+        weights = self.model.size - self.model.state
+        trainable = (tensor for tensor in self.model.layout if tensor.offset < weights)
+        return _merge_spans(tensor for tensor in trainable if tensor not in self.frozen_tensors)
+
+    def initial_weights(self, seed: int) -> Floats:
+        """Return the initial weights, float32 [model.size]; each decoder is its encoder transposed."""
+        weights = self.model.initial_weights(seed)
+        for stage in self.stages:
+            if stage.decoder_weight is not None:
+                encoder = weights[stage.weight.span]
+                decoder = weights[stage.decoder_weight.span]
+                decoder[:] = encoder.reshape(stage.weight.shape).T.reshape(-1)
+        return weights
+
+
+def _merge_spans(tensors: Iterable[TensorSpec]) -> tuple[tuple[int, int], ...]:
+    """Return the sorted (start, stop) ranges that the tensors cover, with adjacent ones merged."""
+    spans: list[tuple[int, int]] = []
+    for tensor in sorted(tensors, key=lambda tensor: tensor.offset):
+        start = spans.pop()[0] if spans and spans[-1][1] == tensor.offset else tensor.offset
+        spans.append((start, tensor.span.stop))
+    return tuple(spans)
+
+
+def _dense_layers(model: Model) -> list[int]:
+    """Return the vertex indices of the dense layers that are not time-distributed."""
+    layers = (one.layer if isinstance(one, WithoutWeights) else one for one in model.layers)
+    return [
+        index
+        for index, layer in enumerate(layers)
+        if isinstance(layer, Dense) and layer.steps is None
+    ]
+
+
+def _pretrained_layers(model: Model, dense: Sequence[int], *, unroll: bool) -> list[int]:
+    """Return the vertices to pretrain: all hidden dense layers or, with `unroll`, the first half."""
+    if not unroll:
+        hidden = [index for index in dense if index not in model.output_vertices]
+        if not hidden:
+            raise ModelError(
+                "pretrain: the model has no hidden dense layer: add one, or remove the section"
+            )
+        return hidden
+    if any(model.vertices[index].frozen for index in dense):
+        raise ModelError("pretrain.unroll: does not support frozen layers: unfreeze them")
+    half = len(dense) // 2
+    shapes = [model.layers[index].weights[0].shape for index in dense]
+    if len(dense) % 2 or [shape[::-1] for shape in shapes[::-1]] != shapes:
+        widths = ", ".join(f"{inputs}-{units}" for inputs, units in shapes)
+        raise ModelError(
+            f"pretrain.unroll: the second half of the dense layers must mirror the first, got "
+            f"{widths}"
+        )
+    return list(dense[:half])
+
+
+def _check_layers(model: Model, pretrained: Sequence[int], biased: Sequence[int]) -> None:
+    """Raise ModelError if there are too many layers to pretrain, or one has an unsupported key.
+
+    The vertices `biased` are those whose bias pretraining uses.
+    """
+    if len(pretrained) > MAX_LAYERS:
+        raise ModelError(f"pretrain: {len(pretrained)} layers exceed the limit of {MAX_LAYERS}")
+    for vertex in (model.vertices[index] for index in biased):
+        if isinstance(vertex.layer, WithoutWeights):
+            raise ModelError(f"pretrain: layer {vertex.name} needs a bias: remove bias = false")
+    unfused = {
+        source.vertex: vertex.name.rpartition(".")[2]
+        for vertex in model.vertices
+        if isinstance(vertex.layer, Gelu | Nonlinear | Softmax)
+        for source in vertex.sources
+    }
+    for index in pretrained:
+        vertex = model.vertices[index]
+        has_max_norm = isinstance(vertex.layer, Dense) and vertex.layer.max_norm is not None
+        if index in unfused or has_max_norm:
+            key = "max_norm" if has_max_norm else f'activation = "{unfused[index]}"'
+            raise ModelError(f"pretrain: layer {vertex.name} has {key}, which is not supported")
+
+
+def _unfreeze(config: ModelConfig, frozen: Sequence[str]) -> ModelConfig:
+    """Return `config` with the named layers unfrozen; raise ModelError if one is inside a block."""
+    names = [layer.name or str(index) for index, layer in enumerate(config.layers)]
+    for name in frozen:
+        if name not in names:
+            raise ModelError(
+                f"model.layers: {name} is frozen in a block and cannot be pretrained: move it out "
+                "of the block, or unfreeze it"
+            )
+    layers = [
+        layer.model_copy(update={"frozen": None}) if name in frozen else layer
+        for name, layer in zip(names, config.layers, strict=True)
+    ]
+    return config.model_copy(update={"layers": tuple(layers)})
+
+
+def _extras(model: Model, pretrained: Sequence[int], pretrain: PretrainConfig) -> list[Weight]:
+    """Return the extra tensors that pretraining needs: visible biases and persistent chains."""
+    extras = []
+    for index in pretrained:
+        name, layer = model.vertices[index].name, model.layers[index]
+        inputs, units = layer.weights[0].shape
+        if not pretrain.unroll:
+            extras.append(Weight(f"pretraining.{name}.visible_bias", (inputs,)))
+        if pretrain.persistent:
+            shape = (pretrain.chains, units)
+            extras.append(Weight(f"pretraining.{name}.chains", shape, state=True))
+    return extras
+
+
+def _build_stages(
+    model: Model,
+    dense: Sequence[int],
+    pretrained: Sequence[int],
+    pretrain: PretrainConfig,
+    dataset: Dataset,
+) -> list[Stage]:
+    """Return one stage per pretrained layer.
+
+    Raises:
+        ModelError: A per-layer list has the wrong length, or the visible units do not fit the data.
+    """
+    method = pretrain.method
+    assert method is not None, "the caller checks pretrain.method"
+    extras = {tensor.name: tensor for tensor in model.vertex_tensors[-1]}
+
+    def per_layer(key: str, values: Sequence[T], index: int) -> T:
+        if len(values) not in (1, len(pretrained)):
+            raise ModelError(
+                f"pretrain.{key}: has {len(values)} values for {len(pretrained)} layers: give one per "
+                "layer, or one for all"
+            )
+        return values[index % len(values)]
+
+    stages = []
+    for index, vertex_index in enumerate(pretrained):
+        vertex = model.vertices[vertex_index]
+        weight, bias = model.vertex_tensors[vertex_index]
+        decoder = model.vertex_tensors[dense[-1 - index]] if pretrain.unroll else None
+        visible = (
+            per_layer("visible", pretrain.visible, index)
+            if pretrain.visible is not None
+            else _visible_units(model, vertex, method, dataset)
+        )
+        if vertex.sources[0].vertex == INPUT_VERTEX and visible in UNIT_INTERVAL_TYPES:
+            _check_range(visible, dataset)
+        stages.append(
+            Stage(
+                vertex=vertex_index,
+                activation=vertex.layer.activation,
+                method=method,
+                epochs=per_layer("epochs", pretrain.epochs, index),
+                learning_rate=per_layer("learning_rate", pretrain.learning_rate, index),
+                momentum=per_layer("momentum", pretrain.momentum, index),
+                visible=visible,
+                hidden=per_layer("hidden", pretrain.hidden, index)
+                if pretrain.hidden is not None
+                else HIDDEN_UNITS.get(vertex.layer.activation, "rectified"),
+                k=per_layer("k", pretrain.k, index),
+                sparsity=per_layer("sparsity", pretrain.sparsity, index)
+                if pretrain.sparsity is not None
+                else None,
+                sparsity_cost=per_layer("sparsity_cost", pretrain.sparsity_cost, index),
+                corruption=per_layer("corruption", pretrain.corruption, index),
+                weight=weight,
+                bias=bias,
+                visible_bias=decoder[1]
+                if decoder is not None
+                else extras[f"pretraining.{vertex.name}.visible_bias"],
+                decoder_weight=decoder[0] if decoder is not None else None,
+                chains=extras.get(f"pretraining.{vertex.name}.chains"),
+            )
+        )
+    return stages
+
+
+def _visible_units(model: Model, vertex: Vertex, method: Method, dataset: Dataset) -> UnitType:
+    """Return the default visible unit type for a layer, based on its input."""
+    source = vertex.sources[0].vertex
+    if source == INPUT_VERTEX:
+        low, high = dataset.manifest.feature_range
+        return "binary" if low >= 0 and high <= 1 else "gaussian"
+    units = VISIBLE_UNITS.get(model.layers[source].activation, "gaussian")
+    return units if method == "rbm" or units == "binary" else "gaussian"
+
+
+def _check_range(visible: UnitType, dataset: Dataset) -> None:
+    """Raise ModelError if the training data is not within [0, 1], as `visible` units require."""
+    low, high = dataset.manifest.feature_range
+    if low < 0 or high > 1:
+        raise ModelError(
+            f'pretrain.visible: "{visible}" units expect values in [0, 1], but the data spans '
+            f'{low:.3g} to {high:.3g}: use "gaussian", or set data.standardize = "min_max"'
+        )

@@ -1,0 +1,196 @@
+"""Restricted Boltzmann machines (RBMs), trained by contrastive divergence (Hinton 2002)."""
+
+from __future__ import annotations
+
+from nodes.builtin.models.pretraining.plan import Stage
+from nodes.builtin.models.pretraining.step import (
+    FIRST_STREAM_ID,
+    ReconstructionLoss,
+    StepContext,
+    chain_rows,
+    copy_decoder_gradient,
+)
+from nodes.builtin.models.pretraining.units import mean, sample
+from paramserver.base.spans import Span
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.ops.boltzmann import binarize, pseudo_likelihood
+from paramserver_kernels.ops.reductions import column_sum
+from paramserver_kernels.ops.vectors import add_row, affine, difference, fill
+
+
+class Rbm:
+    """Trains one dense layer as an RBM whose visible units are its inputs and hidden units its
+    outputs.
+
+    The weight gradient is the negative (model) phase minus the positive (data) phase, computed as a
+    single matrix product of row-wise stacked matrices: `[v_data; v_model].T @ [-h_data; h_model]`.
+    It uses means for the hidden units and samples for the model's visible units.
+
+    The Gibbs chains start at the data (CD-k), or persist as hidden states in the flat vector
+    (persistent CD: Tieleman 2008). Each microbatch of a step owns a fixed subset of the persistent
+    chains, so the result does not depend on which worker computes it.
+
+    Args:
+        engine: The engine to compute on.
+        stage: The layer's settings and tensors.
+        rows: The largest minibatch, in examples.
+    """
+
+    def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
+        self._engine = engine
+        self._stage = stage
+        self._reconstruction = ReconstructionLoss(engine, stage, rows)
+        chains = stage.chains.shape[0] if stage.chains is not None else rows
+        max_rows = max(rows, chains)
+        self._visible = engine.empty((rows + chains, stage.inputs))
+        self._hidden = engine.empty((rows + chains, stage.units))
+        self._visible_preactivation = engine.empty((max_rows, stage.inputs))
+        self._hidden_preactivation = engine.empty((max_rows, stage.units))
+        self._state = engine.empty((max_rows, stage.units))
+        self._scratch = engine.empty((rows, stage.inputs))
+        self._sum = engine.empty((stage.inputs,))
+        self._energies = engine.empty((rows,))
+
+    def __call__(self, step: StepContext) -> None:
+        """Enqueue the gradient of a minibatch, summed over its examples."""
+        engine, stage, rows = self._engine, self._stage, step.x.shape[0]
+        chain_span = Span(0, rows) if stage.chains is None else chain_rows(stage, step.share)
+        chains = len(chain_span)
+        visible = self._visible.view(0, (rows + chains, stage.inputs))
+        hidden = self._hidden.view(0, (rows + chains, stage.units))
+        v_data, v_model = _split_rows(visible, rows)
+        h_data, h_model = _split_rows(hidden, rows)
+
+        affine(engine, step.x, v_data)
+        preactivation = self._hidden_input(step, v_data)
+        mean(engine, stage.hidden, preactivation, h_data)
+        state = self._state.view(0, h_data.shape)
+        sample(engine, stage.hidden, preactivation, state, step.rng_state, FIRST_STREAM_ID)
+        reconstruction = self._visible_input(step, state)
+        if stage.chains is None:
+            sample(
+                engine, stage.visible, reconstruction, v_model, step.rng_state, FIRST_STREAM_ID + 1
+            )
+        scratch = self._scratch.view(0, v_data.shape)
+        self._reconstruction.enqueue(reconstruction, v_data, scratch, step.stats)
+        self._enqueue_pseudo_likelihood(step, v_data)
+
+        if stage.chains is None:
+            self._gibbs_steps(step, state, v_model, h_model, step.rng_state, first_sampled=True)
+        else:
+            offset = stage.chains.offset + chain_span.start * stage.units
+            stored, update = (
+                flat.view(offset, h_model.shape) for flat in (step.weights, step.gradient)
+            )
+            state = self._state.view(0, h_model.shape)
+            # The stored chains are updated by subtraction, so they may have rounding errors.
+            binary = stage.hidden in ("binary", "softmax")
+            (binarize if binary else affine)(engine, stored, state)
+            self._gibbs_steps(
+                step, state, v_model, h_model, step.chain_rng_state, first_sampled=False
+            )
+            difference(engine, stored, state, update, factor=float(step.share.examples))
+        self._enqueue_gradients(step, visible, hidden)
+        copy_decoder_gradient(engine, stage, step.gradient)
+
+    def _hidden_input(self, step: StepContext, visible: Array) -> Array:
+        """Enqueue and return the hidden units' pre-activations, given the visible units."""
+        stage, rows = self._stage, visible.shape[0]
+        weight = stage.weight.view(step.weights)
+        bias = stage.bias.view(step.weights)
+        preactivation = self._hidden_preactivation.view(0, (rows, stage.units))
+        self._engine.matmul(visible, weight, preactivation, Epilogue(bias))
+        return preactivation
+
+    def _visible_input(self, step: StepContext, hidden: Array) -> Array:
+        """Enqueue and return the visible units' pre-activations, given the hidden units."""
+        stage, rows = self._stage, hidden.shape[0]
+        weight = stage.weight.view(step.weights)
+        bias = stage.visible_bias.view(step.weights)
+        preactivation = self._visible_preactivation.view(0, (rows, stage.inputs))
+        self._engine.matmul(hidden, weight, preactivation, Epilogue(bias), layout="nt")
+        return preactivation
+
+    def _gibbs_steps(
+        self,
+        step: StepContext,
+        state: Array,
+        v_model: Array,
+        h_model: Array,
+        rng_state: Array,
+        *,
+        first_sampled: bool,
+    ) -> None:
+        """Enqueue k Gibbs steps from the hidden `state`, which persistent chains update in place.
+
+        `v_model` receives the final visible samples, and `h_model` the final hidden means. If
+        `first_sampled`, `v_model` already holds the first step's visible samples.
+        """
+        engine, stage = self._engine, self._stage
+        for i in range(stage.k):
+            stream_id = FIRST_STREAM_ID + 1 + 2 * i
+            if i or not first_sampled:
+                sample(
+                    engine,
+                    stage.visible,
+                    self._visible_input(step, state),
+                    v_model,
+                    rng_state,
+                    stream_id,
+                )
+            preactivation = self._hidden_input(step, v_model)
+            if i == stage.k - 1:
+                mean(engine, stage.hidden, preactivation, h_model)
+            if i < stage.k - 1 or stage.chains is not None:
+                sample(engine, stage.hidden, preactivation, state, rng_state, stream_id + 1)
+
+    def _enqueue_gradients(self, step: StepContext, visible: Array, hidden: Array) -> None:
+        """Enqueue the weight and bias gradients: the negative phase minus the positive phase."""
+        engine, stage, rows = self._engine, self._stage, step.x.shape[0]
+        v_data, v_model = _split_rows(visible, rows)
+        h_data, h_model = _split_rows(hidden, rows)
+        chain_weight = rows / v_model.shape[0]  # equal total weight for both phases
+        bias = stage.bias.view(step.gradient)
+        if stage.sparsity is not None:
+            # The gradient, with respect to the pre-activations, of the cross-entropy between the
+            # sparsity target and the mean activation (Hinton 2010, "A practical guide to training
+            # restricted Boltzmann machines").
+            column_sum(engine, h_data, bias)
+            cost = stage.sparsity_cost
+            affine(engine, bias, bias, scale=cost / rows, shift=-cost * stage.sparsity)
+        affine(engine, h_data, h_data, scale=-1.0)
+        if stage.sparsity is not None:
+            add_row(engine, h_data, bias, h_data)
+        if chain_weight != 1:
+            affine(engine, h_model, h_model, scale=chain_weight)
+        grad_weight = stage.weight.view(step.gradient)
+        engine.matmul(visible, hidden, grad_weight, layout="tn", column_sums=bias)
+
+        grad_visible = stage.visible_bias.view(step.gradient)
+        column_sum(engine, v_model, grad_visible)
+        affine(engine, grad_visible, grad_visible, scale=chain_weight)
+        column_sum(engine, v_data, self._sum)
+        difference(engine, grad_visible, self._sum, grad_visible)
+
+    def _enqueue_pseudo_likelihood(self, step: StepContext, v_data: Array) -> None:
+        """Enqueue the summed negative log pseudo-likelihood of the binarized data."""
+        engine, stage, rows = self._engine, self._stage, v_data.shape[0]
+        sums = step.stats.view(1, (1,))
+        if not stage.is_binary:
+            fill(engine, sums, 0.0)
+            return
+        bits = self._scratch.view(0, v_data.shape)
+        binarize(engine, v_data, bits)
+        weight = stage.weight.view(step.weights)
+        bias = stage.visible_bias.view(step.weights)
+        energies = self._energies.view(0, (rows,))
+        preactivation = self._hidden_input(step, bits)
+        pseudo_likelihood(engine, bits, preactivation, weight, bias, step.rng_state, energies)
+        column_sum(engine, energies.view(0, (rows, 1)), sums)
+
+
+def _split_rows(matrix: Array, rows: int) -> tuple[Array, Array]:
+    """Return views of the first `rows` rows of a matrix and of the remaining rows."""
+    count, columns = matrix.shape
+    return matrix.view(0, (rows, columns)), matrix.view(rows * columns, (count - rows, columns))

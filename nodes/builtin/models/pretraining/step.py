@@ -1,0 +1,83 @@
+"""The arguments of a pretraining step, and the code that RBMs and autoencoders share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from nodes.builtin.models.pretraining.plan import Stage
+from nodes.builtin.models.pretraining.units import mean
+from paramserver.base.spans import Span
+from paramserver.training.task import MicrobatchInfo
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.ops import losses
+from paramserver_kernels.ops.merge import transpose
+
+FIRST_STREAM_ID = 1 << 20
+"""The first random stream id of pretraining. A model's layers use lower ids."""
+
+
+def chain_rows(stage: Stage, share: MicrobatchInfo) -> Span:
+    """Return the rows of the RBM's Gibbs chains that this microbatch advances.
+
+    Empty unless persistent contrastive divergence (Tieleman 2008) is enabled.
+    """
+    count = stage.chains.shape[0] if stage.chains is not None else 0
+    return Span(0, count).split(share.microbatches)[share.microbatch]
+
+
+@dataclass(frozen=True, slots=True)
+class StepContext:
+    """The device arrays of one pretraining minibatch.
+
+    Attributes:
+        x: The input of the layer being pretrained, [rows, inputs].
+        weights: The model's flat weight vector.
+        gradient: The flat gradient, zeroed before the step.
+        stats: [2]; receives the sums over the rows of the reconstruction error and of the negative
+            log pseudo-likelihood, which is 0 except for binary RBMs.
+        rng_state: The random state for the minibatch's examples.
+        chain_rng_state: The random state for the persistent chains.
+        share: The microbatch's position within its step.
+    """
+
+    x: Array
+    weights: Array
+    gradient: Array
+    stats: Array
+    rng_state: Array
+    chain_rng_state: Array
+    share: MicrobatchInfo
+
+
+class ReconstructionLoss:
+    """The loss between a layer's input and its reconstruction."""
+
+    def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
+        self._engine = engine
+        self._inputs = stage.inputs
+        self._units = stage.visible
+        self._work = losses.workspace(engine, rows)
+
+    def enqueue(self, preactivation: Array, x: Array, grad: Array, stats: Array) -> None:
+        """Enqueue the summed loss into `stats`, and its gradient into `grad`.
+
+        Binary units use cross-entropy, and all others use the squared error of their mean, which
+        overwrites `preactivation`. Both are summed over the features.
+        """
+        engine, scale = self._engine, float(self._inputs)
+        if self._units == "binary":
+            losses.binary_cross_entropy(
+                engine, preactivation, x, grad, stats, self._work, weight=scale
+            )
+            return
+        mean(engine, self._units, preactivation, preactivation)
+        losses.mean_squared_error(engine, preactivation, x, grad, stats, self._work, weight=scale)
+
+
+def copy_decoder_gradient(engine: Engine, stage: Stage, gradient: Array) -> None:
+    """In an unrolled autoencoder, give the decoder the transposed gradient of its encoder's weight."""
+    if stage.decoder_weight is None:
+        return
+    (inputs, units), decoder_weight = stage.weight.shape, stage.decoder_weight
+    grad = gradient.view(stage.weight.offset, (1, inputs, units))
+    transpose(engine, grad, gradient.view(decoder_weight.offset, (1, units, inputs)))

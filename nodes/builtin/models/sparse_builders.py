@@ -1,0 +1,76 @@
+"""The builders of the layers that read ids."""
+
+from __future__ import annotations
+
+from nodes.builtin.models.graph import INPUT_VERTEX, LayerScope, Source
+from nodes.builtin.models.layer_config import LayerConfig
+from nodes.builtin.models.layers.dense import Dense
+from nodes.builtin.models.layers.merging import ElementwiseMerge
+from nodes.builtin.models.layers.sparse import EmbeddingBag, Interactions, SparseEmbedding
+from nodes.builtin.models.layers.wrappers import WithoutWeights
+from paramserver.config.spec.rows import MAX_DIM, MAX_ROW_TABLES, RowsSpec, SparseOptimizer
+from paramserver_kernels.ops.sparse import BagSpec
+
+DEFAULT_RANK = 8
+EMBEDDING_INIT_SCALE = 0.01
+
+
+def linear_model(scope: LayerScope, config: LayerConfig) -> Source:
+    """Add a `sparse_linear` or `factorization_machine` layer: the sum of its terms."""
+    builder = scope.builder
+    width = config.units or builder.output_units
+    # The softmax of two logits depends only on their difference, so one weight per id suffices.
+    units = 1 if config.units is None and builder.is_binary else width
+    has_factors = config.type == "factorization_machine" and config.inputs is None
+    bag = BagSpec(units, (config.rank or DEFAULT_RANK) if has_factors else 0)
+    spec = _rows_spec(scope, config, bag.columns, EMBEDDING_INIT_SCALE if has_factors else 0.0)
+    terms = [scope.add(EmbeddingBag(scope.name, spec, bag, width, bias=True))]
+    if config.inputs is not None:
+        embeddings = scope.single_input()
+        fields, size = scope.sequence_shape(embeddings, config.type)
+        if size % units:
+            raise scope.error(
+                f"each of the {units} outputs needs its own factors, but the input has {size} per "
+                f"field: set its units to a multiple of {units}"
+            )
+        factors = Source(embeddings.vertex, (fields, units, size // units))
+        terms.append(scope.add(Interactions(width), factors, suffix="interactions"))
+    if builder.features:
+        dense = WithoutWeights(Dense((builder.features,), width), frozenset({"bias"}))
+        terms.append(scope.add(dense, Source(INPUT_VERTEX, (builder.features,)), suffix="dense"))
+    if len(terms) == 1:
+        return terms[0]
+    return scope.add(ElementwiseMerge((width,), "add"), *terms, suffix="sum")
+
+
+def embedding_bag(scope: LayerScope, config: LayerConfig) -> Source:
+    """Add an `embedding_bag` layer, without its activation."""
+    bag = BagSpec(config.units or 1, mean=config.pooling == "mean")
+    spec = _rows_spec(scope, config, bag.columns, EMBEDDING_INIT_SCALE)
+    return scope.add(EmbeddingBag(scope.name, spec, bag, bag.units, bias=False))
+
+
+def sparse_embedding(scope: LayerScope, config: LayerConfig) -> Source:
+    """Add a `sparse_embedding` layer."""
+    spec = _rows_spec(scope, config, config.units or 1, EMBEDDING_INIT_SCALE)
+    assert scope.builder.ids is not None
+    length = config.length or scope.builder.ids.fields
+    if length is None:
+        raise scope.error(
+            "length: missing: the examples differ in their number of ids, so set how many to keep"
+        )
+    return scope.add(SparseEmbedding(scope.name, spec, length))
+
+
+def _rows_spec(scope: LayerScope, config: LayerConfig, dim: int, init_scale: float) -> RowsSpec:
+    if scope.builder.ids is None:
+        raise scope.error(
+            f"{config.type} reads ids, but the data has none: use a table with data.sparse = true"
+        )
+    if dim > MAX_DIM:
+        raise scope.error(f"a row would have {dim:,} weights, more than {MAX_DIM:,}")
+    if sum(not vertex.sources for vertex in scope.builder.vertices) == MAX_ROW_TABLES:
+        raise scope.error(f"a model can have at most {MAX_ROW_TABLES} sparse layers")
+    if scope.frozen:  # its rows stay as loaded; other ids are zeros, in training as in inference
+        return RowsSpec(dim=dim, optimizer=SparseOptimizer(name="sgd"), init_scale=0.0)
+    return config.rows_spec(dim, init_scale)

@@ -1,0 +1,199 @@
+"""Predicts each variant of a recipe on each size of a cluster, and chooses one. No I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from nodes.builtin.planning.variants import Settings, Variant, Variants
+from paramserver.config.sections import MAX_MICROBATCHES
+from paramserver.config.spec.run import RunSpec
+from paramserver.monitor.planning.local_steps import ENOUGH_ROUNDS, LOCAL_STEPS, allowed_local_steps
+from paramserver.monitor.planning.throughput import Prediction, predict
+from paramserver.monitor.planning.timings import Link, Timings
+from paramserver.monitor.planning.traffic import Cluster
+
+MIN_GAIN = 1.2
+"""A less exact mode must be this much faster, and so must a cluster: the model is no more accurate."""
+MIN_GAIN_OF_SIZE, MIN_GAIN_OF_LOCAL_STEPS = 1.1, 1.05
+PREFERRED_LOCAL_STEPS = 20
+"""Fewer are suggested only for a run that is too short for these."""
+ONE_MACHINE = Cluster(workers=1, shards=1, replicas=1, colocated=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """A variant on some of a cluster's workers.
+
+    Attributes:
+        variant: Its mode and codec.
+        workers: The number of workers.
+        settings: The variant's, and those that suit this number.
+        prediction: Its speed.
+        rounds: In DiLoCo, the rounds of the whole run.
+    """
+
+    variant: Variant
+    workers: int
+    settings: Settings
+    prediction: Prediction
+    rounds: float | None = None
+
+    @property
+    def too_short(self) -> bool:
+        """True if the run has too few rounds for DiLoCo."""
+        return self.rounds is not None and self.rounds < ENOUGH_ROUNDS
+
+
+class Alternative(NamedTuple):
+    """A ``change`` that only the user can make, and the ``option`` that is then best."""
+
+    change: str
+    option: Option
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The predictions for a recipe on a cluster.
+
+    Attributes:
+        one_machine: The recipe on a single peer, without compression.
+        configured: The recipe as it is, on the whole cluster.
+        options: Each variant on each size, the whole cluster last.
+        best: The option to use; None for one machine.
+        alternatives: Changes after which the best option would be much faster.
+    """
+
+    one_machine: Prediction
+    configured: Option
+    options: list[Option]
+    best: Option | None
+    alternatives: list[Alternative]
+
+    def speedup(self, option: Option) -> float:
+        """Return an option's throughput relative to that of one machine."""
+        return option.prediction.examples_per_second / self.one_machine.examples_per_second
+
+
+@dataclass(frozen=True, slots=True)
+class Planner:
+    """Plans a recipe's ``variants`` on a ``cluster`` of machines with a ``link`` and ``timings``.
+
+    ``standing`` is True for a running cluster, whose shards stay if a run uses fewer workers.
+    """
+
+    variants: Variants
+    cluster: Cluster
+    link: Link
+    timings: Timings
+    standing: bool = False
+
+    def plan(self) -> Plan:
+        """Predict all options, and choose."""
+        own, workers = self.variants.own, self.cluster.workers
+        spec = own.spec
+        if self.variants.task.recipe.train.microbatches is None:
+            spec = self._with_microbatches(spec, workers)
+        configured = self._predict(own, workers, {}, spec)
+        one_machine, options = self._one_machine(), self._options()
+        best = _choose(options, one_machine)
+        reached = (best.prediction if best else one_machine).examples_per_second
+        alternatives = []
+        for change, planner in self._alternatives(options):
+            option = _choose(planner._options(), planner._one_machine())
+            if option is not None and option.prediction.examples_per_second >= MIN_GAIN * reached:
+                alternatives.append(Alternative(change, option))
+        return Plan(one_machine, configured, options, best, alternatives)
+
+    def _one_machine(self) -> Prediction:
+        spec = self.variants.own.spec
+        plain = _changed(spec, table=spec.table.model_copy(update={"compression": None}))
+        return predict(plain, ONE_MACHINE, self.link, self.timings)
+
+    def _options(self) -> list[Option]:
+        most = self.cluster.workers
+        sizes = [*(1 << power for power in range(1, (most - 1).bit_length())), most]
+        return [self._tuned(variant, size) for size in sizes for variant in self.variants.usable]
+
+    def _tuned(self, variant: Variant, workers: int) -> Option:
+        """Return a variant with the microbatches or the local steps that suit ``workers``."""
+        spec = variant.spec
+        if spec.diloco is None:
+            tuned = self._with_microbatches(spec, workers)
+            count, fixed = tuned.table.microbatches, self.variants.task.recipe.train.microbatches
+            changes = spec.table.consistency == "bsp" and count != (fixed or workers)
+            return self._predict(
+                variant, workers, {"train.microbatches": count} if changes else {}, tuned
+            )
+        allowed = allowed_local_steps(_minibatches(spec), workers) or [LOCAL_STEPS[0]]
+        options = [
+            self._predict(variant, workers, {"train.local_steps": n}, _changed(spec, local_steps=n))
+            for n in [n for n in allowed if n >= PREFERRED_LOCAL_STEPS] or allowed
+        ]
+        return _first_within(MIN_GAIN_OF_LOCAL_STEPS, options)
+
+    def _with_microbatches(self, spec: RunSpec, workers: int) -> RunSpec:
+        """Give each worker a microbatch in BSP, as far as the batch size allows."""
+        if spec.table.consistency != "bsp":
+            return spec
+        task = self.variants.task
+        least = task.model.min_batch_rows * task.recipe.train.gradient_accumulation_steps
+        most = min(spec.batch_size // least, MAX_MICROBATCHES)
+        count = max(spec.table.microbatches, min(workers, most))
+        return _changed(spec, table=spec.table.model_copy(update={"microbatches": count}))
+
+    def _predict(self, variant: Variant, workers: int, settings: Settings, spec: RunSpec) -> Option:
+        cluster = replace(self.cluster, workers=workers)
+        if cluster.colocated and not self.standing:
+            cluster = replace(cluster, shards=workers)
+        prediction = predict(spec, cluster, self.link, self.timings)
+        rounds = _minibatches(spec) / (workers * spec.local_steps) if spec.diloco else None
+        return Option(variant, workers, {**variant.settings, **settings}, prediction, rounds)
+
+    def _alternatives(self, options: Sequence[Option]) -> Iterator[tuple[str, Planner]]:
+        cluster, spec = self.cluster, self.variants.own.spec
+        if min(cluster.replicas, cluster.shards) > 1:
+            change = "cluster.replicas=1 (a lost shard then costs a restart)"
+            yield change, replace(self, cluster=replace(cluster, replicas=1))
+        shards = min(cluster.workers, max(one.spec.table.slices for one in self.variants.usable))
+        if not cluster.colocated and shards > cluster.shards:
+            yield f"{shards} shards", replace(self, cluster=replace(cluster, shards=shards))
+        if any(option.rounds is not None for option in options):
+            epochs = 10 * spec.epochs
+            yield f"a longer run of {epochs:,} epochs", self._with_specs(epochs=epochs)
+        if (size := spec.batch_size * min(cluster.workers, 8)) <= spec.examples:
+            change = f"--batch-size {size} (which needs another learning rate)"
+            yield change, self._with_specs(batch_size=size)
+
+    def _with_specs(self, **fields: object) -> Planner:
+        own, *usable = (
+            replace(variant, spec=_changed(variant.spec, **fields))
+            for variant in (self.variants.own, *self.variants.usable)
+        )
+        return replace(self, variants=self.variants._replace(own=own, usable=usable))
+
+
+def _choose(options: Sequence[Option], one_machine: Prediction) -> Option | None:
+    """Return the most exact mode that is nearly the fastest, on no more workers than it needs."""
+    by_variant: dict[str, list[Option]] = {option.variant.name: [] for option in options}
+    for option in options:
+        gains = option.prediction.seconds * MIN_GAIN <= one_machine.seconds
+        if gains and option.variant.advisable and not option.too_short:
+            by_variant[option.variant.name].append(option)
+    sized = [_first_within(MIN_GAIN_OF_SIZE, sizes) for sizes in by_variant.values() if sizes]
+    return _first_within(MIN_GAIN, sized) if sized else None
+
+
+def _first_within(factor: float, options: Sequence[Option]) -> Option:
+    fastest = min(option.prediction.seconds for option in options)
+    return next(option for option in options if option.prediction.seconds <= factor * fastest)
+
+
+def _minibatches(spec: RunSpec) -> int:
+    return spec.epochs * math.ceil(spec.examples / spec.batch_size)
+
+
+def _changed(spec: RunSpec, **fields: object) -> RunSpec:
+    return spec.model_copy(update=fields)

@@ -1,0 +1,177 @@
+"""Times the parts of a step on this machine, with the code that workers and shards run."""
+
+from __future__ import annotations
+
+import os
+import statistics
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+import numpy as np
+
+from nodes.builtin.planning.variants import Variants
+from nodes.builtin.worker.backend import RecipeBackend
+from paramserver.base.arrays import Floats, aligned
+from paramserver.base.spans import Span
+from paramserver.base.wording import echo
+from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
+from paramserver.config.spec.table import TableSpec, optimizer_spec
+from paramserver.monitor.planning.timings import CodecTimings, Timings
+from paramserver.shard.compression.slices import ErrorFeedback, SliceCodec
+from paramserver.training.task import Compute, MicrobatchInfo
+from paramserver.training.worker.diloco import CALL_SECONDS
+from paramserver_kernels.codec import REFERENCE, CodecRunner
+from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.factory import open_optimizer_device
+from paramserver_kernels.optimizer import OptimizerRunner, Update, state_count
+
+MAX_BATCH_SIZE, MAX_ELEMENTS = 1024, 1 << 21
+"""Larger minibatches and tables are extrapolated."""
+DIVISORS = (64, 16, 4, 2, 1)
+"""The parts of the batch size for which a gradient is timed."""
+MAX_GRADIENT_SECONDS = 0.5
+"""No larger minibatch is timed after one that takes this long."""
+MIN_CALLS = 3
+
+
+@dataclass(frozen=True)
+class _LocalBlobs:
+    """A `paramserver.training.task.BlobFetcher` of the driver's own files."""
+
+    files: Mapping[str, Path]
+
+    def fetch(self, digest: str) -> bytearray:
+        return bytearray(self.files[digest].read_bytes())
+
+    def record_progress(self, size: int) -> None:
+        """Do nothing: nobody waits for this process."""
+
+
+def measure_step(variants: Variants) -> tuple[str, Timings]:
+    """Return the name of the recipe's device, and its timings. Takes a few seconds.
+
+    Raises:
+        KernelError: No device matches, or the model does not fit on it.
+    """
+    task, spec = variants.task, variants.own.spec
+    config = task.recipe.device
+    backend = RecipeBackend(config, on_progress=echo)
+    backend.open()
+    batch_size = min(spec.batch_size, spec.examples, MAX_BATCH_SIZE)
+
+    def build(spec: RunSpec) -> Compute:
+        smaller = spec.model_copy(update={"batch_size": batch_size})
+        return backend.build(smaller, lambda _: None, _LocalBlobs(task.blobs()))[0]
+
+    compute = build(spec)
+    weights, out = aligned(spec.table.size), aligned(spec.table.size)
+    weights[:] = compute.initial_weights(spec.seed)
+    gradients: list[tuple[int, float]] = []
+    for size in sorted({max(batch_size // part, task.model.min_batch_rows) for part in DIVISORS}):
+        seconds = 0.4 if 2 * size >= batch_size else 0.1
+        gradients.append((size, _time(_gradient(compute, spec, size, weights, out), seconds)))
+        if gradients[-1][1] > MAX_GRADIENT_SECONDS:
+            break
+    del compute  # the device need not hold two models
+    (size, gradient), overhead = gradients[-1], 0.0
+    if local := next((one.spec for one in variants.usable if one.spec.local_optimizer), None):
+        steps = min(int(CALL_SECONDS / gradient), MAX_STEPS_PER_CALL, spec.examples // size) or 1
+        compute = build(local)
+        calls = _local_steps(compute, local, size, steps, weights, out)
+        # In pairs, or a change of the machine's speed would count as a difference between the modes.
+        pairs = _samples([calls, _gradient(compute, local, size, weights, out)], 0.8)
+        overhead = gradient * (statistics.median(a / steps / b for a, b in pairs) - 1)
+
+    values = aligned(min(spec.table.size, MAX_ELEMENTS))
+    values[:] = np.random.default_rng(0).standard_normal(len(values), np.float32)
+    scale = spec.table.size / len(values)
+    tables = {t.compression.codec: t for v in variants.usable if (t := v.spec.table).compression}
+    info = select_device(config.select, config.target_cpu)
+    runner = CodecRunner(info) if info.type == "cpu" else REFERENCE  # as on a shard
+    return backend.device, Timings(
+        gradients=tuple(gradients),
+        local_overhead=overhead,
+        update=scale * _time_update(spec, values, config.select, config.target_cpu),
+        add=scale * _time(partial(np.add, values, weights[: len(values)], out=out[: len(values)])),
+        codecs={name: _time_codec(table, runner, values, scale) for name, table in tables.items()},
+        contention=1 / len(os.sched_getaffinity(0)) if info.type in ("cpu", "numpy") else 0.0,
+    )
+
+
+def _time(call: Callable[[], object], seconds: float = 0.03) -> float:
+    """Return the median duration of the calls in about ``seconds``."""
+    return statistics.median(duration for (duration,) in _samples([call], seconds))
+
+
+def _samples(calls: Sequence[Callable[[], object]], seconds: float) -> list[list[float]]:
+    """Return the durations of ``calls`` in turn, for ``seconds`` after a turn that may compile."""
+
+    def duration(call: Callable[[], object]) -> float:
+        start = time.perf_counter()
+        call()
+        return time.perf_counter() - start
+
+    for call in calls:
+        call()
+    samples, end = list[list[float]](), time.perf_counter() + seconds
+    while len(samples) < MIN_CALLS or time.perf_counter() < end:
+        samples.append([duration(call) for call in calls])
+    return samples
+
+
+def _gradient(
+    compute: Compute, spec: RunSpec, size: int, weights: Floats, out: Floats
+) -> Callable[[], object]:
+    """Return a function that computes the next minibatch of the last epoch, after any pretraining."""
+    steps = count()
+
+    def call() -> object:
+        start = (step := next(steps)) % max(spec.examples // size, 1) * size
+        span = start, min(start + size, spec.examples)
+        return compute.gradient(
+            weights, spec.epochs - 1, *span, out, MicrobatchInfo(step, 0, 1, size)
+        )
+
+    return call
+
+
+def _local_steps(
+    compute: Compute, spec: RunSpec, size: int, steps: int, weights: Floats, out: Floats
+) -> Callable[[], object]:
+    """Return a function that takes local steps as a DiLoCo worker does, but at a rate of zero."""
+    batches, copy = Span(0, size * steps).split(steps), np.empty_like(out)
+
+    def call() -> None:
+        compute.train_locally(weights, spec.epochs - 1, batches, 0.0, out)
+        np.copyto(copy, out)
+
+    return call
+
+
+def _time_update(spec: RunSpec, gradient: Floats, select: str, target: str | None) -> float:
+    optimizer = spec.table.optimizer
+    runner = OptimizerRunner(open_optimizer_device(select, target), optimizer_spec(optimizer))
+    weights, out, *state = arrays = [
+        aligned(len(gradient)) for _ in range(2 + state_count(optimizer.name))
+    ]
+    for array in arrays:
+        array.fill(0)
+    update = Update(weights, out, tuple(state), gradient, 1.0, 1e-3, step=2, bounded=True)
+    return _time(partial(runner.apply, [update]))
+
+
+def _time_codec(
+    table: TableSpec, runner: CodecRunner, values: Floats, scale: float
+) -> CodecTimings:
+    codec = SliceCodec(TableSpec(size=len(values), compression=table.compression))
+    feedback, slices = ErrorFeedback(codec, runner), range(len(codec.sizes))
+    payload = feedback.encode(values).payloads
+    encode, decode = (
+        partial(feedback.encode, values),
+        partial(codec.decode, slices, payload, runner),
+    )
+    return CodecTimings(scale * _time(encode), scale * _time(decode))

@@ -1,0 +1,108 @@
+"""A recipe with other settings of its mode, and the reasons for which it cannot have some."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import NamedTuple, get_args
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.recipe.config import Recipe
+from paramserver.config.loading import load
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.table import CodecName
+from paramserver.errors import ConfigurationError, UserError
+from paramserver.monitor.planning.throughput import is_predictable
+
+Settings = Mapping[str, str | int]
+"""Values of recipe keys, as for ``--set``."""
+ADVISED_CODECS = (None, "bf16", "int8")
+"""They cost no measurable accuracy. DiLoCo, which sends larger changes, also does with "int4"."""
+
+
+class _Task(RecipeTask):
+    untrained_loss = None  # only for detecting divergence, and slow to compute
+
+
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """One way to train a recipe.
+
+    Attributes:
+        name: Its mode and codec, such as "diloco int8".
+        settings: How it differs from the recipe.
+        spec: Its run on one worker.
+        advisable: False if it may need other hyperparameters, so that only the user can choose it.
+    """
+
+    name: str
+    settings: Settings
+    spec: RunSpec
+    advisable: bool
+
+
+class Variants(NamedTuple):
+    """The ways to train a recipe.
+
+    Attributes:
+        task: The recipe's.
+        own: The recipe as it is; also one of ``usable``.
+        usable: From the most exact to the least.
+        unusable: The reason for each mode that the recipe cannot use.
+    """
+
+    task: RecipeTask
+    own: Variant
+    usable: list[Variant]
+    unusable: dict[str, str]
+
+
+def spec_of(recipe: Recipe, dataset: Dataset, settings: Settings) -> RunSpec:
+    """Return the run of a recipe with other settings; raise `ConfigurationError` if it has none."""
+    sets = [f"{key}={value}" for key, value in settings.items()]
+    changed = load(Recipe, document=recipe.dump(), environ={}, sets=sets).config if sets else recipe
+    return _Task(changed, dataset).spec("plan", 1, None)
+
+
+def find_variants(recipe: Recipe, dataset: Dataset) -> Variants:
+    """Return the variants of a recipe. They keep its compression and its local steps, if it has any.
+
+    Raises:
+        UserError: The recipe is invalid, or the cost model does not cover it.
+    """
+    spec = spec_of(recipe, dataset, {})
+    if not is_predictable(spec):
+        what = f'mode "{recipe.mode}" in {recipe.consistency.upper()}'
+        what = "sparse layers" if spec.table.rows else "train.solver" if spec.uses_solver else what
+        raise UserError(f"the cost model does not cover {what}: time a short run instead")
+    own_mode = recipe.consistency if recipe.mode == "gradient" else recipe.mode
+    modes: dict[str, Settings] = {own_mode: {}}
+    if recipe.mode == "gradient":
+        modes = {"bsp": {"consistency": "bsp"}, "asp": {"consistency": "asp"}} | modes
+        modes["diloco"] = {"mode": "diloco", "consistency": "asp"}
+    own_codec, usable, unusable = recipe.train.compression, [], {}
+    for mode, settings in modes.items():
+        codecs = (None, "int8", "int4") if mode != "bsp" else (None, *get_args(CodecName))
+        for codec in dict.fromkeys((*codecs, own_codec)):
+            if own_codec is not None and codec != own_codec:
+                continue
+            changes = (
+                {**settings, "train.compression": codec} if codec and not own_codec else settings
+            )
+            name = f"{mode} {codec}" if codec else mode
+            try:
+                changed = spec_of(recipe, dataset, changes) if changes else spec
+            except ConfigurationError as error:
+                unusable[mode if codec == own_codec else "compression"] = _reason(error)
+                break
+            advisable = mode in ("bsp", "diloco", own_mode)
+            advisable &= codec in (*ADVISED_CODECS, own_codec) or name == "diloco int4"
+            usable.append(Variant(name, changes, changed, advisable))
+    own = next(variant for variant in usable if not variant.settings)
+    return Variants(_Task(recipe, dataset), own, usable, unusable)
+
+
+def _reason(error: ConfigurationError) -> str:
+    """Return an error's first line without its source, which the user did not write."""
+    return str(error).splitlines()[0].removeprefix("configuration: ").removeprefix("command line: ")

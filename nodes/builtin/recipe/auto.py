@@ -1,0 +1,260 @@
+"""Inference of a recipe from a user's data file.
+
+Each choice is printed together with the key that overrides it. Keys that the user set are kept.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data import Dataset, Schema, load_dataset
+from nodes.builtin.data.config import TABLE_SOURCES, DataConfig
+from nodes.builtin.data.error_messages import join_first
+from nodes.builtin.data.label_encoding import label_key
+from nodes.builtin.data.readers.npz import read_y
+from nodes.builtin.data.remote.mirror import local_sources
+from nodes.builtin.data.sources import resolve_paths
+from nodes.builtin.models.file import read_model, read_table_schema
+from nodes.builtin.recipe import sparse_defaults
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.recipe.image_defaults import image_recipe, infer_directory_recipe
+from nodes.builtin.recipe.table_defaults import PATIENCE, DataSize, default_model, default_training
+from nodes.errors import DataError, EmptySplit, ModelError
+from paramserver.base.wording import echo, mute_notes, pluralize, suppress_echo
+
+MAX_INTEGER_CLASSES = 20
+"""An integer label with more distinct values than this is treated as a regression target."""
+TEXT_RECIPE = "charlm-transformer"
+"""The bundled recipe to suggest for plain text."""
+VALIDATION = 0.1
+MIN_VALIDATION_ROWS = 20
+"""Fewer rows are too noisy to choose an epoch by, and are better trained on."""
+
+
+def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> dict[str, Any]:
+    """Choose a model and training settings for a dataset, which is prepared for that.
+
+    Args:
+        recipe: The recipe so far.
+        given: The dotted keys that the user set.
+        own_model: The user's own model will replace the chosen one.
+
+    Returns:
+        A recipe document, without the data's path.
+
+    Raises:
+        DataError: The file is unreadable or plain text, or its label column is ambiguous.
+    """
+    config, solves = recipe.data, recipe.train.solver is not None
+    if config.kind == "images":
+        with local_sources(resolve_paths(config)) as local:
+            document = infer_directory_recipe(local, given)
+        return document | {"model": _inherited_model(recipe.model.weights) or document["model"]}
+    data = infer_task(config, given)
+    validates = not solves and not {"data.validation", "data.validation_path"} & set(given)
+    base = read_table_schema(recipe.model.weights) if recipe.model.weights is not None else None
+    if base is not None and base.ids is not None and not own_model and "data.sparse" not in given:
+        data["sparse"] = True
+    choose = not own_model and _may_be_sparse(recipe, given)
+    load = partial(load_dataset, base=base, choose_sparse=choose)
+    # The data's notes are printed when training finds it in the cache.
+    with _explain_plain_text(config), mute_notes():
+        dataset = _load_validated(config.model_copy(update=data), load) if validates else None
+        if dataset is None:
+            dataset = load(config.model_copy(update=data))
+        else:
+            data["validation"] = VALIDATION
+    if choose and dataset.schema.ids is not None and recipe.mode != "gradient":
+        echo(
+            f'{config.path}: mode "{recipe.mode}" needs a dense model, which knows only the most '
+            'frequent ids and tokens; mode "gradient" trains a sparse one, with weights for all'
+        )
+        with mute_notes():
+            dataset = load(config.model_copy(update=data), choose_sparse=False)
+    if dataset.schema.table is not None and dataset.schema.image_spans:
+        document = image_recipe(dataset, given)
+        return document | {"data": data | document["data"]}
+    if config.kind in TABLE_SOURCES and not (base or {"data.task", "data.classes"} & set(given)):
+        _check_inferred_classes(config, dataset)
+    inherited = _inherited_model(recipe.model.weights)
+    if base is not None and inherited is not None and not own_model:
+        _check_inherited_classes(inherited, base, dataset.schema)
+    own_model = own_model or inherited is not None
+    if dataset.schema.image_spans and dataset.scale != 1 and not own_model:  # arrays of pixels
+        document = image_recipe(dataset, given)
+        return document | {"data": data | document["data"]}
+    if dataset.schema.ids is None:
+        size, patience = DataSize.of(dataset), PATIENCE
+        document = {
+            "model": default_model(size, deterministic=solves),
+            "train": default_training(size, recipe.scheduled_train, own_model=own_model),
+        }
+    else:
+        data["sparse"], patience = True, sparse_defaults.PATIENCE
+        measured = sparse_defaults.IdSize.of(dataset)
+        document = sparse_defaults.sparse_recipe(measured, recipe.train, own_model=own_model)
+        if choose:
+            _announce_sparse(config, dataset.schema)
+    if len(dataset.validation) and not solves:
+        document["early_stopping"] = {"patience": patience, "restore_best": True}
+    return {"data": data, **document, "model": inherited or document["model"]}
+
+
+def _may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
+    """Return True if the data may decide: no key but the mode implies either kind of model."""
+    data = recipe.data
+    return (
+        data.kind in TABLE_SOURCES
+        and not any(key == "data.sparse" or key.startswith("model.") for key in given)
+        and not (recipe.train.solver or recipe.pretrain.method)
+        and not (data.reconstruct or data.rescale_pixels or data.example_shape)
+    )
+
+
+def _announce_sparse(config: DataConfig, schema: Schema) -> None:
+    from nodes.builtin.data.tables.model_inputs import load_pipeline  # slow to import
+
+    assert schema.table is not None
+    pipeline = load_pipeline(schema.table)
+    sources = dict.fromkeys(column.source for column in pipeline.id_columns.values())
+    only_rows = [source.kind for source in pipeline.inputs] == ["sparse"]
+    ids = "index" if only_rows else f"id or token in {join_first([*map(repr, sources)])}"
+    other = " (--set data.sparse=false trains a dense network)"
+    if any(step.type == "ids" for step in config.pipeline):
+        other = ""
+    echo(f"{config.path}: sparse model, with weights for each {ids}{other}")
+
+
+def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
+    """Return `data.label` and `data.task` as far as they must be inferred, and print them.
+
+    Raises:
+        DataError: As in `infer_recipe`.
+    """
+    if config.kind == "text":
+        raise DataError(f"{config.path}: plain text needs a language model: {_text_hint(config)}")
+    if config.kind in TABLE_SOURCES:
+        with _explain_plain_text(config), local_sources(resolve_paths(config)) as local:
+            return _infer_table_keys(local, given)
+    if config.kind == "npz" and not {"data.task", "data.classes"} & set(given):
+        with local_sources(resolve_paths(config)) as local:
+            return _infer_npz_task(local)
+    return {}
+
+
+def _check_inferred_classes(config: DataConfig, dataset: Dataset) -> None:
+    """Raise DataError if only the first rows of a table, sorted by its target, looked like classes."""
+    names = dataset.class_names
+    if len(names) > MAX_INTEGER_CLASSES and all(isinstance(label_key(name), int) for name in names):
+        raise DataError(
+            f"{config.path}: the label has {len(names):,} distinct numbers, though few in its first "
+            'rows: set data.task to "regression" or "classification"'
+        )
+
+
+def _load_validated(config: DataConfig, load: Callable[[DataConfig], Dataset]) -> Dataset | None:
+    """Load a dataset with a validation split; None if it has too few rows for one."""
+    try:
+        dataset = load(config.model_copy(update={"validation": VALIDATION}))
+    except EmptySplit:
+        return None
+    return dataset if len(dataset.validation) >= MIN_VALIDATION_ROWS else None
+
+
+def _inherited_model(weights: Path | None) -> dict[str, Any] | None:
+    """Return the layers of the model to fine-tune: those for the new data's size may differ."""
+    try:
+        config = read_model(weights).model.config if weights is not None else None
+    except ModelError:  # it may be another program's file; the warm start reports any problem
+        return None
+    if config is None or config.outputs is not None:
+        return None
+    model = config.model_dump(mode="json", exclude_none=True)
+    model["layers"][-1].pop("units", None)  # the classes may differ
+    return {key: value for key, value in model.items() if key not in ("loss", "weights")}
+
+
+def _check_inherited_classes(model: dict[str, Any], base: Schema, schema: Schema) -> None:
+    """Reject other classes for a model whose rows have a weight per class, by position."""
+    per_class = {"sparse_linear", "factorization_machine"}
+    *_, last = types = [layer.get("type", "dense") for layer in model["layers"]]
+    if last == "dense" or not per_class & set(types) or schema.outputs == base.outputs:
+        return
+    if base.labels and (new := [repr(n) for n in schema.labels if n not in base.labels]):
+        raise ModelError(
+            f"model.weights: the data has new classes ({join_first(new)}), but the rows of this "
+            "sparse model have weights only for its own: train without model.weights"
+        )
+
+
+@contextlib.contextmanager
+def _explain_plain_text(config: DataConfig) -> Iterator[None]:
+    """Add a hint to an error about a .txt file that was taken for a table."""
+    try:
+        yield
+    except DataError as error:
+        if config.source is None and config.path and config.path.suffix.lower() == ".txt":
+            raise DataError(
+                f"{error}; if this is plain text, it needs a language model: {_text_hint(config)}"
+            ) from None
+        raise
+
+
+def _text_hint(config: DataConfig) -> str:
+    """Return a hint with the command that trains on a text file."""
+    command = shlex.join(["paramserver", "train", TEXT_RECIPE, "--data", str(config.path)])
+    return f"`{command}` trains such a model"
+
+
+def _infer_table_keys(config: DataConfig, given: Collection[str]) -> dict[str, object]:
+    """Return `data.label` and `data.task` for a table, and print the choices.
+
+    Raises:
+        DataError: The label column is mostly numeric but has text values. The message names a line.
+    """
+    from nodes.builtin.data.tables.task_inference import summarize_label  # slow to import
+
+    task, infer = config.task, not {"data.task", "data.classes"} & set(given)
+    with suppress_echo():
+        label = summarize_label(config, strict=infer)
+    if infer and label.numbers is not None and _is_continuous(np.array(label.numbers, float)):
+        task = "regression"
+    last = "" if "data.label" in given else " (the last column; --label selects another)"
+    values = "text"
+    if label.numbers is not None:
+        other = "classification predicts classes"
+        other = other if task == "regression" else "regression predicts numbers"
+        values = f"{pluralize(len(label.numbers), 'distinct number')} (--set data.task={other})"
+    echo(f"{config.path}: {task} of {label.description}{last}, which has {values}")
+    return {"label": label.key, "task": task}
+
+
+def _infer_npz_task(config: DataConfig) -> dict[str, object]:
+    """Return `data.task` for an .npz file, and print it, if the labels are continuous."""
+    assert config.path is not None
+    with suppress_echo():
+        shape, (source, y) = read_y(config.path)
+    if y.dtype.kind not in "buif":
+        return {}
+    distinct = np.unique(y[~np.isnan(y)].astype(np.float64))
+    image_labels = len(shape) > 2 and y.dtype.kind != "f"  # image datasets can have many classes
+    if image_labels or not _is_continuous(distinct):
+        return {}
+    echo(
+        f"{source} has {pluralize(len(distinct), 'distinct number')}: regression "
+        "(--set data.task=classification predicts classes)"
+    )
+    return {"task": "regression"}
+
+
+def _is_continuous(distinct: npt.NDArray[np.float64]) -> bool:
+    """Return True if distinct labels look like a regression target rather than class ids."""
+    return len(distinct) > MAX_INTEGER_CLASSES or bool((distinct != np.floor(distinct)).any())

@@ -1,0 +1,513 @@
+"""The schema of a recipe: the complete configuration of one training run.
+
+The sections `data`, `model` and `pretrain` are defined in `nodes.builtin.data.config`,
+`nodes.builtin.models.config` and `nodes.builtin.models.pretraining.config`. The sections `cluster`,
+`device` and `status` also configure peers, and are defined in `paramserver.config.sections`.
+"""
+
+from __future__ import annotations
+
+from numbers import Real
+from typing import Annotated, Any, Literal, Self, get_args
+
+from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
+
+from nodes.builtin.data.config import PATH_KEYS, TABLE_SOURCES, DataConfig
+from nodes.builtin.models.config import ModelConfig
+from nodes.builtin.models.layer_config import SPARSE_TYPES
+from nodes.builtin.models.pretraining.config import PretrainConfig
+from paramserver.base.identity import Consistency
+from paramserver.config.launch import LaunchConfig
+from paramserver.config.sections import (
+    MAX_MICROBATCHES,
+    ClusterConfig,
+    DeviceConfig,
+    FilePath,
+    PositiveInt,
+    Seconds,
+    Section,
+    StatusConfig,
+    field_error,
+)
+from paramserver.config.spec.rates import MAX_SAFE_INTEGER
+from paramserver.config.spec.run import (
+    MAX_EPOCHS,
+    MAX_LOCAL_STEPS,
+    DilocoSpec,
+    MetricName,
+    Mode,
+    check_metric_mode,
+)
+from paramserver.config.spec.slicing import MAX_SLICES
+from paramserver.config.spec.table import (
+    DEFAULT_DENSITY,
+    CodecName,
+    Compression,
+    Hyperparameters,
+    Limit,
+    Optimizer,
+)
+from paramserver_kernels.optimizer import OptimizerName
+
+MAX_BATCH_SIZE = 1 << 20
+DEFAULT_BATCH_SIZE = 128
+MAX_CLASS_WEIGHT = 1e9
+DEFAULT_ROW_SLICES = 4
+DEFAULT_DILOCO_STEPS = 100
+TOP_K_IN_DILOCO = '"top_k" trains badly in mode "diloco": use "int4", and more train.local_steps'
+"""Workers repeat the progress that top-k has withheld, and the outer momentum amplifies that."""
+DEFAULT_SOLVER_EPOCHS, DEFAULT_SOLVER_LOCAL_STEPS = 500, 20
+SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
+MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
+    "diloco": ("diloco", "asp"),
+    "downpour": ("downpour", "asp"),
+    "hogwild": ("gradient", "asp"),
+    "iterative_reduce": ("average", "bsp"),
+    "sandblaster": ("gradient", "bsp"),
+}
+MODES = tuple(dict.fromkeys((*get_args(Mode), *MODE_ALIASES)))
+OPERATIONAL_KEYS: dict[str, bool | set[str]] = {
+    **dict.fromkeys(("cluster", "launch", "device", "status", "checkpoint", "tracking"), True),
+    "train": {"max_restarts"},
+}
+"""The keys that do not affect the trained weights, and are therefore omitted from model files."""
+
+
+class EarlyStoppingConfig(Section):
+    """The `early_stopping` section of a recipe: when to stop before the last epoch.
+
+    Attributes:
+        patience: Stop after this many consecutive validations without improvement. Requires
+            validation data. Validation runs after each epoch or, with a solver, after each
+            minibatch.
+        min_delta: A change of `metric` counts as an improvement only if it exceeds this.
+        metric: The name of the validation metric to monitor. It also selects the best model.
+        mode: Whether lower (`"min"`) or higher (`"max"`) values of `metric` are better. Required
+            unless the metric is `"loss"` or `"accuracy"`.
+        max_seconds: Stop after this many seconds of training, not counting validation.
+        restore_best: When training is done, make the weights of the best validation the run's
+            model, and test those instead of the last ones. Requires validation data.
+    """
+
+    patience: PositiveInt | None = None
+    min_delta: Annotated[float, Field(ge=0)] = 0.0
+    metric: MetricName = "loss"
+    mode: Literal["min", "max"] | None = None
+    max_seconds: Seconds | None = None
+    restore_best: bool = False
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        try:
+            check_metric_mode(self.metric, self.mode)
+        except ValueError as error:
+            raise field_error("metric", str(error)) from None
+        return self
+
+
+class CheckpointConfig(Section):
+    """The `checkpoint` section of a recipe. A final checkpoint is also written when the run ends.
+
+    Attributes:
+        every: The interval between checkpoints, in seconds.
+        keep: The number of most recent checkpoints to retain.
+        upload_timeout: With an output in an object store, the seconds without progress after which
+            the final upload is given up. The files then stay on the driver's disk.
+    """
+
+    every: Seconds = 60.0
+    keep: PositiveInt = 3
+    upload_timeout: Seconds = 300.0
+
+
+class TrackingConfig(Section):
+    """The `tracking` section of a recipe: where else the learning curves go. `""` unsets a key.
+
+    Attributes:
+        tensorboard: TensorBoard's log directory, on the driver's machine. Each run writes to a
+            subdirectory with its name. Requires the extra `tensorboard`.
+        mlflow: The name of an MLflow experiment, on the server that the environment variable
+            `MLFLOW_TRACKING_URI` names. Requires the extra `mlflow`.
+    """
+
+    tensorboard: FilePath | None = None
+    mlflow: Annotated[str, Field(max_length=500)] | None = None
+
+    @field_validator("tensorboard", "mlflow", mode="before")
+    @classmethod
+    def _not_a_url(cls, value: object, info: ValidationInfo) -> object:
+        if "://" in str(value):  # not repeated, as it may contain a password
+            raise ValueError(
+                "must be a directory, not a URL"
+                if info.field_name == "tensorboard"
+                else "must be an experiment's name: put the URL in MLFLOW_TRACKING_URI"
+            )
+        return None if value == "" else value
+
+
+def _class_weights(value: object) -> object:
+    """Check the form of `train.class_weights`; integer classes are named by their digits."""
+    if value is None or value == "balanced":
+        return value
+    if not isinstance(value, dict) or not all(
+        isinstance(weight, Real) and 1 / MAX_CLASS_WEIGHT <= float(weight) <= MAX_CLASS_WEIGHT
+        for weight in value.values()
+    ):
+        raise ValueError(
+            'must be "balanced", or positive weights by class name, such as { fraud = 20 }, '
+            f"not {value!r:.80}"
+        )
+    return {str(name): float(weight) for name, weight in value.items()}
+
+
+ClassWeights = Annotated[
+    Literal["balanced"] | dict[str, float] | None, BeforeValidator(_class_weights)
+]
+
+
+class TrainConfig(Section, Hyperparameters):
+    """The `train` section of a recipe.
+
+    Schedules count updates applied by the shards, not epochs. In the mode `"diloco"` they count the
+    minibatches of all workers.
+
+    Attributes:
+        batch_size: In BSP, the global minibatch of one step; in SSP and ASP, one worker's
+            minibatch. With a `solver` it defaults to the whole training set, up to 2^20 examples.
+        microbatches: The number of microbatches that each BSP step is split into. Defaults to one
+            per worker, or four per worker with a `solver`. The default grows when workers join,
+            unless that would change the mathematics: with batch normalization, local steps,
+            persistent chains or a `solver`. Set it to get bit-identical results for any number of
+            workers, and above the number of workers if their speeds differ.
+        epochs: The number of passes over the training data. With a `solver` it defaults to 500.
+        local_steps: In the modes `"delta"`, `"average"` and `"downpour"`, the number of minibatches
+            between pushes. With a `solver`, the maximum number of passes over each of several
+            minibatches, 20 by default. In the mode `"diloco"`, the steps of the fastest worker between
+            two synchronizations of each weight, 100 by default.
+        compression: Compresses the workers' pushes and pulls, with error feedback: `"bf16"` (2 times),
+            `"int8"` (3.9 times), `"int4"` (7.5 times) or `"top_k"`. Results are then not bit-identical.
+        top_k_density: The fraction of the elements that `"top_k"` sends, in 4 bytes each.
+        pull_every: In the mode `"downpour"`, the number of local steps between pulls. Defaults to
+            `local_steps`.
+        gradient_accumulation_steps: Computes each gradient in this many sequential chunks to save
+            device memory. It does not change the batch size. In SSP and ASP, clipping applies to
+            each chunk. Batch normalization uses the statistics of each chunk, which therefore needs
+            at least 2 examples. Requires the mode `"gradient"`.
+        class_weights: Weights each example's loss by its class: `"balanced"` (inversely to the
+            class's number of training rows), or a table by class name, such as `{ fraud = 20 }`, in
+            which other classes have weight 1. The weights are scaled to a mean of 1 over the
+            training rows. They apply to the training and validation losses, not to test metrics.
+        optimizer: `"sgd"`, `"momentum"`, `"nesterov"`, `"adagrad"` (Duchi et al. 2011), `"rmsprop"`
+            (Tieleman and Hinton 2012), `"adam"` (Kingma and Ba 2015) or `"adamw"` (Loshchilov and
+            Hutter 2019). It runs on the shards, except in the modes `"delta"` and `"average"`.
+            There it runs on the workers and its state is reset after each push, so that the result
+            depends neither on the worker nor on resumes.
+        learning_rate: A number, a list of `[update, rate]` pairs, or a table with a `kind`:
+            `"step"` or `"exponential"` (with `start`, `factor`, `every`), or `"cosine"` (with
+            `start`, `end`, `steps`).
+        warmup: The number of updates over which the learning rate ramps up linearly.
+        momentum: For `"momentum"` and `"nesterov"`: a number, or a list of `[update, momentum]`
+            pairs.
+        beta1: Adam's decay rate for the first moment.
+        beta2: Adam's decay rate for the second moment.
+        decay: RMSProp's decay rate for the squared gradient.
+        epsilon: Added to the denominator of the adaptive optimizers for numerical stability.
+        weight_decay: Adds `weight_decay * weights` to the gradient, after clipping. In `"adamw"`
+            the decay is decoupled, and applied to the weights directly.
+        l1: Adds `l1 * sign(weights)` to the gradient.
+        reset_every: Zeroes the optimizer's state at this interval of updates, which lets AdaGrad's
+            step size recover. Not available in the modes `"delta"` and `"average"`.
+        solver: A full-batch method to use instead of `optimizer`: `"lbfgs"`, `"cg"` (nonlinear
+            conjugate gradient) or `"line_gradient_descent"`. It minimizes the sum of the losses
+            plus the `l2` penalty. Requires BSP and the mode `"gradient"`.
+        l2: With a `solver`, adds `l2 / 2` times the squared norm of the weights, excluding biases,
+            to the objective.
+        clip_value: Clips each element of the mean gradient to this magnitude, before `clip_norm`.
+        clip_norm: Clips the L2 norm of the mean gradient over all trainable weights. In BSP the
+            shards clip the whole step, whatever its number of microbatches. In SSP, ASP and the
+            modes with local steps, a worker clips each of its minibatches.
+        row_slices: The number of slices of a model with sparse layers, and so the most shards that
+            share its rows. Each adds a little time to every step. A resumed run cannot change it.
+        max_restarts: The number of automatic restarts from the latest checkpoint after all replicas
+            of a slice are lost. Defaults to 3 if the run starts its own peers, and to 0 in an
+            existing cluster.
+    """
+
+    batch_size: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = DEFAULT_BATCH_SIZE
+    microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None
+    epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
+    local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
+    pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
+    compression: CodecName | None = None
+    top_k_density: Annotated[float, Field(ge=1e-4, le=0.5)] = DEFAULT_DENSITY
+    gradient_accumulation_steps: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
+    class_weights: ClassWeights = None
+    optimizer: OptimizerName = "momentum"
+    solver: SolverName | None = None
+    l2: Annotated[float, Field(ge=0, le=1e30)] = 0.0
+    clip_value: Limit | None = None
+    clip_norm: Limit | None = None
+    row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = DEFAULT_ROW_SLICES
+    max_restarts: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] | None = None
+
+    @model_validator(mode="after")
+    def _check(self) -> TrainConfig:
+        if self.solver is not None:
+            self._set_default("epochs", DEFAULT_SOLVER_EPOCHS)
+            self._set_default("batch_size", MAX_BATCH_SIZE)
+            self._set_default("local_steps", DEFAULT_SOLVER_LOCAL_STEPS)
+            for key in ("clip_value", "clip_norm"):
+                if getattr(self, key) is not None:
+                    raise field_error(key, "cannot be combined with train.solver")
+        elif self.l2:
+            raise field_error(
+                "l2", "requires train.solver: for an optimizer, use train.weight_decay"
+            )
+        if self.microbatches is not None and self.solver is None:
+            self._set_default("batch_size", max(DEFAULT_BATCH_SIZE, self.microbatches))
+        if self.microbatches is not None and self.microbatches > self.batch_size:
+            raise field_error(
+                "microbatches", f"must not exceed train.batch_size ({self.batch_size})"
+            )
+        return self
+
+    def build_compression(self) -> Compression | None:
+        """Return the specification of the compression, if any."""
+        codec = self.compression
+        return None if codec is None else Compression(codec=codec, density=self.top_k_density)
+
+    def build_optimizer(self) -> Optimizer:
+        """Return the specification of the optimizer and its schedule, for shards and workers."""
+        hyperparameters = {key: getattr(self, key) for key in Hyperparameters.model_fields}
+        # Unlike the constructor, model_validate accepts hyperparameters that the optimizer ignores.
+        return Optimizer.model_validate({"name": self.optimizer, **hyperparameters})
+
+
+class DilocoConfig(Section):
+    """The `diloco` section of a recipe, for the mode `"diloco"`. `train` has the inner optimizer.
+
+    Attributes:
+        learning_rate: The rate of the outer optimizer, which applies the mean change of the workers'
+            weights. At 1, without momentum, it averages their weights.
+        momentum: The outer optimizer's Nesterov momentum. 0.9 is better for a language model that is
+            far from convergence, and worse for a model that converges at a constant learning rate.
+        momentum_warmup: Whether round `n` limits the momentum to about `n / (n + 3)`, as in Nesterov's
+            method. The first rounds' changes are the largest, and full momentum overshoots them.
+        fragments: The number of parts of the model that synchronize in turn.
+        overlap: Whether workers train on while a fragment synchronizes.
+        quorum: The fraction of the workers whose pushes let a round close.
+        grace: The seconds for which a round then waits for the others. A later push joins the next.
+    """
+
+    learning_rate: Annotated[float, Field(gt=0, le=100)] = 1.0
+    momentum: Annotated[float, Field(ge=0, lt=1)] = 0.7
+    momentum_warmup: bool = True
+    fragments: Annotated[int, Field(gt=0, le=MAX_SLICES)] = 4
+    overlap: bool = True
+    quorum: Annotated[float, Field(gt=0, le=1)] = 0.5
+    grace: Annotated[float, Field(ge=0, le=3600)] = 2.0
+
+    def build_optimizer(self) -> Optimizer:
+        """Return the outer optimizer."""
+        schedule, n = [], 0
+        while self.momentum_warmup and (limit := n / (n + 3)) < self.momentum:
+            schedule.append((n, round(limit, 3)))
+            n += 1 + n // 3  # a short list, because the cluster map contains it
+        momentum = (*schedule, (n, self.momentum)) if schedule else self.momentum
+        return Optimizer(name="nesterov", learning_rate=self.learning_rate, momentum=momentum)
+
+    def build_spec(self) -> DilocoSpec:
+        """Return how the workers synchronize."""
+        return DilocoSpec(**self.model_dump(include=set(DilocoSpec.model_fields)))
+
+
+def _check_mode(value: object) -> object:
+    if value not in MODES:
+        raise ValueError(f"must be one of {', '.join(MODES)}, not {value!r}")
+    return value
+
+
+class Recipe(Section):
+    """The complete configuration of one training run, as returned by `load_recipe`.
+
+    Attributes:
+        name: The recipe's name, from which runs are named. Defaults to the file name without its
+            suffix.
+        seed: The seed of the initial weights, the order of examples and all other training
+            randomness.
+        consistency: `"bsp"` (bulk synchronous parallel), `"ssp"` (stale synchronous parallel: Ho et
+            al. 2013) or `"asp"` (asynchronous parallel).
+        staleness: In SSP, the number of iterations that a worker may be ahead of the slowest one.
+        mode: What workers push. `"gradient"`: each minibatch's gradient. `"delta"`: the change of
+            the weights after `train.local_steps` local steps. `"average"`: the weights after those
+            steps (local SGD; requires BSP). `"downpour"`: the summed gradients of local plain SGD
+            steps (Dean et al. 2012; implies ASP). `"diloco"`: the change of the weights, which the
+            shards merge in rounds (Douillard et al. 2023; implies ASP).
+            Aliases: `"hogwild"` is `"gradient"` with ASP,
+            `"iterative_reduce"` is `"average"` with BSP, and `"sandblaster"` is `"gradient"` with
+            BSP and `train.solver`, by default L-BFGS.
+        model: The architecture, loss and initialization.
+        data: The dataset and its preprocessing.
+        train: The optimizer, batch size and number of epochs.
+        diloco: The outer optimizer and the rounds of the mode `"diloco"`.
+        pretrain: Layer-wise unsupervised pretraining.
+        cluster: The peers, replication and timeouts.
+        launch: The engine that starts the peers, and their resources.
+        device: The OpenCL device.
+        status: The status page.
+        checkpoint: The checkpoint interval and retention.
+        early_stopping: When to stop before the last epoch.
+        tracking: TensorBoard and MLflow.
+    """
+
+    name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")] = "recipe"
+    seed: Annotated[int, Field(ge=0, le=2**63 - 1)] = 0
+    consistency: Consistency = "bsp"
+    staleness: Annotated[int, Field(ge=0, le=1_000_000)] = 4
+    mode: Annotated[Mode, BeforeValidator(_check_mode)] = "gradient"
+    model: ModelConfig
+    data: DataConfig
+    train: TrainConfig = Field(default_factory=TrainConfig)
+    diloco: DilocoConfig = Field(default_factory=DilocoConfig)
+    pretrain: PretrainConfig = Field(default_factory=PretrainConfig)
+    cluster: ClusterConfig = Field(default_factory=ClusterConfig)
+    launch: LaunchConfig = Field(default_factory=LaunchConfig)
+    device: DeviceConfig = Field(default_factory=DeviceConfig)
+    status: StatusConfig = Field(default_factory=StatusConfig)
+    checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
+    early_stopping: EarlyStoppingConfig = Field(default_factory=EarlyStoppingConfig)
+    tracking: TrackingConfig = Field(default_factory=TrackingConfig)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _expand_mode_alias(cls, values: Any) -> Any:
+        """Replace a mode alias by the mode and consistency that it stands for."""
+        if not isinstance(values, dict):
+            return values
+        alias = values.get("mode")
+        if not isinstance(alias, str) or alias not in MODE_ALIASES:
+            return values
+        mode, consistency = MODE_ALIASES[alias]
+        if values.get("consistency", consistency) != consistency:
+            raise field_error(
+                "consistency",
+                f'mode "{alias}" requires "{consistency}", not "{values["consistency"]}"',
+            )
+        values = {**values, "mode": mode, "consistency": consistency}
+        train = values.get("train", {})
+        if alias == "sandblaster" and isinstance(train, dict):
+            values["train"] = {"solver": "lbfgs", **train}
+        if alias == "diloco" and isinstance(train, dict):
+            values["train"] = {"local_steps": DEFAULT_DILOCO_STEPS, **train}
+        return values
+
+    @model_validator(mode="after")
+    def _check(self) -> Recipe:
+        self.__dict__["status"] = self.status.with_default_host(self.cluster)
+        if (most := self.launch.max_peers) is not None and most < self.cluster.worker_count:
+            raise field_error(
+                "launch.max_peers", f"{most} is below the minimum of {self.cluster.worker_count}"
+            )
+        if self.model.reads_ids:
+            self._check_sparse()
+            data = self.data
+            is_table = not data.needs_listing and data.kind in TABLE_SOURCES
+            if is_table and "sparse" not in data.model_fields_set:
+                self.__dict__["data"] = data.model_copy(update={"sparse": True})
+        if self.train.solver is not None:
+            for key, required in (("consistency", "bsp"), ("mode", "gradient")):
+                if getattr(self, key) != required:
+                    raise field_error("train.solver", f'requires {key} = "{required}"')
+            if self.pretrain.method is not None:
+                raise field_error("train.solver", "cannot be combined with pretrain.method")
+        self._check_slow_network_settings()
+        if self.mode == "average" and self.consistency != "bsp":
+            raise field_error(
+                "consistency", f'mode "average" requires "bsp", not "{self.consistency}"'
+            )
+        if self.mode != "gradient" and self.train.gradient_accumulation_steps != 1:
+            raise field_error("train.gradient_accumulation_steps", 'requires mode = "gradient"')
+        if self.pretrain.persistent:
+            for key, required in (("consistency", "bsp"), ("mode", "gradient")):
+                if getattr(self, key) != required:
+                    raise field_error(
+                        "pretrain.persistent",
+                        f'requires {key} = "{required}": otherwise remove it and set pretrain.k',
+                    )
+        if self.mode == "gradient" and self.train.local_steps != 1 and self.train.solver is None:
+            raise field_error(
+                "train.local_steps",
+                'more than 1 requires mode "delta", "average", "downpour" or "diloco"',
+            )
+        if self.mode != "downpour" and self.train.pull_every is not None:
+            raise field_error("train.pull_every", f'requires mode "downpour", not "{self.mode}"')
+        if self.mode in ("delta", "average") and self.train.reset_every is not None:
+            raise field_error(
+                "train.reset_every",
+                f'not valid in mode "{self.mode}", which resets the optimizer after every push',
+            )
+        return self
+
+    @property
+    def scheduled_train(self) -> TrainConfig:
+        """`train` with the ``local_steps`` of one update of a schedule; 1 in DiLoCo."""
+        return (
+            self.train.model_copy(update={"local_steps": 1})
+            if self.mode == "diloco"
+            else self.train
+        )
+
+    def _check_slow_network_settings(self) -> None:
+        if self.train.compression is not None and (self.mode == "average" or self.train.solver):
+            what = (
+                "train.solver" if self.train.solver else 'mode "average": use "delta" or "diloco"'
+            )
+            raise field_error("train.compression", f"cannot be combined with {what}")
+        if self.train.top_k_density != DEFAULT_DENSITY and self.train.compression != "top_k":
+            raise field_error("train.top_k_density", 'requires train.compression = "top_k"')
+        for key in self.diloco.model_dump(exclude_defaults=True) if self.mode != "diloco" else ():
+            raise field_error(f"diloco.{key}", f'requires mode "diloco", not "{self.mode}"')
+        if self.mode == "diloco":
+            if self.train.compression == "top_k":
+                raise field_error("train.compression", TOP_K_IN_DILOCO)
+            unsupported = {
+                "pretrain.method": self.pretrain.method,
+                "train.reset_every": self.train.reset_every,
+            }
+            for key, value in unsupported.items():
+                if value is not None:
+                    raise field_error(key, 'cannot be combined with mode "diloco"')
+
+    def _check_sparse(self) -> None:
+        """Reject rows that stay empty, and methods in which one process needs all weights."""
+        for index, layer in enumerate(self.model.layers):
+            if layer.type in SPARSE_TYPES and layer.frozen and self.model.weights is None:
+                raise field_error(
+                    f"model.layers.{index}.frozen",
+                    "requires model.weights: a frozen sparse layer gets no new rows",
+                )
+        if self.mode != "gradient":
+            raise field_error(
+                "mode", f'sparse layers require "gradient", in BSP, SSP or ASP, not "{self.mode}"'
+            )
+        for key, value in (
+            ("train.solver", self.train.solver),
+            ("pretrain.method", self.pretrain.method),
+        ):
+            if value is not None:
+                raise field_error(key, "cannot be combined with sparse layers: remove it")
+
+    def dump(self) -> dict[str, object]:
+        """Return the recipe as JSON-serializable values that `Recipe.model_validate` accepts."""
+        return self.model_dump(mode="json")
+
+    def dump_for_model(self) -> dict[str, object]:
+        """Return the keys that determine the weights, for storing in the model file.
+
+        File paths and operational keys are omitted, so that equivalent runs write identical files.
+        The run's result has the full recipe.
+        """
+        values = self.model_dump(mode="json", exclude=OPERATIONAL_KEYS)
+        data = {key: value for key, value in values["data"].items() if key not in PATH_KEYS}
+        model = {key: value for key, value in values["model"].items() if key != "weights"}
+        return {**values, "data": {**data, "source": self.data.kind}, "model": model}

@@ -1,0 +1,172 @@
+"""The default network and training settings for images, alone or beside the columns of a table."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from nodes.builtin.data import Dataset, Schema, load_dataset
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.images.folders import list_media
+from nodes.builtin.models.file import read_model
+from nodes.errors import ModelError
+from paramserver.base.wording import echo, suppress_echo
+
+FILTERS = (16, 32, 64)
+"""The filters of successive convolutions; any further ones have as many as the last."""
+MIN_SIDE = 8
+"""Feature maps are halved while a side has at least this many pixels."""
+UNITS = 64
+DROPOUT = 0.25
+SHIFT_FRACTION = 1 / 16
+"""The random shift relative to the shorter side: too small to move an object out of the image."""
+MIN_VALIDATED_FILES = 1000
+"""With fewer files, a validation split is too noisy to choose an epoch by."""
+MIN_EPOCHS, USUAL_EPOCHS, MAX_EPOCHS = 3, 15, 100
+MIN_STEPS = 1000
+"""Small data gets more than `USUAL_EPOCHS`, to take this many steps."""
+TARGET_EXAMPLES = 300_000
+"""Large data gets fewer, to train on about this many examples."""
+SAMPLE_IMAGES = 64
+PATIENCE = 5
+
+Layer = dict[str, Any]
+
+
+def infer_directory_recipe(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
+    """Return a recipe document for a directory of images or videos, which is prepared for that."""
+    assert config.path is not None
+    data: dict[str, Any] = {"source": "images"}
+    has_choice = not {"data.validation", "data.validation_path", "train.solver"} & set(given)
+    if has_choice and len(list_media(config.path)) >= MIN_VALIDATED_FILES:
+        data["validation"] = 0.1
+    with suppress_echo():  # the notes are printed when the data is loaded for training
+        dataset = load_dataset(config.model_copy(update=data))
+    recipe = image_recipe(dataset, given)
+    return recipe | {"data": data | recipe["data"]}
+
+
+def inherited_steps(config: DataConfig, weights: Path) -> list[dict[str, Any]]:
+    """Return the image steps of the model to fine-tune, unless ``config`` has its own.
+
+    Steps fitted to the new images could give another size or scale than the weights expect.
+    """
+    if config.pipeline or config.image_size is not None:
+        return []
+    try:
+        image = read_model(weights).schema.image
+    except ModelError:  # it may be another program's file; the warm start reports any problem
+        return []
+    return [step.model_dump(mode="json") for step in image.steps] if image else []
+
+
+def image_recipe(dataset: Dataset, given: Collection[str]) -> dict[str, Any]:
+    """Return a recipe document with a convolutional network for a dataset that has images.
+
+    Args:
+        dataset: The prepared data.
+        given: The dotted keys that the user set.
+    """
+    rows, data = dataset.examples, {}
+    batch_size = 16 if rows < 1000 else 32 if rows < 10_000 else 64
+    epochs = min(math.ceil(TARGET_EXAMPLES / rows), USUAL_EPOCHS)
+    epochs = min(max(math.ceil(MIN_STEPS * batch_size / rows), epochs, MIN_EPOCHS), MAX_EPOCHS)
+    solves = "train.solver" in given  # a line search needs a deterministic loss
+    side = min(min(shape[-2:]) for _, shape in dataset.schema.image_spans)
+    shift = 0 if solves else int(side * SHIFT_FRACTION)
+    # A regression target may well be a position.
+    if shift and dataset.task == "classification" and not any("augment" in key for key in given):
+        data["augment"] = {"shift": shift}
+        echo(
+            f"{dataset.name}: training images are shifted at random by up to {shift} px; "
+            "--set data.augment.shift=0 turns that off"
+        )
+    layers = [*_normalization(dataset), *_layers(dataset.schema, dropout=not solves)]
+    recipe = {
+        "data": data,
+        "model": {"layers": layers, "init": "glorot"},
+        "train": {
+            "optimizer": "adam",
+            "learning_rate": 0.001,
+            "batch_size": batch_size,
+            "epochs": epochs,
+        },
+    }
+    if len(dataset.validation) and not solves:
+        recipe["early_stopping"] = {"patience": PATIENCE, "restore_best": True}
+    return recipe
+
+
+def _normalization(dataset: Dataset) -> list[Layer]:
+    """Return layers that standardize arrays of pixels, which are only divided by their maximum.
+
+    A bright background would otherwise dominate every gradient.
+    """
+    if dataset.schema.image is not None or dataset.schema.table is not None:
+        return []
+    rows = np.linspace(0, dataset.examples - 1, SAMPLE_IMAGES).astype(np.int64)
+    x, y = dataset.buffers(len(rows))
+    dataset.batch(rows, x, y)
+    return [
+        {"type": "shift", "offset": -round(float(x.mean()), 3)},
+        {"type": "scale", "factor": round(1 / max(float(x.std()), 0.002), 2)},
+    ]
+
+
+def _layers(schema: Schema, *, dropout: bool) -> list[Layer]:
+    """Return one branch for each image and one for the other features, and a head on all of them.
+
+    The layers depend only on the shapes, so that the weights fit other data of the same kind.
+    """
+    spans = schema.image_spans
+    if spans == ((0, schema.shape),):
+        return [*_convolutions(schema.shape, dropout=dropout), {}]
+    layers: list[Layer] = []
+    branches, others, end = [], [], 0
+    for index, (start, shape) in enumerate((*spans, (schema.features, ()))):
+        if end < start:
+            others.append(f"features{index}")
+            layers.append(_slice(end, start) | {"name": others[-1]})
+        end = start + math.prod(shape)
+        if shape:
+            branches.append(f"image{index}")
+            reshape = {"type": "reshape", "shape": list(shape)}
+            layers += [_slice(start, end), reshape, *_convolutions(shape, dropout=dropout)]
+            layers[-1]["name"] = branches[-1]
+    if others:
+        branches.append("columns")
+        layers += [*_concatenate(others), {"units": UNITS, "name": "columns"}]
+        if len(others) == 1:
+            layers[-1]["inputs"] = others
+    return [*layers, *_concatenate(branches), {"units": UNITS}, {}]
+
+
+def _convolutions(shape: tuple[int, ...], *, dropout: bool) -> list[Layer]:
+    """Return layers that reduce an image to `UNITS` features.
+
+    Batch normalization would make the model depend on the number of workers.
+    """
+    layers: list[Layer] = []
+    size, depth = list(shape[-2:]), 0
+    while not layers or max(size) >= MIN_SIDE:
+        filters, depth = FILTERS[min(depth, len(FILTERS) - 1)], depth + 1
+        layers.append({"type": "conv2d", "filters": filters, "kernel_size": 3, "padding": 1})
+        window = [2 if side >= MIN_SIDE else 1 for side in size]
+        if max(window) > 1:
+            layers.append({"type": "max_pool2d", "kernel_size": window})
+        size = [side // step for side, step in zip(size, window, strict=True)]
+    if dropout:
+        layers.append({"type": "dropout", "rate": DROPOUT})
+    return [*layers, {"units": UNITS}]
+
+
+def _slice(start: int, stop: int) -> Layer:
+    return {"type": "slice", "inputs": ["input"], "start": start, "stop": stop}
+
+
+def _concatenate(names: list[str]) -> list[Layer]:
+    return [{"type": "concatenate", "inputs": names}] if len(names) > 1 else []

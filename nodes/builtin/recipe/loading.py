@@ -1,0 +1,389 @@
+"""Loading of recipes (bundled, file or dict), with environment and command-line overrides."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from importlib import resources
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+from nodes.builtin.data.config import (
+    PATH_KEYS,
+    TABLE_SOURCES,
+    UNSUPPORTED_SUFFIXES,
+    DataConfig,
+    dataset_name,
+    infer_source,
+)
+from nodes.builtin.data.table_paths import exists, is_pattern, pattern_root
+from nodes.builtin.models.config import ModelConfig
+from nodes.builtin.models.file import read_recipe
+from nodes.builtin.recipe.config import Recipe
+from paramserver.base.files import open_file
+from paramserver.base.wording import did_you_mean
+from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
+from paramserver.config.documents import parse_document, read_document, to_toml
+from paramserver.config.layers import DEFAULT
+from paramserver.config.loading import LoadedConfig, load
+from paramserver.config.sections import Section, expand_path
+from paramserver.config.spec.table import MOMENTUM_OPTIMIZERS
+from paramserver.errors import ConfigurationError
+
+ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}
+SUFFIXES = (".toml", ".json")
+AUTH_FILE = "cluster.zookeeper.auth_file"
+COMMAND_KEYS = (
+    "launch.slurm.setup",
+    "launch.slurm.options",
+    "launch.spark.conf",
+    "launch.spark.master",
+    "launch.ray.address",
+    "launch.kubernetes.image",
+    "launch.kubernetes.pod_template",
+)
+"""The keys that select code to run, or a server whose messages the driver would deserialize."""
+RECIPE_HEADER = "# The recipe of run "
+"""The start of a generated recipe file. A file without it belongs to the user and is not
+overwritten.
+"""
+RECIPE_FILE = "recipe.toml"
+"""The name of the fully resolved recipe in a run directory."""
+
+
+def bundled_recipes() -> tuple[str, ...]:
+    """Return the sorted names of the recipes that are bundled with the package."""
+    directory = resources.files("nodes.builtin.recipe") / "bundled"
+    names = (entry.name for entry in directory.iterdir())
+    return tuple(sorted(name.removesuffix(".toml") for name in names if name.endswith(".toml")))
+
+
+def bundled_recipe_text(name: str) -> str:
+    """Return the TOML text of a bundled recipe. Its first line is a one-line description."""
+    return (resources.files("nodes.builtin.recipe") / "bundled" / f"{name}.toml").read_text("utf-8")
+
+
+def load_recipe(
+    recipe: str | Path | Mapping[str, object],
+    *,
+    sets: Sequence[str] = (),
+    flags: Mapping[str, object] | None = None,
+    environ: Mapping[str, str] | None = None,
+    model: ModelConfig | None = None,
+    data_only: bool = False,
+) -> LoadedConfig[Recipe]:
+    """Load and validate a recipe.
+
+    The command line overrides the environment, which overrides the recipe. Paths are made absolute
+    against the current directory, so that they can be stored. For a data file, or a recipe
+    without a `model` section, the missing keys are inferred from the data: see
+    `nodes.builtin.recipe.auto`.
+
+    Args:
+        recipe: A bundled recipe's name, the path of a TOML or JSON recipe, the path of a data file
+            or image directory, or a dict with a recipe's structure.
+        sets: Overrides of the form `key=value`, as given to `--set`.
+        flags: Typed overrides by dotted key. None values are ignored.
+        environ: The environment variables; `os.environ` by default.
+        model: A model that replaces the recipe's.
+        data_only: Infer only the label and the task, which needs no pass over the data. A missing
+            model is then a placeholder.
+
+    Returns:
+        The recipe, and the source of each key's value.
+
+    Raises:
+        ConfigurationError: The recipe is missing or invalid. The message has one line per error.
+        DataError: The data to infer keys from cannot be read.
+    """
+    if isinstance(recipe, Mapping):
+        name, document, stem = "recipe", dict[str, Any](recipe), "recipe"
+    else:
+        given = {key for key, value in (flags or {}).items() if value is not None}
+        given |= {text.partition("=")[0].strip() for text in sets}
+        name, document, stem = _resolve(str(recipe), is_data="data.source" in given)
+    model_override = {"model": model.model_dump(mode="json")} if model is not None else {}
+    if "model" in document:
+        document |= model_override
+
+    flags = dict(flags or {})
+
+    def merged(document: Mapping[str, object]) -> LoadedConfig[Recipe]:
+        return load(
+            Recipe,
+            document={"name": stem, **document},
+            name=name,
+            environ=environ,
+            aliases=ENV_ALIASES,
+            sets=sets,
+            flags=flags,
+        )
+
+    preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
+    if preliminary.config.data.needs_listing:
+        from nodes.builtin.data.remote.mirror import local_sources  # slow to import
+
+        with local_sources(preliminary.config.data) as local:
+            document["data"] = {**document.get("data", {}), "source": local.kind}
+        preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
+    if (weights := preliminary.config.model.weights) and (keys := _imported_data_keys(weights)):
+        document["data"] = {**keys, **document.get("data", {})}
+        preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
+    if preliminary.config.model.weights is not None and preliminary.config.data.kind == "images":
+        from nodes.builtin.recipe.image_defaults import inherited_steps  # slow to import
+
+        if steps := inherited_steps(preliminary.config.data, preliminary.config.model.weights):
+            document["data"] = {**document.get("data", {}), "pipeline": steps}
+            preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
+    if "model" not in document:
+        from nodes.builtin.recipe.auto import infer_recipe, infer_task  # slow to import
+
+        given = {
+            key
+            for key, source in preliminary.provenance.items()
+            if source != DEFAULT
+            and not (source == name and key.startswith("model."))  # placeholder
+        }
+        known = with_absolute_paths(preliminary.config)
+        inferred: dict[str, Any] = (
+            {"data": infer_task(known.data, given), "model": {"layers": [{}]}}
+            if data_only
+            else infer_recipe(known, given, own_model=model is not None)
+        )
+        if known.train.solver is not None:
+            inferred["train"] = {}  # the inferred keys apply only to optimizers
+        for section in inferred:
+            inferred[section] |= document.get(section, {})
+        others = {key: document[key] for key in document if key not in inferred}
+        document = {**inferred, **others, **model_override}
+    loaded = merged(document)
+    if not isinstance(recipe, Mapping):
+        check_protected_keys(loaded, name)
+    check_momentum_is_used(loaded, name)
+    config, provenance = loaded
+    if provenance["consistency"] == DEFAULT and config.consistency == "asp":
+        provenance["consistency"] = provenance["mode"]
+    if "name" not in document:
+        provenance["name"] = DEFAULT
+    return LoadedConfig(with_absolute_paths(config), provenance)
+
+
+def _imported_data_keys(weights: Path) -> dict[str, object]:
+    """Return the `data` keys that keep the inputs of an imported model as it expects them."""
+    data = read_recipe(weights).get("data")
+    if not isinstance(data, dict) or not data.get("example_shape"):
+        return {}
+    return {key: data[key] for key in ("example_shape", *DataConfig.UNSCALED) if key in data}
+
+
+def check_protected_keys(loaded: LoadedConfig[Recipe], name: str) -> None:
+    """Raise ConfigurationError if the recipe file `name` sets a key that only its user may set.
+
+    An untrusted recipe could otherwise send any local file to a server of its choice, as ZooKeeper
+    credentials, or run commands on a cluster.
+    """
+    for key in COMMAND_KEYS:
+        value = attrgetter(key)(loaded.config)
+        if value and name in (by for one, by in loaded.provenance.items() if one.startswith(key)):
+            raise ConfigurationError(
+                f"{name}: {key}: for security, a recipe file cannot set what runs commands: "
+                f"use --set {key}=…"
+            )
+    if loaded.provenance[AUTH_FILE] == name and loaded.config.cluster.zookeeper.auth_file:
+        raise ConfigurationError(
+            f"{name}: {AUTH_FILE}: for security, a recipe file cannot set the ZooKeeper credentials: "
+            f"use --set {AUTH_FILE}=FILE"
+        )
+
+
+def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:
+    """Raise ConfigurationError if an override sets a momentum that the optimizer would ignore.
+
+    A momentum in the recipe file `name` is allowed, so that `--set train.optimizer=adam` works.
+    """
+    train, source = loaded.config.train, loaded.provenance["train.momentum"]
+    if (
+        source not in (name, DEFAULT)
+        and train.momentum
+        and train.optimizer not in MOMENTUM_OPTIMIZERS
+    ):
+        raise ConfigurationError(
+            f"{source}: train.momentum: {train.optimizer} does not use it: set train.optimizer to "
+            "momentum or nesterov"
+        )
+
+
+def _resolve(recipe: str, *, is_data: bool = False) -> tuple[str, dict[str, Any], str]:
+    """Return a recipe's label for error messages, its contents, and its default name.
+
+    With `is_data`, a file that does not parse as a recipe is treated as data, whatever its suffix.
+    """
+    path = parse_path(recipe)
+    if recipe in bundled_recipes():
+        return (
+            f"{recipe}.toml",
+            parse_document(bundled_recipe_text(recipe).encode(), f"{recipe}.toml"),
+            recipe,
+        )
+    if is_data_path(path):
+        if (path / RECIPE_FILE).is_file():
+            _reject_run_directory(path)
+        source = {"source": infer_source(path) or "images"} if path.is_dir() else {}
+        name = sanitize_name(dataset_name(path))
+        return str(path), {"data": {"path": str(path), **source}}, name
+    if path.suffix.lower() in UNSUPPORTED_SUFFIXES and path.is_file():
+        raise ConfigurationError(f"{path}: {UNSUPPORTED_SUFFIXES[path.suffix.lower()]}")
+    if path.suffix.lower() in SUFFIXES or "/" in recipe or path.exists():
+        return str(path), _read(path, is_data=is_data), sanitize_name(path.stem)
+    names = bundled_recipes()
+    raise ConfigurationError(
+        f"unknown recipe {recipe!r}{did_you_mean(recipe, names)}: use {', '.join(names)}, or the path "
+        "of a .toml or .json file"
+    )
+
+
+def _read(path: Path, *, is_data: bool) -> dict[str, Any]:
+    """Parse a recipe file; with `is_data`, fall back to a recipe that reads the file as data."""
+    try:
+        return read_document(path)
+    except ConfigurationError as error:
+        if path.suffix.lower() in SUFFIXES or not path.is_file():
+            raise
+        if path.suffix == ".py":
+            raise ConfigurationError(
+                f"{path}: is a script, not a recipe or a data file: only `paramserver run` takes one"
+            ) from None
+        if is_data:
+            return {"data": {"path": str(path)}}
+        raise ConfigurationError(
+            f"{error}; if this is a CSV file and not a recipe, add --set data.source=csv"
+        ) from None
+
+
+def _reject_run_directory(directory: Path) -> None:
+    """Raise ConfigurationError if a directory with a recipe file has no images: it is a run's."""
+    from nodes.builtin.data.images.folders import list_media  # slow to import
+
+    if not list_media(directory):
+        recipe_file = shlex.quote(str(directory / RECIPE_FILE))
+        raise ConfigurationError(
+            f"{directory}: a run directory, not an image dataset: `paramserver train --resume "
+            f"{shlex.quote(str(directory))}` resumes it, `paramserver train {recipe_file}` starts over"
+        )
+
+
+def recipe_file(recipe: Recipe, run: str) -> bytes:
+    """Return the content of a run's `RECIPE_FILE`: the keys that were set explicitly."""
+    text = to_toml(recipe.model_dump(mode="json", exclude_unset=True))
+    return f"{RECIPE_HEADER}{run}.\n{text}".encode()
+
+
+def recipe_name(recipe: str | Path) -> str:
+    """Return the name for a recipe's runs: its `name` key, or else its file name without suffix."""
+    try:
+        path = parse_path(recipe)
+    except ConfigurationError:  # `load_recipe` reports it
+        return "recipe" if ":/" in str(recipe) else str(recipe)  # a URL may contain a password
+    if is_data_path(path):
+        return dataset_name(path)
+    if path.suffix.lower() not in SUFFIXES:
+        return str(recipe)
+    with suppress(ConfigurationError):
+        return sanitize_name(str(_resolve(str(path))[1].get("name", path.stem)))
+    return path.stem
+
+
+def parse_path(path: str | Path) -> Path:
+    """Return a user-supplied path with `~` expanded, or an object store's URL.
+
+    Raises:
+        ConfigurationError: The path is invalid, or the home directory is unknown.
+    """
+    try:
+        return parse_location(expand_path(path))
+    except ValueError as error:
+        raise ConfigurationError(str(error)) from None
+
+
+def is_data_path(path: Path) -> bool:
+    """Return True if `path` is a data file (by its suffix) or a directory, and not a recipe."""
+    if isinstance(path, ObjectUrl):
+        return True
+    if path.is_dir():
+        return str(path) not in bundled_recipes()
+    if is_pattern(path):
+        return infer_source(path) in TABLE_SOURCES
+    suffix = path.suffix.lower()
+    if suffix == ".json":
+        return path.is_file() and _has_json_rows(path)
+    return bool(suffix) and suffix not in SUFFIXES and infer_source(path) is not None
+
+
+def _has_json_rows(path: Path) -> bool:
+    """Return True if a file starts like JSON Lines or an array of objects, as no recipe does."""
+    try:
+        with open_file(path) as file:
+            start = file.read(1 << 16)
+    except (OSError, ValueError):
+        return False
+    return re.match(rb"(\xef\xbb\xbf)?\s*(\[\s*\{|\{.*\}\s*\n\{)", start) is not None
+
+
+def sanitize_name(name: str) -> str:
+    """Return `name` as a valid recipe name: truncated, with invalid characters replaced by "-"."""
+    chars = (c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in name[:64])
+    return "".join(chars) or "recipe"
+
+
+def with_absolute_paths(recipe: Recipe) -> Recipe:
+    """Return the recipe with absolute paths, because a run may be resumed from another directory.
+
+    Paths under `data.root` stay relative, because another machine may have another root.
+    """
+
+    def resolved(section: Section, keys: Iterable[str]) -> dict[str, Path]:
+        paths = {key: getattr(section, key) for key in keys}
+        return {key: path.absolute() for key, path in paths.items() if path is not None}
+
+    data, zookeeper, tls = recipe.data, recipe.cluster.zookeeper, recipe.cluster.tls
+    path_keys = [
+        key
+        for key in PATH_KEYS
+        if key == "root" or not _is_under_root(data.root, getattr(data, key))
+    ]
+    files = resolved(zookeeper, ("auth_file", "ca_file", "cert_file", "key_file"))
+    shared = recipe.cluster.shared_cache
+    relative = shared is not None and not shared.startswith("~") and ":/" not in shared
+    cluster = recipe.cluster.model_copy(
+        update={
+            **({"shared_cache": str(Path(str(shared)).absolute())} if relative else {}),
+            **resolved(recipe.cluster, ("secret_file",)),
+            "zookeeper": zookeeper.model_copy(update=files),
+            "tls": tls.model_copy(update=resolved(tls, ("ca_file", "cert_file", "key_file"))),
+        }
+    )
+    model = recipe.model.model_copy(update=resolved(recipe.model, ("weights",)))
+    data = data.model_copy(update=resolved(data, path_keys))
+    tracking = recipe.tracking.model_copy(update=resolved(recipe.tracking, ("tensorboard",)))
+    status = recipe.status.model_copy(update=resolved(recipe.status, ("token_file",)))
+    return recipe.model_copy(
+        update={
+            "data": data,
+            "cluster": cluster,
+            "model": model,
+            "tracking": tracking,
+            "status": status,
+        }
+    )
+
+
+def _is_under_root(root: Path | None, path: Path | None) -> bool:
+    """Return True if `path` exists under `root`, and no other file shadows it in the current
+    directory.
+    """
+    if root is None or path is None or not exists(root / path):
+        return False
+    return not exists(path) or pattern_root(path).samefile(pattern_root(root / path))

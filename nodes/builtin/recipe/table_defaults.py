@@ -1,0 +1,123 @@
+"""The default network and training settings for rows of features, from the size of the data alone.
+
+`scripts/bench tables` measures them.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.data.config import Task
+from nodes.builtin.recipe.config import TrainConfig
+
+STEPS_PER_EPOCH = 50
+"""The batch size aims at this many."""
+BATCH_RANGE = (8, 256)
+LARGE_ROWS, LARGE_BATCH = 500_000, 1024
+MAX_EPOCHS, MIN_EPOCHS = 30, 2
+MIN_STEPS, MAX_TINY_EPOCHS = 400, 200
+"""A table of a few minibatches gets more epochs, to take this many steps."""
+MAX_EXAMPLES = 10_000_000
+"""Large data gets fewer epochs, so that it trains on about this many examples."""
+PATIENCE = 10
+WIDE_FEATURES, WIDE_ROWS_PER_FEATURE = 1000, 50
+"""Data with more features and fewer rows, such as text, gets one hidden layer, with dropout."""
+WIDE_DROPOUT, WIDE_EPOCHS = 0.2, 15
+MAX_FIRST_LAYER = 1 << 23
+"""The most weights of the first layer, unless it would have fewer than `MIN_UNITS`."""
+MIN_UNITS, MAX_UNITS = 16, 512
+L1_PRIOR, MAX_L1 = 2.5, 0.004
+"""The L1 penalty on the summed loss, which therefore fades as rows grow; and its limit per row."""
+RATE_SCALE, MAX_RATE = 0.025, 0.01
+FINAL_RATE = 0.02
+"""The learning rate at the end of the schedule, relative to its start."""
+UNKNOWN_MODEL_RATE = 0.002
+SAMPLE_VALUES = 1 << 20
+
+
+@dataclass(frozen=True)
+class DataSize:
+    """All that the defaults depend on.
+
+    Attributes:
+        rows: The number of training rows.
+        features: The number of features.
+        outputs: The number of classes or targets.
+        row_norm: The mean L1 norm of a row's features.
+        task: Classification or regression.
+    """
+
+    rows: int
+    features: int
+    outputs: int
+    row_norm: float
+    task: Task
+
+    @classmethod
+    def of(cls, dataset: Dataset) -> DataSize:
+        """Measure a dataset."""
+        count = min(dataset.examples, 256, max(SAMPLE_VALUES // max(dataset.features, 1), 1))
+        x, y = dataset.buffers(count)
+        dataset.batch(np.arange(count), x, y)
+        norm = float(np.abs(x).sum(dtype=np.float64)) / count
+        return cls(dataset.examples, dataset.features, dataset.outputs, norm, dataset.task)
+
+    @property
+    def is_wide(self) -> bool:
+        """True if there are many features, and few rows for each."""
+        return self.features >= max(WIDE_FEATURES, self.rows / WIDE_ROWS_PER_FEATURE)
+
+
+def default_model(size: DataSize, *, deterministic: bool = False) -> dict[str, Any]:
+    """Return the `model` section: a multilayer perceptron, without dropout if ``deterministic``."""
+    units = 64 if size.rows < 50_000 else 128 if size.rows < LARGE_ROWS else 256
+    units = min(max(units, 1 << math.ceil(math.log2(size.outputs))), MAX_UNITS)
+    units = max(min(units, MAX_FIRST_LAYER // size.features), MIN_UNITS)
+    dropout = {"type": "dropout", "rate": WIDE_DROPOUT}
+    second = dropout if size.is_wide and not deterministic else {"units": units}
+    return {"layers": [{"units": units}, second, {}], "init": "lecun"}
+
+
+def default_training(size: DataSize, given: TrainConfig, *, own_model: bool) -> dict[str, Any]:
+    """Return the `train` section: Adam with cosine decay, and an L1 penalty.
+
+    The penalty zeroes the weights of uninformative features, to which a network is otherwise far
+    more sensitive than trees are (Grinsztajn et al. 2022).
+
+    Args:
+        size: The data.
+        given: The section so far. The schedule fits the epochs and batch size that the user set.
+        own_model: The network is not `default_model`, so only cautious settings apply.
+    """
+    batch_size = 1 << max(round(math.log2(size.rows / STEPS_PER_EPOCH)), 0)
+    batch_size = min(max(batch_size, BATCH_RANGE[0]), BATCH_RANGE[1])
+    batch_size = max(batch_size if size.rows < LARGE_ROWS else LARGE_BATCH, given.microbatches or 1)
+    epochs = max(math.ceil(MAX_EXAMPLES / size.rows), MIN_EPOCHS)
+    epochs = min(epochs, WIDE_EPOCHS if size.is_wide else MAX_EPOCHS)
+    epochs = max(epochs, min(math.ceil(MIN_STEPS * batch_size / size.rows), MAX_TINY_EPOCHS))
+    chosen = {
+        "batch_size": min(batch_size, max(size.rows, given.microbatches or 1)),
+        "epochs": epochs,
+    }
+    chosen |= given.model_dump(include=given.model_fields_set & chosen.keys())
+    steps = chosen["epochs"] * math.ceil(size.rows / (chosen["batch_size"] * given.local_steps))
+    # Adam moves every weight by about the rate, and so a unit's input in proportion to the row norm.
+    rate = min(RATE_SCALE / math.sqrt(max(size.row_norm, 1.0)), MAX_RATE)
+    # With many classes, each weight has fewer rows that speak for it.
+    l1 = min(L1_PRIOR / (size.rows * math.sqrt(max(size.outputs - 1, 1))), MAX_L1)
+    l1 *= 2 if size.task == "regression" else 1  # as the squared error's gradient is
+    if own_model:
+        rate, l1 = min(rate, UNKNOWN_MODEL_RATE), 0.0
+    start, end = round_setting(rate), round_setting(rate * FINAL_RATE)
+    schedule = {"kind": "cosine", "start": start, "end": end, "steps": steps}
+    return {**chosen, "optimizer": "adam", "learning_rate": schedule, "l1": round_setting(l1)}
+
+
+def round_setting(value: float) -> float:
+    """Round to two significant digits, so that a recipe is easy to read."""
+    return float(f"{value:.2g}")

@@ -1,0 +1,230 @@
+"""One attempt to train a trial: a training session on its own thread, in the trial's directory."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from contextvars import copy_context
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.driver.session import TrainingSession, record_outcome
+from nodes.builtin.driver.session_thread import SessionRun
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.search.records import Trial, is_compared
+from paramserver.base.wording import redirect_echo
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, load_latest
+from paramserver.errors import BadCheckpoint, ParamserverError, TryAgain, UserError
+from paramserver.monitor.events.progress import Progress
+from paramserver.peer.launch.children import partition_cores
+from paramserver.scheduler.run_document import RunDocument
+from paramserver.training.driver.best_model import BEST_FILE, read_validation
+from paramserver.training.driver.plan import new_run_name
+from paramserver.training.events import Event
+from paramserver.training.result import Result
+
+TRIALS_DIR = "trials"
+
+
+def trial_directory(search: Path, number: int) -> Path:
+    """Return the run directory of a trial."""
+    return search / TRIALS_DIR / str(number)
+
+
+def delete_weights(directory: Path) -> None:
+    """Delete a trial's models and checkpoints; its recipe, result and logs stay."""
+    shutil.rmtree(directory / CHECKPOINTS_DIR, ignore_errors=True)
+    for path in directory.glob("*.safetensors*"):
+        with contextlib.suppress(OSError):
+            path.unlink()
+
+
+def place(recipe: Recipe, slot: int, slots: int) -> tuple[Recipe, set[int]]:
+    """Keep one of ``slots`` simultaneous trials off the others' ports and cores.
+
+    Returns:
+        Its recipe, and the cores for its local peers; empty if they are not to be pinned.
+    """
+    update: dict[str, Any] = {
+        name: section.model_copy(update={"port": section.port + slot})
+        for name, section in (("cluster", recipe.cluster), ("status", recipe.status))
+        if section.port
+    }
+    local = recipe.launch.on == "local"
+    cores = partition_cores(slots)[slot] if local else set()
+    if local and not cores and recipe.launch.cpus is None:  # more trials than cores
+        update["launch"] = recipe.launch.model_copy(update={"cpus": 1})
+    return recipe.model_copy(update=update), cores
+
+
+@contextlib.contextmanager
+def _pinned(cores: set[int]) -> Iterator[None]:
+    """Limit this thread, and the threads and processes that it starts meanwhile, to some cores."""
+    before = os.sched_getaffinity(0)
+    with contextlib.suppress(OSError):  # not permitted
+        os.sched_setaffinity(0, cores or before)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(OSError):
+            os.sched_setaffinity(0, before)
+
+
+class Attempt(Progress):
+    """Trains a trial from its latest checkpoint, or else from the start.
+
+    The callbacks are called on other threads.
+
+    Args:
+        trial: What to train.
+        recipe: Its recipe.
+        directory: Its directory.
+        on_score: Called with an epoch and its validation metric.
+        on_message: Called with each message of the running session.
+        on_end: Called last, when the peers have been stopped.
+
+    Attributes:
+        trial: The trial, without an outcome.
+        run: The latest status of its run; None until its peers have joined.
+        pruned_at: The epoch and the score at which `prune` was called, if it was.
+    """
+
+    def __init__(
+        self,
+        trial: Trial,
+        recipe: Recipe,
+        directory: Path,
+        on_score: Callable[[Attempt, int, float], None],
+        on_message: Callable[[Attempt, str], None],
+        on_end: Callable[[Attempt], None],
+    ) -> None:
+        self.trial, self._recipe, self._directory = trial, recipe, directory
+        self._on_score, self._on_message, self._on_end = on_score, on_message, on_end
+        self.run: RunDocument | None = None
+        self.pruned_at: tuple[int, float] | None = None
+        try:
+            checkpoint = load_latest(directory, lambda _: None)
+        except BadCheckpoint:
+            checkpoint = None
+            delete_weights(directory)
+        name = new_run_name(f"{recipe.name[:48]}-trial{trial.number}")
+        self._result = Result(checkpoint.spec.name if checkpoint else name, recipe.name)
+        self._session = TrainingSession(self._result, output=directory, checkpoint=checkpoint)
+        self._session.outlives = False  # a trial is of no use without its search
+        self._session_run = SessionRun(self._session, self)
+        self._cleanup = contextlib.ExitStack()
+        self._error: BaseException | None = None
+
+    @property
+    def may_hold_partial_resources(self) -> bool:
+        """True while an engine may have started only some of the peers that the run needs."""
+        cluster = self._recipe.cluster
+        several = cluster.dedicated or cluster.worker_count > 1
+        return self.run is None and several and self._recipe.launch.on != "local"
+
+    def start(
+        self,
+        dataset: Dataset,
+        slot: int,
+        cores: set[int],
+        abortable: contextlib.AbstractContextManager[None],
+    ) -> None:
+        """Prepare the session, and start its thread.
+
+        Preparing on the caller's thread serializes device probes and connections to an engine, and
+        ties a local engine's processes to a thread that outlives the trial.
+
+        Args:
+            dataset: The recipe's data.
+            slot: The trial's index among the simultaneous ones.
+            cores: What `place` returned.
+            abortable: Entered for the slow part, which an exception may abort at any point.
+
+        Raises:
+            ParamserverError: The engine is unreachable or too small.
+            KernelError: No device matches.
+        """
+        with _pinned(cores):
+            with contextlib.ExitStack() as stack:
+                stack.enter_context(record_outcome(self._result))
+                stack.enter_context(self._session)
+                with abortable:
+                    self._session.prepare(self._recipe, dataset=dataset, slot=slot)
+                self._cleanup = stack.pop_all()
+            name = self._result.run
+            threading.Thread(target=copy_context().run, args=(self._train,), name=name).start()
+
+    def _train(self) -> None:
+        try:
+            with redirect_echo(lambda text: self._on_message(self, text)), self._cleanup:
+                self._session_run()
+                self._session_run.outcome.result()
+        except BaseException as error:
+            self._error = error
+        self._on_end(self)
+
+    def __call__(self, event: Event) -> None:
+        """Follow the events of the run."""
+        if event["kind"] == "progress":
+            self.run = event["run"]
+        elif event["kind"] == "validation" and is_compared(event["epoch"]):
+            score = event["metrics"].get(self._recipe.early_stopping.metric)
+            if score is not None:
+                self._on_score(self, event["epoch"], score)
+
+    def prune(self, epoch: int, score: float) -> None:
+        """Stop the run for good."""
+        self.pruned_at = epoch, score
+        self.stop("pruned")
+
+    def stop(self, reason: str) -> None:
+        """Stop the run: gracefully on the first call, immediately on the second."""
+        self._session_run.request_stop(reason)
+
+    def outcome(self) -> Trial:
+        """Return the trial with its outcome, after the attempt has ended.
+
+        Raises:
+            TryAgain: The attempt was stopped or lost its peers, so the trial has no outcome yet.
+            ParamserverError: Something that is not particular to this trial is wrong.
+        """
+        result, metric = self._result, self._recipe.early_stopping.metric
+        scores = zip(
+            result.history.get("epoch", ()), result.history.get(f"val_{metric}", ()), strict=False
+        )
+        curve = {epoch: one for epoch, one in scores if one is not None and is_compared(epoch)}
+        trial = replace(self.trial, epochs=result.epochs, seconds=result.seconds, curve=curve)
+        if self._error is None and result.status == "done":
+            if (metrics := self._model_metrics()) is None:
+                return replace(trial, status="failed", error="it ended before its first validation")
+            score, loss, test = metrics[metric], metrics["loss"], result.test_metrics
+            return replace(trial, status="done", score=score, loss=loss, test=test)
+        if self.pruned_at is not None:
+            last, score = self.pruned_at
+            curve = {epoch: one for epoch, one in curve.items() if epoch <= last}
+            return replace(trial, status="pruned", score=score, curve=curve)
+        if self._error is None:
+            raise TryAgain(f"stopped: {result.stopped_because or result.error}")
+        if self._failed_by_its_values(self._error):
+            return replace(trial, status="failed", error=str(self._error).partition("; kept ")[0])
+        raise self._error
+
+    def _model_metrics(self) -> dict[str, float] | None:
+        """Return the validation metrics of the weights in the run's model file."""
+        found: Any = self._result.validation and self._result.validation["last"]
+        if self._result.restored_epoch is not None:
+            found = read_validation(self._directory / BEST_FILE)
+        return dict(found["metrics"]) if found else None
+
+    def _failed_by_its_values(self, error: BaseException) -> bool:
+        """Return True if the run diverged, or its model does not fit on the workers' devices."""
+        if self.run is None or self.run["phase"] != "finished":
+            return False
+        # A worker's error reaches the driver only as text.
+        too_large = isinstance(error, UserError) and "memory" in str(error)
+        return type(error) is ParamserverError or too_large

@@ -1,0 +1,91 @@
+"""The progress of a search on stderr: a line when a trial starts or ends, and a status line."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection, Iterable, Iterator
+from contextvars import copy_context
+
+from nodes.builtin.search.attempt import Attempt
+from nodes.builtin.search.records import Trial, ranked
+from nodes.builtin.search.report import format_score
+from nodes.builtin.search.space import format_point
+from paramserver.base.wording import draw_status, echo, pluralize, redirect_echo
+from paramserver.monitor.events.progress import in_foreground
+
+STATUS_INTERVAL = 30.0
+"""Seconds between status lines where they cannot be redrawn."""
+REDRAW_INTERVAL = 0.1
+PER_RUN_MESSAGES = ("run ", "status page: ", "stopping gracefully", "<Dataset ")
+"""The starts of the messages of every session that a search does not repeat for each trial."""
+
+
+class Display:
+    """Shows a search. Use it as a context manager, on one thread.
+
+    Args:
+        trials: The number of trials.
+        metric: The name of the validation metric.
+        maximize: True if higher values are better.
+        live: Redraw the status line in place, if stderr is a terminal.
+    """
+
+    def __init__(self, trials: int, metric: str, *, maximize: bool, live: bool) -> None:
+        self._trials, self._metric, self._maximize, self._live = trials, metric, maximize, live
+        self._written_at = self._drawn_at = time.monotonic()
+        self._notes: set[str] = set()
+
+    def __enter__(self) -> Display:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        draw_status("")
+
+    @contextlib.contextmanager
+    def starting(self, trial: Trial) -> Iterator[None]:
+        """Announce a trial, and inside the context show only the notes that no other trial had."""
+        echo(f"trial {trial.number}/{self._trials}: {format_point(trial.params)}")
+        outer = copy_context()
+
+        def show(text: str) -> None:
+            if text not in self._notes and not text.startswith(PER_RUN_MESSAGES):
+                self._notes.add(text)
+                outer.copy().run(echo, text)
+
+        with redirect_echo(show):
+            yield
+
+    def relay(self, trial: Trial, text: str) -> None:
+        """Show a message of a running trial, such as that its peers are queued or were restarted."""
+        if not text.startswith(PER_RUN_MESSAGES):
+            echo(f"trial {trial.number}: {text}")
+
+    def ended(self, trial: Trial, *, is_best: bool) -> None:
+        """Show a trial's outcome."""
+        what = trial.error or f"validation {self._metric} {format_score(trial.score)}"
+        best = ", the best so far" if is_best else ""
+        after = pluralize(trial.epochs, "epoch")
+        echo(f"trial {trial.number} {trial.status} after {after}: {what}{best}")
+        self._written_at = time.monotonic()
+
+    def refresh(self, trials: Collection[Trial], active: Iterable[Attempt]) -> None:
+        """Redraw the status line, or print it if one is due."""
+        now = time.monotonic()
+        if now - self._drawn_at < REDRAW_INTERVAL:
+            return
+        self._drawn_at = now
+        ended = ranked(
+            (one for one in trials if one.status != "unfinished"), maximize=self._maximize
+        )
+        text = f"{len(ended)}/{self._trials} finished"
+        if ended and ended[0].status == "done":
+            text += f", best {self._metric} {format_score(ended[0].score)}"
+        for attempt in active:
+            run = attempt.run
+            state = f"epoch {run['epochs']}/{run['total_epochs']}" if run else "starting"
+            text += f" | #{attempt.trial.number} {state}"
+        drawn = self._live and in_foreground() and draw_status(text)
+        if not drawn and now - self._written_at >= STATUS_INTERVAL:
+            self._written_at = now
+            echo(text)

@@ -1,0 +1,111 @@
+"""The Python API for hyperparameter search: `paramserver.search`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from nodes.builtin.data.readers.arrays import InMemoryData
+from nodes.builtin.driver.arguments import (
+    RecipeSource,
+    keyword_flags,
+    open_recipe,
+    sort_sources,
+    source_name,
+)
+from nodes.builtin.driver.notebook import echo_for_notebooks
+from nodes.builtin.driver.session_thread import reraise_signal
+from nodes.builtin.models.config import ModelConfig
+from nodes.builtin.search.report import SearchResult
+from nodes.builtin.search.session import SearchSession
+from nodes.builtin.search.space import parse_space
+from paramserver.base.wording import suppress_echo
+from paramserver.errors import NotReady, UserError
+from paramserver_kernels.errors import KernelError
+
+CALLER = "paramserver.search"
+
+
+def search(
+    recipe: RecipeSource | InMemoryData | None = None,
+    over: Mapping[str, Iterable[object] | str] | None = None,
+    *,
+    data: InMemoryData | None = None,
+    model: ModelConfig | None = None,
+    sampler: str | None = None,
+    trials: int | None = None,
+    prune: bool | None = None,
+    metric: str | None = None,
+    parallel: int = 1,
+    output: str | Path | None = None,
+    resume: str | Path | None = None,
+    progress: bool = True,
+    **overrides: Any,
+) -> SearchResult:
+    """Train a recipe with different values of some keys, and block until the best one is known.
+
+    Needs the extra ``search``. Ctrl-C or SIGTERM stops the search gracefully, and a second signal
+    stops it immediately; the signal is then re-raised.
+
+    Args:
+        recipe: As for `paramserver.train`.
+        over: For each dotted recipe key, a list of values, or a range as text: ``"0.0:0.5"``,
+            ``"1e-4:1e-1:log"``, or ``"16:256"`` for integers.
+        data: A data frame or arrays, as for `paramserver.train`.
+        model: A model that replaces the recipe's.
+        sampler: "grid", "random" or "tpe" (Bergstra et al. 2011). Defaults to "grid" if ``over``
+            has only lists and ``trials`` is not given, and otherwise to "tpe".
+        trials: The number of trials, unless it is a grid; 20 by default.
+        prune: Stop trials that are worse than the median. By default, unless it is a grid.
+        metric: The validation metric that ranks the trials: "loss" or "accuracy". It sets
+            ``early_stopping.metric``.
+        parallel: The number of trials at a time. Each has its own peers.
+        output: The search's directory; defaults to a new one under ``runs/``.
+        resume: The directory of a search to continue, instead of ``recipe`` and ``over``. Pass
+            ``parallel`` and the engine again; ``trials`` may be raised.
+        progress: Show progress on stderr, or below the cell in a notebook.
+        **overrides: Recipe keys for all trials, as for `paramserver.train`: ``epochs=10``,
+            ``on="ray"``, ``peers=1``.
+
+    Returns:
+        The table of trials, and the best recipe and model.
+
+    Raises:
+        UserError: The recipe, the data, a key or one of its values is invalid.
+        NotReady: The extra is missing, no device is usable, or the engine is unreachable.
+        ParamserverError: Every trial failed, or one kept losing its peers.
+        KeyboardInterrupt: Ctrl-C stopped the search; the message names its directory.
+
+    Example:
+        ```python
+        found = paramserver.search("digits", {"train.learning_rate": [0.1, 0.01]}, parallel=2)
+        print(found.best, found.model)
+        ```
+    """
+    source = None
+    if resume is None:
+        source, data = sort_sources(CALLER, recipe, data)
+        space = parse_space(over or {})
+    elif any(given is not None for given in (recipe, over, data, model, sampler, prune)):
+        raise UserError(f"{CALLER}: a resumed search keeps its recipe, data, keys and sampler")
+    flags = keyword_flags(CALLER, overrides, search.__kwdefaults__)
+    flags |= {"early_stopping.metric": metric} if metric is not None else {}
+    session = SearchSession(SearchResult(source_name(source)), output, resume, parallel)
+    try:
+        with echo_for_notebooks() if progress else suppress_echo(), session.open():
+            if resume is not None:
+                session.resume((), flags, trials)
+            else:
+                session.check_unused()
+                where = session.directory, session.track_file
+                with open_recipe(CALLER, source, data, model, flags, *where) as (loaded, schema):
+                    if schema is not None:
+                        raise UserError(f"{CALLER}: pass a data frame or arrays, not a Dataset")
+                    session.create(loaded, space, sampler, trials, prune)
+            session.run(live=progress)
+    except KernelError as error:
+        raise NotReady(str(error)) from error
+    if session.signals:
+        reraise_signal(session.signals[0], "the search", session.directory)
+    return session.result

@@ -1,0 +1,113 @@
+"""What a search stores: its settings, and one record per trial."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Literal, get_args
+
+from pydantic import Field
+
+from nodes.builtin.search.space import Point, Range, Space, count_points
+from paramserver.errors import UserError
+
+Sampler = Literal["grid", "random", "tpe"]
+DEFAULT_TRIALS = 20
+MAX_TRIALS = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """Everything that determines a search's trials.
+
+    Attributes:
+        recipe: The explicitly set keys of the recipe that the trials vary.
+        space: What they vary.
+        sampler: How the points are chosen.
+        trials: The number of trials.
+        prune: Whether unpromising trials are stopped early.
+        workers: The number of workers from which the default of ``train.microbatches`` follows.
+        data: The fingerprint of the recipe's dataset.
+        version: The version of the journal's format.
+    """
+
+    recipe: dict[str, Any]
+    space: Space
+    sampler: Sampler
+    trials: Annotated[int, Field(gt=0, le=MAX_TRIALS)]
+    prune: bool
+    workers: Annotated[int, Field(gt=0)]
+    data: str
+    version: Literal[1] = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """One point of a search, and its outcome.
+
+    Attributes:
+        number: Its position in the search, from 1.
+        params: The value of each searched key.
+        status: "done", "pruned", "failed", or "unfinished" until it is one of those.
+        score: The validation metric of its model; if pruned, at the epoch of that decision.
+        loss: The validation loss of its model, which breaks ties.
+        epochs: Completed epochs.
+        seconds: Training time.
+        error: Why it failed.
+        curve: The validation metric by epoch, thinned out by `is_compared`.
+        test: The test metrics of its model. Only those of the best trial are ever shown.
+    """
+
+    number: Annotated[int, Field(gt=0)]
+    params: Point
+    status: Literal["unfinished", "done", "pruned", "failed"] = "unfinished"
+    score: float | None = None
+    loss: float | None = None
+    epochs: int = 0
+    seconds: float = 0.0
+    error: str | None = None
+    curve: dict[int, float] = field(default_factory=dict)
+    test: dict[str, float] = field(default_factory=dict)
+
+
+def is_compared(epoch: int) -> bool:
+    """Return True for the epochs after which trials are compared: 1 to 31, then 16 per doubling."""
+    return epoch % (1 << max(epoch.bit_length() - 5, 0)) == 0
+
+
+def ranked(trials: Iterable[Trial], *, maximize: bool) -> list[Trial]:
+    """Return trials from best to worst. Those that are done precede all others."""
+
+    def key(trial: Trial) -> tuple[int, float, float, int]:
+        group = ("done", "pruned", "failed", "unfinished").index(trial.status)
+        score = trial.score or 0.0
+        return group, -score if maximize else score, trial.loss or 0.0, trial.number
+
+    return sorted(trials, key=key)
+
+
+def choose_sampler(space: Space, sampler: str | None, trials: int | None) -> tuple[Sampler, int]:
+    """Return a search's sampler and number of trials; the arguments are None if not given.
+
+    Raises:
+        UserError: They are invalid, or do not fit the space.
+    """
+    size = count_points(space)
+    if sampler is None:
+        ranges = any(isinstance(dimension, Range) for dimension in space.values())
+        sampler = "tpe" if ranges or trials is not None else "grid"
+    names: tuple[Sampler, ...] = get_args(Sampler)
+    if sampler not in names:
+        raise UserError(f"--sampler {sampler}: use one of {', '.join(names)}")
+    if trials is not None and not (isinstance(trials, int) and 0 < trials <= MAX_TRIALS):
+        raise UserError(f"--trials {trials}: must be an integer from 1 to {MAX_TRIALS:,}")
+    if sampler != "grid":
+        return names[names.index(sampler)], int(min(trials or DEFAULT_TRIALS, size))
+    if size > MAX_TRIALS:
+        raise UserError(
+            f"a grid has at most {MAX_TRIALS:,} points: list a few values for each key, or use "
+            "--sampler tpe"
+        )
+    if trials not in (None, size):
+        raise UserError(f"--trials {trials}: a grid tries all its {size:,} points: omit --trials")
+    return "grid", int(size)

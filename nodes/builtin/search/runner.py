@@ -1,0 +1,207 @@
+"""Runs the trials of a search, several at a time.
+
+One thread asks, tells and writes the journal. The trials' threads only send it messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import signal
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from nodes.builtin.driver.session_thread import handle_signals
+from nodes.builtin.search.attempt import Attempt, delete_weights, place, trial_directory
+from nodes.builtin.search.display import Display
+from nodes.builtin.search.journal import Journal
+from nodes.builtin.search.records import Trial, ranked
+from nodes.builtin.search.study import Study
+from nodes.builtin.search.variants import Variants
+from nodes.errors import InvalidPoint
+from paramserver.base.wording import echo
+from paramserver.cli.signals import Interrupted
+from paramserver.errors import NotReady, ParamserverError, UserError
+
+MAX_ATTEMPTS = 3
+"""Attempts of one trial that may be lost with their peers before the search gives up."""
+REFRESH_INTERVAL = 0.2
+"""Seconds between updates of the display."""
+
+
+class Runner:
+    """Runs a search until it has ``trials`` outcomes, is stopped, or fails.
+
+    Args:
+        variants: Builds the trials' recipes.
+        study: Chooses and prunes them.
+        journal: Records them. Its unfinished trials run first.
+        display: Shows the progress.
+        trials: The number of trials.
+        parallel: The number of trials at a time.
+        on_start: Called whenever a trial has started.
+
+    Attributes:
+        signals: The termination signals that arrived during `run`.
+    """
+
+    def __init__(
+        self,
+        variants: Variants,
+        study: Study,
+        journal: Journal,
+        display: Display,
+        *,
+        trials: int,
+        parallel: int,
+        on_start: Callable[[], None],
+    ) -> None:
+        self._variants, self._study, self._journal = variants, study, journal
+        self._display, self._trials, self._on_start = display, trials, on_start
+        self._directory: Path = journal.path.parent
+        self._waiting = [one for one in journal.trials.values() if one.status == "unfinished"]
+        self._slots = min(parallel, trials - len(journal.trials) + len(self._waiting))
+        self._active: dict[int, Attempt] = {}
+        self._lost: Counter[int] = Counter()
+        # Reentrant, as a signal handler needs. It holds a few messages per epoch of a running trial.
+        self._inbox: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._stopping = self._may_abort = False
+        self._error: BaseException | None = None
+        self.signals: list[signal.Signals] = []
+
+    def run(self) -> None:
+        """Block until no trial runs. A signal stops the trials gracefully, a second immediately.
+
+        Raises:
+            ParamserverError: An error that is not particular to one trial ended the search. The
+                other trials were stopped gracefully.
+        """
+        self._delete_losers(*self._journal.trials.values())
+        with handle_signals(self._on_signal) as self.signals, self._display:
+            while self._active or self._has_work:
+                try:
+                    self._step()
+                except BaseException as error:
+                    self._error = self._error or error
+                    if not self._stopping or not isinstance(error, Exception | Interrupted):
+                        self._stop("the search ended")
+        if self._error is not None and not self.signals:
+            raise self._error
+
+    @property
+    def _has_work(self) -> bool:
+        remaining = self._waiting or len(self._journal.trials) < self._trials
+        return bool(remaining) and not self._stopping
+
+    def _step(self) -> None:
+        """Handle a message, or else start a trial, or else wait for a message."""
+        self._display.refresh(self._journal.trials.values(), self._active.values())
+        free = set(range(self._slots)) - self._active.keys()
+        # Trials that each got some of their peers on a full cluster would wait for each other.
+        queued = any(attempt.may_hold_partial_resources for attempt in self._active.values())
+        if self._inbox.empty() and self._has_work and free and not queued:
+            self._start(min(free))
+            return
+        try:
+            handle = self._inbox.get(timeout=REFRESH_INTERVAL)
+        except queue.Empty:
+            return
+        handle()
+
+    def _start(self, slot: int) -> None:
+        if not self._waiting:
+            self._waiting.append(self._study.ask())
+            self._journal.append(self._waiting[0])
+        trial = self._waiting.pop(0)
+        try:
+            with self._abortable():
+                recipe, dataset = self._variants.build(trial.params)
+        except InvalidPoint as error:
+            self._record(replace(trial, status="failed", error=str(error)))
+            return
+        recipe, cores = place(recipe, slot, self._slots)
+        send = self._inbox.put
+        attempt = Attempt(
+            trial,
+            recipe,
+            trial_directory(self._directory, trial.number),
+            on_score=lambda one, epoch, score: send(lambda: self._judge(one, epoch, score)),
+            on_message=lambda one, text: send(lambda: self._display.relay(one.trial, text)),
+            on_end=lambda one: send(lambda: self._finish(slot, one)),
+        )
+        with self._display.starting(trial):
+            attempt.start(dataset, slot, cores, self._abortable())
+            self._active[slot] = attempt
+        if self._stopping:  # a signal arrived just before
+            attempt.stop("the search ended")
+        self._on_start()
+
+    def _judge(self, attempt: Attempt, epoch: int, score: float) -> None:
+        if attempt.pruned_at is None and attempt.run is not None and not self._stopping:
+            epochs = attempt.run["total_epochs"]
+            if self._study.should_prune(attempt.trial.number, epoch, epochs, score):
+                attempt.prune(epoch, score)
+
+    def _finish(self, slot: int, attempt: Attempt) -> None:
+        del self._active[slot]
+        number = attempt.trial.number
+        try:
+            trial = attempt.outcome()
+        except ParamserverError as error:
+            if self._stopping:
+                return
+            self._lost[number] += 1
+            if isinstance(error, UserError | NotReady) or self._lost[number] >= MAX_ATTEMPTS:
+                raise type(error)(f"trial {number}: {_without_resume_hint(error)}") from error
+            echo(f"trial {number}: {_without_resume_hint(error)}; trying again")
+            self._waiting.append(attempt.trial)
+        else:
+            self._record(trial)
+
+    def _record(self, trial: Trial) -> None:
+        former = self._best()
+        self._journal.append(trial)
+        self._study.tell(trial)
+        self._delete_losers(trial, *filter(None, [former]))
+        self._display.ended(trial, is_best=trial == self._best())
+
+    def _best(self) -> Trial | None:
+        done = (trial for trial in self._journal.trials.values() if trial.status == "done")
+        return next(iter(ranked(done, maximize=self._variants.maximize)), None)
+
+    def _delete_losers(self, *trials: Trial) -> None:
+        best = self._best()
+        for trial in trials:
+            if trial.status != "unfinished" and trial != best:
+                delete_weights(trial_directory(self._directory, trial.number))
+
+    def _stop(self, reason: str) -> None:
+        self._stopping = True
+        for attempt in list(self._active.values()):
+            attempt.stop(reason)
+
+    def _on_signal(self, name: str) -> None:
+        if not self._stopping:
+            self._inbox.put(
+                lambda: echo("stopping gracefully; interrupt again to stop immediately")
+            )
+        self._stop(name)
+        if self._may_abort:
+            self._may_abort = False
+            raise Interrupted(signal.Signals[name])
+
+    @contextlib.contextmanager
+    def _abortable(self) -> Iterator[None]:
+        """Let a signal raise `Interrupted` inside the context, which may block for long."""
+        self._may_abort = True
+        try:
+            yield
+        finally:
+            self._may_abort = False
+
+
+def _without_resume_hint(error: ParamserverError) -> str:
+    """Return an error's text without the advice to resume its run, which the search does."""
+    return str(error).partition("; resume from ")[0].partition("; the run has no checkpoint")[0]

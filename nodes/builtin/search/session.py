@@ -1,0 +1,294 @@
+"""One search from recipe to result; shared by the ``search`` command and `paramserver.search`."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import signal
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from nodes.builtin.models.file import MODEL_FILE
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.recipe.loading import parse_path
+from nodes.builtin.search.attempt import TRIALS_DIR, trial_directory
+from nodes.builtin.search.display import Display
+from nodes.builtin.search.journal import JOURNAL_FILE, Journal
+from nodes.builtin.search.plot import draw_plot
+from nodes.builtin.search.records import Settings, Trial, choose_sampler, ranked
+from nodes.builtin.search.report import SearchResult, format_csv, format_score, row_of
+from nodes.builtin.search.runner import Runner
+from nodes.builtin.search.space import Space, count_points, grid_point, probe_points
+from nodes.builtin.search.study import Study
+from nodes.builtin.search.variants import (
+    Variants,
+    check_keys,
+    document_of,
+    resumed_recipe,
+    with_validation,
+)
+from nodes.run.peers import count_options, launch_options, with_peer_per_gpu
+from paramserver.base.extras import import_optional
+from paramserver.base.files import write_atomic
+from paramserver.base.wording import echo, pluralize
+from paramserver.checkpoint.storage.urls import ObjectUrl
+from paramserver.cli.signals import Interrupted
+from paramserver.config.documents import to_toml
+from paramserver.errors import NotReady, ParamserverError, UserError
+from paramserver.training.driver.best_model import BEST_FILE, link
+from paramserver.training.driver.directory import RUNS, RunDirectory
+from paramserver.training.driver.plan import new_run_name
+from paramserver.training.result import RESULT_FILE
+from paramserver_kernels.errors import KernelError
+
+BEST_RECIPE_FILE, TABLE_FILE, PLOT_FILE = "best.toml", "trials.csv", "search.png"
+MAX_PARALLEL = 64
+"""Each running trial has a driver with several threads and sockets in this process."""
+
+
+class SearchSession:
+    """One search: `open` its directory, `create` or `resume` it there, and `run` it.
+
+    Args:
+        result: Updated as the search progresses.
+        output: The directory of a new search; defaults to a new one under ``runs/``.
+        resume: The directory of a search to continue.
+        parallel: The number of trials at a time.
+
+    Attributes:
+        directory: The search's directory.
+        signals: The termination signals that stopped it.
+
+    Raises:
+        UserError: The arguments are invalid.
+        NotReady: The extra ``search`` is not installed.
+    """
+
+    def __init__(
+        self,
+        result: SearchResult,
+        output: str | Path | None,
+        resume: str | Path | None,
+        parallel: int,
+    ) -> None:
+        if not (isinstance(parallel, int) and 0 < parallel <= MAX_PARALLEL):
+            raise UserError(f"--parallel {parallel}: must be an integer from 1 to {MAX_PARALLEL}")
+        if output is not None and resume is not None:
+            raise UserError("--output: a search is resumed in its own directory")
+        self.directory = parse_path(
+            resume or output or RUNS / new_run_name(f"{result.recipe}-search")
+        )
+        if isinstance(self.directory, ObjectUrl):
+            raise UserError(f"{self.directory}: a search needs a directory on a file system")
+        if resume is not None and not (self.directory / JOURNAL_FILE).exists():
+            raise UserError(f"{resume}: not the directory of a search: it has no {JOURNAL_FILE}")
+        for package in ("optuna", "matplotlib"):
+            import_optional(package, "a search", "search")
+        self.result, self._parallel = result, parallel
+        self.signals: list[signal.Signals] = []
+        self._lock = RunDirectory(self.directory, resuming=resume is not None)
+        self._journal = Journal(self.directory)
+        self._prepared: tuple[Settings, Variants] | None = None
+
+    @contextlib.contextmanager
+    def open(self) -> Iterator[None]:
+        """Lock the directory. If no trial ever starts, what was created in it is removed."""
+        with self._lock:
+            yield
+
+    def track_file(self, path: Path) -> None:
+        """Register a new file in the directory for removal if no trial ever starts."""
+        self._lock.track(path)
+
+    def check_unused(self) -> None:
+        """Raise `UserError` if the directory holds a search; call this before writing to it."""
+        if self._journal.path.exists() or (self.directory / TRIALS_DIR).exists():
+            raise UserError(
+                f"{self.directory} holds another search: choose another --output, or continue "
+                f"with --resume {shlex.quote(str(self.directory))}"
+            )
+
+    def create(
+        self,
+        recipe: Recipe,
+        space: Space,
+        sampler: str | None,
+        trials: int | None,
+        prune: bool | None,
+    ) -> None:
+        """Load the data, validate the points, and start the journal. None selects a default.
+
+        Raises:
+            UserError: The search, its data or one of its points is invalid.
+        """
+        chosen, count = choose_sampler(space, sampler, trials)
+        _check_recipe(recipe, space)
+        recipe = with_validation(with_peer_per_gpu(recipe))
+        workers = recipe.launch.max_peers or recipe.cluster.worker_count
+        variants = Variants(recipe, workers)
+        size = count_points(space)
+        every = (grid_point(space, index) for index in range(count))
+        for point in every if count == size else probe_points(space):
+            variants.build(point)
+        prune = prune if prune is not None else chosen != "grid"
+        data = variants.dataset.fingerprint()
+        settings = Settings(document_of(recipe), space, chosen, count, prune, workers, data)
+        self.track_file(self._journal.path)
+        self._journal.append(settings)
+        self._prepared = settings, variants
+
+    def resume(self, sets: Sequence[str], flags: Mapping[str, object], trials: int | None) -> None:
+        """Read the journal and load the data; ``trials`` may extend the search.
+
+        Raises:
+            UserError: The journal is corrupt, or the recipe or the data has changed.
+        """
+        settings = self._journal.read()
+        recipe = resumed_recipe(settings.recipe, sets, flags)
+        _check_recipe(recipe, settings.space)
+        self.result.recipe = recipe.name
+        _, count = choose_sampler(
+            settings.space, settings.sampler, settings.trials if trials is None else trials
+        )
+        if count < len(self._journal.trials):
+            raise UserError(f"--trials {trials}: {len(self._journal.trials)} have already started")
+        variants = Variants(recipe, settings.workers)
+        if variants.dataset.fingerprint() != settings.data:
+            raise UserError(
+                f"{variants.dataset.name}: the data has changed since the search began, so the "
+                "scores could not be compared: restore it, or start a new search"
+            )
+        if count != settings.trials:
+            settings = replace(settings, trials=count)
+            self._journal.append(settings)
+        self._keep()
+        self._prepared = settings, variants
+
+    def run(self, *, live: bool) -> None:
+        """Run the remaining trials, and write the results, also after a signal or an error.
+
+        Args:
+            live: Redraw a status line, if stderr is a terminal.
+
+        Raises:
+            ParamserverError: No trial succeeded, or an error ended the search.
+            KernelError: No device matches.
+        """
+        if self._prepared is None:
+            raise ValueError("create or resume the search first")
+        (settings, variants), journal = self._prepared, self._journal
+        recipe, maximize = variants.recipe, variants.maximize
+        self.result.metric = metric = recipe.early_stopping.metric
+        self.result.keys = list(settings.space)
+        self._announce(settings, variants)
+        runner = Runner(
+            variants,
+            Study(settings, journal.trials.values(), maximize=maximize, seed=recipe.seed),
+            journal,
+            Display(settings.trials, metric, maximize=maximize, live=live),
+            trials=settings.trials,
+            parallel=self._parallel,
+            on_start=self._keep,
+        )
+        try:
+            with record_error(self.result):
+                try:
+                    runner.run()
+                finally:
+                    self.signals = runner.signals
+                trials = ranked(journal.trials.values(), maximize=maximize)
+                self.result.status = "done" if self._ended == settings.trials else "stopped"
+                if self.result.status == "done" and trials[0].status != "done":
+                    raise ParamserverError(
+                        f"every trial failed; trial 1: {journal.trials[1].error}"
+                    )
+        finally:
+            if self.result.output is not None:
+                self._write_results(settings, variants)
+
+    @property
+    def _ended(self) -> int:
+        return sum(trial.status != "unfinished" for trial in self._journal.trials.values())
+
+    def _keep(self) -> None:
+        if self.result.output is None:
+            self._lock.keep()
+            self.result.output = str(self.directory)
+            with contextlib.suppress(OSError):  # it would hide that the search was killed
+                (self.directory / RESULT_FILE).unlink()
+
+    def _announce(self, settings: Settings, variants: Variants) -> None:
+        recipe = variants.recipe
+        echo(repr(variants.dataset))
+        echo(
+            f"{settings.sampler} search in {self.directory}: {pluralize(settings.trials, 'trial')}"
+            + (f" ({self._ended} finished)" if self._ended else "")
+            + f", {self._parallel} at a time, ranked by validation {recipe.early_stopping.metric}"
+            + (", with pruning" if settings.prune else "")
+        )
+        if recipe.consistency != "bsp":
+            echo(f"{recipe.consistency} depends on timing, so a recipe's score varies between runs")
+
+    def _write_results(self, settings: Settings, variants: Variants) -> None:
+        result, recipe = self.result, variants.recipe
+        trials = ranked(self._journal.trials.values(), maximize=variants.maximize)
+        result.trials = list(map(row_of, trials))
+        if self._ended < settings.trials:
+            counts = count_options(recipe.cluster, recipe.launch.max_peers)
+            words = ["paramserver", "search", "--resume", str(self.directory)]
+            words += ["--parallel", str(self._parallel), *counts]
+            result.resume = shlex.join([*words, *launch_options(recipe.launch)])
+        try:
+            if trials:
+                result.table_file = self._write(TABLE_FILE, format_csv(result).encode())
+            if trials and trials[0].status == "done":
+                self._write_best(trials[0], variants)
+                plot = draw_plot(trials, settings.space, recipe.early_stopping.metric)
+                result.plot_file = self._write(PLOT_FILE, plot)
+            self._write(RESULT_FILE, result.to_json().encode() + b"\n")
+        except NotReady as error:
+            if result.status == "done":
+                raise
+            echo(str(error))
+
+    def _write_best(self, best: Trial, variants: Variants) -> None:
+        result, model = self.result, self.directory / BEST_FILE
+        result.best, result.test_metrics = row_of(best), best.test
+        recipe, _ = variants.build(best.params)
+        result.settings, document = recipe.dump(), document_of(recipe)
+        document.pop("launch", None)  # the recipe gives the same model wherever it runs
+        header = f"# Trial {best.number}: validation {result.metric} {format_score(best.score)}.\n"
+        result.recipe_file = self._write(BEST_RECIPE_FILE, (header + to_toml(document)).encode())
+        source = trial_directory(self.directory, best.number) / MODEL_FILE
+        if not source.exists():
+            echo(f"{source} is gone: `paramserver train {result.recipe_file}` trains it again")
+            return
+        model.unlink(missing_ok=True)
+        link(source, model)
+        result.model_file = str(model)
+
+    def _write(self, name: str, content: bytes) -> str:
+        write_atomic(self.directory / name, content)
+        return str(self.directory / name)
+
+
+@contextlib.contextmanager
+def record_error(result: SearchResult) -> Iterator[None]:
+    """Record in ``result`` the error or the signal that ends the context."""
+    try:
+        yield
+    except (ParamserverError, KernelError) as error:
+        result.status, result.error = "failed", str(error)
+        raise
+    except Interrupted:
+        result.status = "stopped"
+        raise
+
+
+def _check_recipe(recipe: Recipe, space: Space) -> None:
+    if recipe.cluster.zookeeper.address is not None:
+        raise UserError(
+            "cluster.zookeeper.address: each trial of a search starts its own peers: remove the key"
+        )
+    check_keys(recipe, space)

@@ -1,0 +1,165 @@
+"""Chooses points and prunes trials, by Optuna's ask-and-tell interface (Akiba et al. 2019).
+
+The Optuna study lives in memory, and is rebuilt from the journal when a search is resumed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import warnings
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from nodes.builtin.search.records import Settings, Trial
+from nodes.builtin.search.space import Dimension, Point, Range, count_points, grid_point
+from paramserver.base.extras import import_optional
+
+RANDOM_TRIALS = 10
+"""TPE samples at random until this many trials have ended, or a third of a smaller search."""
+MIN_DONE_TRIALS = 3
+"""Nothing is pruned before this many trials are done."""
+WARMUP_FRACTION = 0.2
+"""A trial is not pruned in this share of its epochs, in which a low learning rate looks bad."""
+MAX_DRAWS = 10
+"""Draws after which a sampler that repeats itself is given an untried point."""
+
+
+class Study:
+    """The sampler and the pruner of one search. Not thread-safe.
+
+    Args:
+        settings: The search.
+        trials: Its trials so far.
+        maximize: True if higher scores are better.
+        seed: Seeds the sampler.
+
+    Raises:
+        NotReady: Optuna is not installed.
+    """
+
+    def __init__(
+        self, settings: Settings, trials: Iterable[Trial], *, maximize: bool, seed: int
+    ) -> None:
+        self._optuna = optuna = import_optional("optuna", "a search", "search")
+        self._settings, self._seed = settings, seed
+        self._distributions = {key: self._distribution(one) for key, one in settings.space.items()}
+        self._open: dict[int, tuple[Any, set[int]]] = {}
+        self._tried: set[str] = set()
+        self._count = 0
+        with self._quiet():
+            self._study = optuna.create_study(
+                direction="maximize" if maximize else "minimize",
+                sampler=optuna.samplers.RandomSampler(),
+                pruner=optuna.pruners.MedianPruner(MIN_DONE_TRIALS, n_min_trials=MIN_DONE_TRIALS),
+            )
+            for trial in trials:
+                self._register(trial, self._ask_for(trial.params))
+                if trial.status != "unfinished":
+                    self.tell(trial)
+
+    def ask(self) -> Trial:
+        """Return the next trial, at a point that no other trial has."""
+        number, space = self._count + 1, self._settings.space
+        with self._quiet():
+            if self._settings.sampler == "grid":
+                point = grid_point(space, number - 1)
+                asked = self._ask_for(point)
+            else:
+                point, asked = self._sample(number)
+        trial = Trial(number, point)
+        self._register(trial, asked)
+        return trial
+
+    def should_prune(self, number: int, epoch: int, epochs: int, score: float) -> bool:
+        """Record a trial's score after ``epoch`` of its ``epochs``; return True if it should stop.
+
+        It should if its best score is worse than the median of the done trials at that epoch.
+        """
+        self._report(number, epoch, score)
+        eligible = self._settings.prune and max(WARMUP_FRACTION * epochs, 1) <= epoch < epochs
+        return eligible and bool(self._open[number][0].should_prune())
+
+    def tell(self, trial: Trial) -> None:
+        """Record the outcome of a trial that has ended."""
+        for epoch, score in trial.curve.items():
+            self._report(trial.number, epoch, score)
+        asked, _ = self._open.pop(trial.number)
+        with self._quiet():
+            if trial.status == "done":
+                self._study.tell(asked, trial.score)
+            else:  # TPE ignores failed trials, and would keep sampling where training diverges
+                self._study.tell(asked, state=self._optuna.trial.TrialState.PRUNED)
+
+    def _sample(self, number: int) -> tuple[Point, Any]:
+        optuna, settings, space = self._optuna, self._settings, self._settings.space
+        # A seed per trial, so that a resumed search does not draw the same points again.
+        seed = (self._seed * 1_000_003 + number) % 2**32
+        self._study.sampler = optuna.samplers.RandomSampler(seed=seed)
+        if settings.sampler == "tpe":
+            startup = min(RANDOM_TRIALS, max(settings.trials // 3, 2))
+            self._study.sampler = optuna.samplers.TPESampler(
+                seed=seed, n_startup_trials=startup, constant_liar=True
+            )
+        for draw in range(2 * MAX_DRAWS):
+            if draw == MAX_DRAWS:
+                self._study.sampler = optuna.samplers.RandomSampler(seed=seed)
+            asked = self._study.ask(self._distributions)
+            drawn = asked.params
+            point = {
+                key: one.round(drawn[key]) if isinstance(one, Range) else one[drawn[key]]
+                for key, one in space.items()
+            }
+            if _identity(point) not in self._tried:
+                return point, asked
+            self._study.tell(asked, state=optuna.trial.TrialState.FAIL)
+        if count_points(space) < float("inf"):  # otherwise a range is too narrow to differ
+            points = (grid_point(space, index) for index in itertools.count())
+            point = next(one for one in points if _identity(one) not in self._tried)
+        return point, self._ask_for(point)
+
+    def _ask_for(self, point: Point) -> Any:
+        """Return an Optuna trial at a given point. A list's value is known to it by its index."""
+        self._study.enqueue_trial(
+            {
+                key: point[key] if isinstance(one, Range) else one.index(point[key])
+                for key, one in self._settings.space.items()
+            }
+        )
+        return self._study.ask(self._distributions)
+
+    def _register(self, trial: Trial, asked: Any) -> None:
+        self._open[trial.number] = asked, set()
+        self._tried.add(_identity(trial.params))
+        self._count = trial.number
+
+    def _report(self, number: int, epoch: int, score: float) -> None:
+        asked, reported = self._open[number]
+        if epoch not in reported:  # a restarted run repeats epochs
+            reported.add(epoch)
+            asked.report(score, epoch)
+
+    def _distribution(self, dimension: Dimension) -> Any:
+        kinds = self._optuna.distributions
+        if not isinstance(dimension, Range):
+            return kinds.CategoricalDistribution(range(len(dimension)))
+        kind = kinds.IntDistribution if dimension.is_integer else kinds.FloatDistribution
+        return kind(dimension.low, dimension.high, log=dimension.log)
+
+    @contextlib.contextmanager
+    def _quiet(self) -> Iterator[None]:
+        """Silence Optuna's log, and its warning that older releases give for the constant liar."""
+        log = self._optuna.logging
+        before = log.get_verbosity()
+        log.set_verbosity(log.ERROR)
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore", self._optuna.exceptions.ExperimentalWarning)
+                yield
+        finally:
+            log.set_verbosity(before)
+
+
+def _identity(point: Point) -> str:
+    return json.dumps(point, sort_keys=True)

@@ -1,0 +1,213 @@
+"""The recipe of each trial, and the checks that keep the trials' scores comparable."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from nodes.builtin.data import Dataset, load_dataset
+from nodes.builtin.driver.resume import TOPOLOGY, flatten
+from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.models.file import read_table_schema
+from nodes.builtin.recipe.config import OPERATIONAL_KEYS, Recipe
+from nodes.builtin.recipe.loading import load_recipe
+from nodes.builtin.search.space import Point, format_point
+from nodes.errors import InvalidPoint
+from paramserver.base.wording import echo, mute_notes
+from paramserver.config.layers import COMMAND_LINE
+from paramserver.config.spec.rates import CosineDecay
+from paramserver.config.spec.run import EarlyStoppingSpec
+from paramserver.errors import ConfigurationError, UserError
+
+DEFAULT_VALIDATION = 0.2
+"""The share of the training rows that ranks the trials, if the recipe holds none out."""
+FEATURE_KEYS = (
+    *("standardize", "rescale_pixels", "image_size", "augment", "columns", "drop", "pipeline"),
+    "windows_per_epoch",
+)
+"""The keys of ``data`` that leave the validation rows and their labels as they are."""
+LOSS_KEYS = ("model.loss", "model.outputs", "train.class_weights")
+"""The keys that define the validation loss."""
+METRICS = ("loss", "accuracy")
+METRIC_KEYS = ("early_stopping.metric", "early_stopping.mode")
+FIXED_KEYS = (
+    "name",
+    "train.max_restarts",
+    *(key for key, all_ in OPERATIONAL_KEYS.items() if all_ is True),
+)
+
+
+def document_of(recipe: Recipe) -> dict[str, Any]:
+    """Return the keys of a recipe that are set explicitly."""
+    return recipe.model_dump(mode="json", exclude_unset=True)
+
+
+def override(recipe: Recipe, flags: Mapping[str, object]) -> Recipe:
+    """Return a recipe with some keys replaced; the environment has already been applied to it."""
+    return load_recipe(document_of(recipe), flags=flags, environ={}).config
+
+
+def with_validation(recipe: Recipe) -> Recipe:
+    """Return the recipe with validation data, which is held out from its training rows if need be.
+
+    Raises:
+        UserError: The recipe asks for no validation data.
+    """
+    data = recipe.data
+    if data.validation or data.validation_path is not None:
+        return recipe
+    with mute_notes():
+        if data.kind == "npz" and len(_load(recipe).validation):  # the file has its own
+            return recipe
+    if "validation" in data.model_fields_set:
+        raise UserError(
+            "data.validation: trials are ranked on validation data: set it above 0, such as 0.2"
+        )
+    echo(
+        f"holding out {DEFAULT_VALIDATION:.0%} of the training rows to rank the trials "
+        "(--set data.validation changes that)"
+    )
+    return override(recipe, {"data.validation": DEFAULT_VALIDATION})
+
+
+def resumed_recipe(
+    stored: Mapping[str, Any], sets: Sequence[str], flags: Mapping[str, object]
+) -> Recipe:
+    """Return the recipe of a search to resume. Like a checkpoint, a journal chooses no engine.
+
+    Raises:
+        ConfigurationError: The recipe is invalid, or an override would change the trials' results.
+    """
+    before = load_recipe({**stored, "launch": {}}, environ={}).config
+    document = document_of(before)
+    if any(flags.get(f"cluster.{key}") is not None for key in TOPOLOGY):
+        cluster = document.get("cluster", {})
+        document["cluster"] = {key: cluster[key] for key in cluster if key not in TOPOLOGY}
+    recipe = load_recipe(document, sets=sets, flags=flags).config
+    old, new = flatten(before.dump_for_model()), flatten(recipe.dump_for_model())
+    for key in sorted(old.keys() | new.keys()):
+        if old.get(key) != new.get(key):
+            raise ConfigurationError(
+                f"{key}: cannot change when resuming (it is {old.get(key)!r}): start a new search"
+            )
+    return recipe
+
+
+def check_keys(recipe: Recipe, keys: Iterable[str]) -> None:
+    """Raise `UserError` for a key whose values cannot be compared by the validation metric."""
+    for key in keys:
+        if key in ("model", "train", "data", "early_stopping"):
+            raise UserError(f"--over {key}: is a whole section: name one of its keys")
+        if _is_within(key, FIXED_KEYS):
+            raise UserError(f"--over {key}: does not change the model: use --set for one value")
+        if _is_within(key, METRIC_KEYS):
+            raise UserError(f"--over {key}: all trials are ranked by one metric: use --metric")
+        if _is_within(key, LOSS_KEYS) and recipe.early_stopping.metric == "loss":
+            raise UserError(
+                f"--over {key}: changes the loss itself, so the trials' losses cannot be compared: "
+                "for classification, add --metric accuracy"
+            )
+        # An autoencoder's targets are its features.
+        free = ("augment",) if recipe.data.reconstruct else FEATURE_KEYS
+        if key.startswith("data.") and not _is_within(key.removeprefix("data."), free):
+            raise UserError(
+                f"--over {key}: may change the validation rows or their labels, so the scores could "
+                f"not be compared: of data, a search can vary {', '.join(free)}"
+            )
+
+
+def _is_within(key: str, sections: Iterable[str]) -> bool:
+    return any(f"{key}.".startswith(f"{section}.") for section in sections)
+
+
+def _load(recipe: Recipe) -> Dataset:
+    weights = recipe.model.weights
+    return load_dataset(recipe.data, read_table_schema(weights) if weights is not None else None)
+
+
+class Variants:
+    """Builds the recipes of a search's trials. Loads the data, which the trials then share.
+
+    Args:
+        recipe: The recipe to vary; it has validation data.
+        workers: See `nodes.builtin.search.records.Settings`.
+
+    Attributes:
+        recipe: That recipe.
+        dataset: Its data.
+        maximize: True if higher values of its validation metric are better.
+
+    Raises:
+        UserError: The data is invalid.
+    """
+
+    def __init__(self, recipe: Recipe, workers: int) -> None:
+        self.recipe, self._workers = recipe, workers
+        stopping = recipe.early_stopping
+        self.maximize = EarlyStoppingSpec(metric=stopping.metric, mode=stopping.mode).maximizes
+        self.dataset = _load(recipe)
+        self._latest = _data_key(recipe), self.dataset
+        if stopping.metric not in METRICS:
+            raise UserError(f"--metric {stopping.metric}: use {' or '.join(METRICS)}")
+        if stopping.metric == "accuracy" and self.dataset.task != "classification":
+            raise UserError("--metric accuracy: a regression has none: use loss")
+
+    def build(self, point: Point) -> tuple[Recipe, Dataset]:
+        """Return a point's recipe, which gives the same model on any number of peers, and its data.
+
+        Raises:
+            InvalidPoint: The recipe is invalid, does not fit its data, or has other validation rows.
+        """
+        try:
+            recipe = override(self.recipe, point)
+            dataset = self._dataset_of(recipe)
+            recipe = override(recipe, self._stretched_schedule(recipe, dataset, point))
+            workers = min(self._workers, recipe.train.batch_size)
+            table = RecipeTask(recipe, dataset).spec(recipe.name, workers, None).table
+            if recipe.consistency == "bsp":
+                recipe = override(recipe, {"train.microbatches": table.microbatches})
+        except UserError as error:
+            reason = str(error).splitlines()[0].removeprefix(f"{COMMAND_LINE}: ")
+            reason = reason.removeprefix("recipe: ")
+            raise InvalidPoint(f"with {format_point(point)}: {reason}") from None
+        return recipe, dataset
+
+    def _dataset_of(self, recipe: Recipe) -> Dataset:
+        key = _data_key(recipe)
+        if key == _data_key(self.recipe):
+            return self.dataset
+        if key != self._latest[0]:
+            with mute_notes():
+                dataset = _load(recipe)
+            if not np.array_equal(dataset.validation_y, self.dataset.validation_y):
+                raise UserError(
+                    "the validation rows are not those of the recipe, so the scores could not be "
+                    "compared: give them in a file, as data.validation_path"
+                )
+            self._latest = key, dataset
+        return self._latest[1]
+
+    def _stretched_schedule(self, recipe: Recipe, dataset: Dataset, point: Point) -> dict[str, int]:
+        """Return the key that lets a cosine schedule cover the same share of a longer or shorter run.
+
+        Otherwise the recipe's own epochs and batch size would have an advantage.
+        """
+        key, rate = "train.learning_rate.steps", recipe.train.learning_rate
+        if not isinstance(rate, CosineDecay) or _is_within(key, point):
+            return {}
+        ratio = _count_steps(recipe, dataset) / _count_steps(self.recipe, self.dataset)
+        return {key: max(round(rate.steps * ratio), 1)}
+
+
+def _count_steps(recipe: Recipe, dataset: Dataset) -> int:
+    train = recipe.scheduled_train
+    return train.epochs * -(-dataset.examples // (train.batch_size * train.local_steps))
+
+
+def _data_key(recipe: Recipe) -> str:
+    """Return a text that is equal for recipes with the same prepared data."""
+    data = recipe.data.model_dump(mode="json", exclude={"augment"})
+    return json.dumps([data, str(recipe.model.weights)])

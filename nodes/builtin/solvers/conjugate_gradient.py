@@ -1,0 +1,88 @@
+"""Nonlinear conjugate gradient."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from nodes.builtin.solvers.interface import Pair, Terms
+from nodes.builtin.solvers.method import Point, Step, VectorRequest
+
+MAX_OVERLAP = 0.2
+"""Restart once |g_new · g_old| / |g_new|² reaches this value (Powell 1977, "Restart procedures")."""
+
+
+class ConjugateGradient:
+    """The Polak-Ribière method (PR+; Nocedal and Wright 2006, "Numerical Optimization", section
+    5.2).
+
+    It restarts with steepest descent after `size` steps, if beta is not positive, if consecutive
+    gradients are far from orthogonal, or if the new direction is not a descent direction.
+
+    Args:
+        size: The number of weights.
+    """
+
+    c2 = 0.1
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._steps = 0
+        self._previous: tuple[str, float] | None = None
+        self._slope = 0.0
+        self._expected_decrease: float | None = None
+
+    @property
+    def vectors(self) -> Collection[str]:
+        """The previous direction, unless the next step is a restart."""
+        return () if self._previous is None else (self._previous[0],)
+
+    def direction(self, point: Point) -> tuple[Terms, float]:
+        """Return the conjugate direction, and a step size that predicts the last step's decrease."""
+        slope = -point.gradient_norm * point.gradient_norm
+        terms = {point.gradient: -1.0}
+        if self._previous is not None:
+            last, beta = self._previous
+            terms[last] = beta
+            slope += beta * self._slope
+        return (
+            terms,
+            point.unit_step if self._expected_decrease is None else self._expected_decrease / slope,
+        )
+
+    def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
+        """Request the dot product of the old and new gradients."""
+        return VectorRequest({}, [(point.gradient, gradient)])
+
+    def accept(self, step: Step, products: Mapping[Pair, float]) -> None:
+        """Compute beta for the next direction, or restart."""
+        old = step.before.gradient_norm * step.before.gradient_norm
+        new = step.after.gradient_norm * step.after.gradient_norm
+        overlap = products[step.before.gradient, step.after.gradient]
+        beta = (new - overlap) / old
+        self._steps += 1
+        if (
+            self._steps < self._size
+            and beta > 0
+            and abs(overlap) < MAX_OVERLAP * new
+            and beta * step.slope_after < new
+        ):
+            self._previous = step.direction, beta
+        else:
+            self._previous, self._steps = None, 0
+        self._slope = step.slope_after
+        self._expected_decrease = step.length * step.slope_before
+
+    def restart(self) -> bool:
+        """Discard the previous direction; return False if there was none."""
+        previous, self._previous, self._steps = self._previous, None, 0
+        return previous is not None
+
+    def save(self) -> Any:
+        """Return the state as JSON-serializable values."""
+        return [self._steps, self._previous, self._slope, self._expected_decrease]
+
+    def load(self, values: Any) -> None:
+        """Restore the state that `save` returned."""
+        self._steps, previous, self._slope, self._expected_decrease = values
+        self._previous = None if previous is None else (previous[0], previous[1])

@@ -1,0 +1,65 @@
+"""A solver's state in a checkpoint, stored as the safetensors file `FILE`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from safetensors import SafetensorError, safe_open
+from safetensors.numpy import save_file
+
+from paramserver.base.arrays import Floats
+from paramserver.errors import BadCheckpoint
+from paramserver.training.task import SolverOutcome
+
+FILE = "solver.safetensors"
+
+
+@dataclass(frozen=True, slots=True)
+class SolverState:
+    """Everything needed to resume a solver.
+
+    Attributes:
+        values: The result of `nodes.builtin.solvers.solver.Solver.save`; None between two minibatches.
+        vectors: The solver's vectors by name, each of shape [table size].
+        passes: Passes spent on earlier minibatches.
+        found: The best objective so far.
+    """
+
+    values: Mapping[str, Any] | None
+    vectors: Mapping[str, Floats]
+    passes: int
+    found: SolverOutcome
+
+    def write(self, folder: Path) -> None:
+        """Write the state into a checkpoint directory."""
+        arrays = {name: np.ascontiguousarray(array) for name, array in self.vectors.items()}
+        known = {
+            "solver": json.dumps(self.values),
+            "passes": str(self.passes),
+            "found": json.dumps(self.found),
+        }
+        save_file(arrays, folder / FILE, known)
+
+    @classmethod
+    def read(cls, folder: Path) -> SolverState | None:
+        """Read the state from a checkpoint directory; return None if it has none.
+
+        Raises:
+            BadCheckpoint: The file is corrupt.
+        """
+        path = folder / FILE
+        if not path.exists():
+            return None
+        try:
+            with safe_open(path, "numpy") as file:
+                arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+                known = file.metadata()
+                found = SolverOutcome(*json.loads(known["found"]))
+                return cls(json.loads(known["solver"]), arrays, int(known["passes"]), found)
+        except (SafetensorError, OSError, KeyError, TypeError, ValueError) as error:
+            raise BadCheckpoint(f"{path} is corrupt: {error}") from error

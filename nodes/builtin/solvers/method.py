@@ -1,0 +1,94 @@
+"""The interface of a descent method, which chooses search directions from dot products only."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+from nodes.builtin.solvers.interface import Pair, Terms
+
+
+@dataclass(frozen=True, slots=True)
+class Point:
+    """An evaluated point.
+
+    Attributes:
+        position: The name of the weight vector.
+        gradient: The name of the gradient vector.
+        objective: The value of the objective.
+        gradient_norm: The L2 norm of the gradient.
+    """
+
+    position: str
+    gradient: str
+    objective: float
+    gradient_norm: float
+
+    @property
+    def unit_step(self) -> float:
+        """The step size that moves a distance of 1 along the gradient: the default initial step."""
+        return 1 / self.gradient_norm
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A step that the line search accepted.
+
+    Attributes:
+        before: The starting point.
+        after: The new point, `before + length * direction`.
+        direction: The name of the direction vector.
+        length: The step size.
+        slope_before: The directional derivative at `before`.
+        slope_after: The directional derivative at `after`.
+    """
+
+    before: Point
+    after: Point
+    direction: str
+    length: float
+    slope_before: float
+    slope_after: float
+
+    @property
+    def secant_length(self) -> float:
+        """The secant estimate of the optimal step size; `length` if the slope did not increase."""
+        rise = self.slope_after - self.slope_before
+        return -self.length * self.slope_before / rise if rise > 0 else self.length
+
+
+class VectorRequest(NamedTuple):
+    """The vectors to create and the dot products to compute; see `Vectors.compute`."""
+
+    create: Mapping[str, Terms]
+    dots: Sequence[Pair]
+
+
+class Method(Protocol):
+    """A descent method: it chooses each iteration's search direction, and does no I/O."""
+
+    c2: float
+    """The curvature parameter of the strong Wolfe conditions."""
+
+    @property
+    def vectors(self) -> Collection[str]:
+        """The names of the vectors that later directions depend on, besides the current point's."""
+
+    def direction(self, point: Point) -> tuple[Terms, float]:
+        """Return the search direction from `point`, and the initial step size."""
+
+    def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
+        """Return the vectors and dot products that `accept` needs for a step to `position`."""
+
+    def accept(self, step: Step, products: Mapping[Pair, float]) -> None:
+        """Update the state with an accepted step and the dot products named by `request`."""
+
+    def restart(self) -> bool:
+        """Reset to steepest descent; return False if there was no history to clear."""
+
+    def save(self) -> Any:
+        """Return the state as JSON-serializable values."""
+
+    def load(self, values: Any) -> None:
+        """Restore the state that `save` returned."""

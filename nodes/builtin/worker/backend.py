@@ -1,0 +1,123 @@
+"""The `Backend` of the built-in models: an OpenCL or NumPy engine that runs recipes."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.data.images.augmentation import with_augmentation
+from nodes.builtin.data.remote.shared_cache import SharedCache
+from nodes.builtin.models.pretraining.plan import Pretraining
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.worker.class_weights import resolve_class_weights
+from nodes.builtin.worker.compute import ModelCompute
+from nodes.builtin.worker.options import GradientClip, LocalTraining
+from nodes.builtin.worker.sparse_compute import SparseModelCompute
+from paramserver.config.sections import DeviceConfig
+from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
+from paramserver.config.spec.table import optimizer_spec
+from paramserver.config.untrusted import parse_strict
+from paramserver.errors import ConfigurationError
+from paramserver.training.task import BlobFetcher, Compute, ReportActivity
+from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.factory import open_engine
+from paramserver_kernels.optimizer import OptimizerSpec
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class RecipeBackend:
+    """Builds a recipe's model on one device; implements `paramserver.training.task.Backend`.
+
+    Attributes:
+        config: Which device to use, and its limits.
+        shared_cache: This machine's ``cluster.shared_cache``; None uses the run's.
+        on_progress: Called with a message about each slow stage of opening the device.
+        device: The device's display name.
+        kind: Identifies devices that compute bit-identical results.
+    """
+
+    config: DeviceConfig
+    shared_cache: str | None = None
+    on_progress: ReportActivity = log.info
+    device: str = field(default="unknown device", init=False)
+    kind: str = field(default="", init=False)
+    _engine: Engine = field(init=False, repr=False)
+
+    def open(self) -> None:
+        """Select the device and compile its matrix multiplication kernels.
+
+        Raises:
+            DeviceError: No device matches the configuration, or the device fails its self-test.
+        """
+        select, target, progress = self.config.select, self.config.target_cpu, self.on_progress
+        info = select_device(select, target, progress)
+        self.device, self.kind = info.label, info.kind  # known before the slow compilation
+        self._engine = open_engine(
+            select,
+            self.config.memory,
+            target=target,
+            autotune=self.config.tune,
+            on_progress=progress,
+        )
+
+    def build(
+        self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+    ) -> tuple[Compute, str]:
+        """Open the run's data and allocate its model on the device; see `Backend.build`."""
+        recipe = parse_strict(Recipe, spec.recipe)
+        train, fingerprint = recipe.train, spec.data_fingerprint
+        location = self.shared_cache or recipe.cluster.shared_cache
+        shared = SharedCache(location, fingerprint) if location is not None else None
+
+        def fetch(digest: str) -> bytes:
+            content = shared.fetch(digest, blobs.record_progress) if shared is not None else None
+            return content if content is not None else bytes(blobs.fetch(digest))
+
+        report("loading data")
+        dataset = Dataset.open(fingerprint, fetch)
+        report("building the model")
+        pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
+        model = pretraining.model
+        if model.size != spec.table.size:
+            raise ConfigurationError(
+                f"the recipe's model has {model.size:,} weights, the run's table {spec.table.size:,}"
+            )
+        microbatch = -(-spec.batch_size * spec.local_steps // spec.table.microbatches)
+        compute = (SparseModelCompute if model.row_tables else ModelCompute)(
+            self._engine,
+            model,
+            with_augmentation(dataset, recipe.data.augment),
+            seed=spec.seed,
+            max_batch=min(-(-microbatch // spec.local_steps), spec.examples),
+            accumulation_steps=train.gradient_accumulation_steps,
+            clip=None
+            if spec.table.optimizer.clips
+            else GradientClip(train.clip_value, train.clip_norm),
+            local=_local_training(spec),
+            pretraining=pretraining,
+            class_weights=resolve_class_weights(train.class_weights, dataset),
+        )
+        return compute, fingerprint
+
+
+def _local_training(spec: RunSpec) -> LocalTraining | None:
+    """Return how workers train between pushes; None if they push every gradient."""
+    if spec.mode == "gradient":
+        return None
+    optimizer = (
+        optimizer_spec(spec.local_optimizer)
+        if spec.local_optimizer is not None
+        else OptimizerSpec("sgd")
+    )
+    return LocalTraining(
+        optimizer,
+        spec.local_steps if spec.diloco is None else MAX_STEPS_PER_CALL,
+        average=spec.mode in ("average", "diloco"),
+        keeps_state=spec.diloco is not None,
+        weighted=spec.table.consistency == "bsp",
+        accumulates=spec.mode == "downpour",
+    )

@@ -1,0 +1,255 @@
+"""The `Compute` of the built-in models: gathers minibatches from a dataset and feeds a `Learner`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Literal
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.data.encoded import IdBatch
+from nodes.builtin.data.types import Labels
+from nodes.builtin.inference.metric_state import (
+    MetricState,
+    compute_state,
+    merge_states,
+    serialize_state,
+)
+from nodes.builtin.models import Model
+from nodes.builtin.models.pretraining.plan import Pretraining
+from nodes.builtin.models.row_buffers import SparseInput
+from nodes.builtin.worker.learner import Learner
+from nodes.builtin.worker.options import BatchPosition, GradientClip, LocalTraining
+from paramserver.base.arrays import Floats
+from paramserver.base.spans import Span
+from paramserver.scheduler.evaluation import Split
+from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowGradient, StepResult
+from paramserver_kernels.codec import CodecRunner
+from paramserver_kernels.engine.interface import Engine
+
+EVAL_BATCH_SIZE = 1024
+MAX_STAGED_BYTES = 16 << 20
+"""Maximum host memory for minibatches of local steps that the device has not processed yet."""
+MAX_ENQUEUED_STEPS = 64
+"""Maximum number of local steps enqueued before the host waits for the device."""
+
+Examples = tuple[Floats, Labels, SparseInput | None]
+"""The ``x``, ``y`` and ``sparse`` of `Learner.gradient`."""
+
+
+class ModelCompute:
+    """Trains a built-in model on a dataset; implements `paramserver.training.task.Compute`.
+
+    Args:
+        engine: The device to compute on.
+        model: The model.
+        dataset: Its data.
+        seed: The run's seed, which keys shuffling and dropout.
+        max_batch: Examples in the largest expected microbatch.
+        accumulation_steps: Split each microbatch into this many passes, to save device memory.
+        clip: Gradient clipping.
+        local: Settings for local steps, if the run takes them.
+        pretraining: The layer-wise pretraining schedule.
+        class_weights: float32 [classes]; weights the training and validation losses.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        model: Model,
+        dataset: Dataset,
+        *,
+        seed: int,
+        max_batch: int,
+        accumulation_steps: int = 1,
+        clip: GradientClip | None = None,
+        local: LocalTraining | None = None,
+        pretraining: Pretraining | None = None,
+        class_weights: Floats | None = None,
+    ) -> None:
+        self._model = model
+        self._codec_runner = CodecRunner(engine.info)
+        self._pretraining = pretraining
+        self._dataset = dataset
+        self._seed = seed
+        held = max(len(dataset.test), len(dataset.validation), 1)
+        self._accumulation_steps = accumulation_steps
+        self._partial: Floats | None = None
+        self._rows = max(
+            -(-max_batch // accumulation_steps), model.max_batch_rows(min(EVAL_BATCH_SIZE, held))
+        )
+        self._learner = Learner(
+            engine,
+            model,
+            self._rows,
+            clip=clip,
+            local=local,
+            pretraining=pretraining,
+            class_weights=class_weights,
+        )
+        wanted = (
+            min(max_batch * local.local_steps, MAX_STAGED_BYTES // (4 * dataset.features))
+            if local
+            else 0
+        )
+        self._x, self._y = dataset.buffers(max(self._rows, wanted))
+
+    def codec_runner(self) -> CodecRunner:
+        """See `paramserver.training.task.DeviceCompute`."""
+        return self._codec_runner
+
+    def release_buffers(self) -> None:
+        """Drop all references to the arrays of earlier calls."""
+        self._learner.release_buffers()
+
+    def initial_weights(self, seed: int) -> Floats:
+        """Return the model's initial weights for a seed."""
+        return (self._pretraining or self._model).initial_weights(seed)
+
+    def gradient(
+        self,
+        weights: Floats | None,
+        epoch: int,
+        start: int,
+        stop: int,
+        out: Floats,
+        info: MicrobatchInfo = FULL_BATCH,
+    ) -> StepResult:
+        """Compute the gradient summed over positions ``[start, stop)`` of the epoch's order.
+
+        An empty range gives zeros: a BSP step may have fewer examples than microbatches.
+        """
+        if stop <= start:
+            return self._empty_result(weights, out)
+        # A short minibatch takes fewer passes: batch normalization cannot use a single example.
+        passes = min(self._accumulation_steps, (stop - start) // self._model.min_batch_rows)
+        first, *others = Span(start, stop).split(max(passes, 1))
+        result = self._gradient(weights, epoch, first, out, info)
+        info = info._replace(examples=0)  # advance persistent Gibbs chains only once
+        parts = [result.rows]
+        for span in others:
+            if self._partial is None:
+                self._partial = np.empty_like(out)
+            part = self._gradient(None, epoch, span, self._partial, info)
+            result += part
+            parts.append(part.rows)
+            np.add(out, self._partial, out=out)
+        return replace(result, rows=_join_rows(parts)) if others else result
+
+    def _gradient(
+        self, weights: Floats | None, epoch: int, span: Span, out: Floats, info: MicrobatchInfo
+    ) -> StepResult:
+        """Compute the summed gradient of a span in a single pass."""
+        x, y, sparse = self._examples("train", epoch, span)
+        position = BatchPosition(self._seed, epoch, span.start, info)
+        return self._learner.gradient(weights, x, y, out, position, sparse=sparse)
+
+    def _examples(self, split: Split | Literal["train"], epoch: int, span: Span) -> Examples:
+        """Return the examples of one pass, which are valid until the next call."""
+        rows = len(span)
+        if rows > len(self._x):
+            self._x, self._y = self._dataset.buffers(rows)
+        x, y = self._x[:rows], self._y[:rows]
+        self._read(split, epoch, span, x, y)
+        return x, y, None
+
+    def _read(
+        self, split: Split | Literal["train"], epoch: int, span: Span, x: Floats, y: Labels
+    ) -> IdBatch | None:
+        """Copy examples into ``x`` and ``y``, and return their ids if they have any."""
+        if split == "train":
+            return self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y)
+        batch = self._dataset.test_batch if split == "test" else self._dataset.validation_batch
+        return batch(span.start, span.stop, x, y)
+
+    def train_locally(
+        self,
+        weights: Floats | None,
+        epoch: int,
+        batches: Sequence[Span],
+        rate: float,
+        out: Floats,
+        momentum: float | None = None,
+    ) -> StepResult:
+        """Take one local optimizer step per non-empty minibatch; with no examples, write zeros."""
+        batches = [span for span in batches if len(span)]
+        if not batches:
+            return self._empty_result(weights, out)
+        minibatches = self._minibatches(epoch, batches)
+        return self._learner.local_steps(weights, minibatches, rate, out, momentum)
+
+    def accumulate(
+        self,
+        weights: Floats | None,
+        epoch: int,
+        batches: Sequence[Span],
+        rate: float,
+        out: Floats,
+        add: bool = False,
+    ) -> StepResult:
+        """Take one SGD step per minibatch, and sum the mean gradients into ``out``."""
+        minibatches = self._minibatches(epoch, batches)
+        return self._learner.accumulate(weights, minibatches, rate, out, add=add)
+
+    def _empty_result(self, weights: Floats | None, out: Floats) -> StepResult:
+        """Write a zero update, and keep ``weights`` for the following calls."""
+        if weights is not None:
+            self._learner.load(weights)
+        out[:] = 0
+        return StepResult(0, {"loss": 0.0})
+
+    def _minibatches(
+        self, epoch: int, batches: Sequence[Span]
+    ) -> Iterator[tuple[Floats, npt.NDArray[Any], BatchPosition]]:
+        """Gather each minibatch into host memory that the device is no longer reading."""
+        used = ahead = 0
+        for span in batches:
+            rows = len(span)
+            if used + rows > len(self._x) or ahead == MAX_ENQUEUED_STEPS:
+                self._learner.wait()
+                used = ahead = 0
+            if rows > len(self._x):
+                self._x, self._y = self._dataset.buffers(rows)
+            x, y = self._x[used : used + rows], self._y[used : used + rows]
+            self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y)
+            used += rows
+            ahead += 1
+            yield x, y, BatchPosition(self._seed, epoch, span.start)
+
+    def evaluate(
+        self, weights: Floats | None, start: int, stop: int, split: Split = "test"
+    ) -> StepResult:
+        """Compute the metrics over examples ``[start, stop)`` of a split."""
+        total = StepResult(0, {"loss": 0.0})
+        states = []
+        for first in range(start, stop, self._rows):
+            x, y, sparse = self._examples(split, 0, Span(first, min(first + self._rows, stop)))
+            outputs = np.empty((len(x), self._model.width), np.float32) if split == "test" else None
+            total += self._learner.evaluate(
+                weights, x, y, outputs, weighted=split != "test", sparse=sparse
+            )
+            weights = None
+            if outputs is not None and np.isfinite(outputs).all():
+                states.append(self._metric_state(outputs, y))
+        return replace(total, measured=serialize_state(merge_states(states))) if states else total
+
+    def _metric_state(self, outputs: npt.NDArray[Any], targets: npt.NDArray[Any]) -> MetricState:
+        """Return the metric state of some test outputs; regression targets are unscaled first."""
+        schema, outputs = self._dataset.schema, self._model.predictions(outputs)
+        if schema.target is not None:
+            outputs, targets = schema.target.inverse(outputs), schema.target.inverse(targets)
+        return compute_state(schema, outputs, targets, len(self._dataset.test))
+
+
+def _join_rows(parts: Sequence[Mapping[str, RowGradient]]) -> dict[str, RowGradient]:
+    """Return the row gradients of several passes as one, in which ids repeat."""
+    return {
+        name: RowGradient(
+            np.concatenate([part[name].ids for part in parts]),
+            np.concatenate([part[name].values for part in parts]),
+        )
+        for name in parts[0]
+    }

@@ -1,0 +1,115 @@
+"""Transfer of weights and gradients between host and device."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import numpy as np
+
+from nodes.builtin.models import Model
+from nodes.builtin.models.execution import Parameters
+from nodes.errors import ModelError
+from paramserver.base.arrays import Floats
+from paramserver_kernels.engine.interface import Array, Engine, MappedArray
+
+MAX_MAPPED_ARRAYS = 64
+"""Maximum number of host arrays mapped into the device; further ones are copied."""
+
+
+class _MappedParameters(Parameters):
+    """Parameters backed by a host array that is mapped into the device."""
+
+    def __init__(self, model: Model, mapping: MappedArray) -> None:
+        super().__init__(model, mapping.array)
+        self.mapping = mapping
+
+
+class HostVectors:
+    """Makes model-sized host arrays available to a device.
+
+    A zero-copy device, such as a CPU, maps each host array on first use. Other devices copy to and
+    from
+    one weight vector and one gradient vector.
+    """
+
+    def __init__(self, engine: Engine, model: Model) -> None:
+        self._engine = engine
+        self._model = model
+        self._mappings: dict[tuple[int, bool], _MappedParameters] = {}
+        self._last_mapped: dict[bool, tuple[Floats, _MappedParameters]] = {}
+        self._device_vectors: dict[Literal["weights", "gradient"], Parameters] = {}
+        self._weights: Parameters | None = None
+
+    def release_buffers(self) -> None:
+        """Unmap all host arrays, so that they can be freed; the next call must pass weights."""
+        self._mappings.clear()
+        self._last_mapped.clear()
+        self._weights = None
+
+    def upload(self, weights: Floats | None) -> Parameters:
+        """Return ``weights`` on the device, or the previous call's if None.
+
+        The host array must not change until different weights are passed.
+        """
+        if weights is not None:
+            self._weights = self._mapped(weights, written=False)
+            if self._weights is None:
+                self._weights = self._vector("weights")
+                self._engine.upload(self._weights.flat, weights)
+        elif self._weights is None:
+            raise ModelError("no weights on the device yet: the first call must pass them")
+        if isinstance(self._weights, _MappedParameters):
+            self._weights.mapping.to_device()
+        return self._weights
+
+    def result(self, out: Floats) -> Parameters:
+        """Return the device vector for a result that `download` will deliver to ``out``."""
+        result = self._mapped(out, written=True)
+        if result is None:
+            return self._vector("gradient")
+        result.mapping.to_device()
+        return result
+
+    def download(self, result: Parameters, out: Floats, what: Array | None = None) -> None:
+        """Enqueue the transfer of ``result``, or of ``what`` if given, to the host array ``out``."""
+        if isinstance(result, _MappedParameters):
+            result.mapping.to_host()
+        if what is not None or not isinstance(result, _MappedParameters):
+            self._engine.download(result.flat if what is None else what, out)
+
+    def release_weights(self) -> None:
+        """Hand mapped weights back to the host; call before the wait that ends a step."""
+        if isinstance(self._weights, _MappedParameters):
+            self._weights.mapping.to_host()
+
+    def warmup_buffers(self) -> tuple[Parameters, Parameters]:
+        """Return scratch weights and gradient for kernel compilation, in the memory type that
+        steps use.
+        """
+        if not self._engine.zero_copy:
+            return self._vector("weights"), self._vector("gradient")
+        hosts = [np.empty(self._model.size, np.float32) for _ in range(2)]
+        one, other = (_MappedParameters(self._model, self._engine.map_host(host)) for host in hosts)
+        return one, other
+
+    def _vector(self, name: Literal["weights", "gradient"]) -> Parameters:
+        found = self._device_vectors.get(name)
+        if found is None:
+            flat = self._engine.empty((self._model.size,))
+            found = self._device_vectors[name] = Parameters(self._model, flat)
+        return found
+
+    def _mapped(self, host: Floats, *, written: bool) -> _MappedParameters | None:
+        """Return a host array's mapping, creating it on first use; None if the array must be copied."""
+        if (last := self._last_mapped.get(written)) is not None and last[0] is host:
+            return last[1]  # looking up an array's address is slow
+        if host.shape != (self._model.size,):
+            raise ModelError(f"expected shape ({self._model.size},), got {host.shape}")
+        key = (host.__array_interface__["data"][0], written)
+        found = self._mappings.get(key)
+        if found is None and self._engine.zero_copy and len(self._mappings) < MAX_MAPPED_ARRAYS:
+            mapping = self._engine.map_host(host, writable=written)
+            found = self._mappings[key] = _MappedParameters(self._model, mapping)
+        if found is not None:
+            self._last_mapped[written] = host, found
+        return found

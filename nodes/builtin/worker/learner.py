@@ -1,0 +1,449 @@
+"""Training steps on one device: forward pass, loss, backward pass and local updates."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.models import Model
+from nodes.builtin.models.config import CLASSIFICATION_LOSSES
+from nodes.builtin.models.execution import Activations, Parameters, plan_activations
+from nodes.builtin.models.forward import download_outputs
+from nodes.builtin.models.pretraining.plan import Pretraining
+from nodes.builtin.models.pretraining.pretrainer import Pretrainer
+from nodes.builtin.models.row_buffers import SparseInput
+from nodes.builtin.worker.host_vectors import HostVectors
+from nodes.builtin.worker.local_optimizer import LocalOptimizer
+from nodes.builtin.worker.options import (
+    DEFAULT_POSITION,
+    BatchPosition,
+    GradientClip,
+    LocalTraining,
+)
+from nodes.builtin.worker.targets import Targets
+from nodes.errors import ModelError
+from paramserver.base.arrays import Floats
+from paramserver.training.task import RowGradient, StepResult
+from paramserver_kernels.engine.interface import Array, Engine, Replay, StagingArray
+from paramserver_kernels.engine.magnitude import is_finite
+from paramserver_kernels.ops import reductions, vectors
+from paramserver_kernels.ops.random import rng_state
+
+Minibatch = tuple[Floats, npt.NDArray[Any], BatchPosition]
+"""The ``x``, ``y`` and ``position`` of `Learner.gradient`."""
+
+MAX_REPLAYS = 256
+"""Maximum number of cached launch recordings; the cache is cleared when it is full."""
+MIN_SIZE_CHECKED_ON_DEVICE = 1 << 21
+"""Parameters from which a device's cores check a gradient for NaN faster than one host thread."""
+
+
+class Learner:
+    """Computes a model's gradients on an engine, as one flat vector in the table's layout.
+
+    Use it only from the engine's thread. It owns the device buffers of one minibatch: inputs,
+    targets,
+    activations and their gradients. Local training adds a copy of the weights and the optimizer's
+    state.
+
+    Args:
+        engine: The device to compute on.
+        model: The model.
+        max_batch: Initial capacity in rows; a larger minibatch reallocates the buffers.
+        clip: Gradient clipping, applied to every minibatch.
+        local: Settings for `local_steps` and `accumulate`, which require it.
+        pretraining: The layer-wise pretraining schedule of the first epochs.
+        class_weights: float32 [classes]; the factor of each class in the loss.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        model: Model,
+        max_batch: int,
+        *,
+        clip: GradientClip | None = None,
+        local: LocalTraining | None = None,
+        pretraining: Pretraining | None = None,
+        class_weights: Floats | None = None,
+    ) -> None:
+        self._engine = engine
+        self._class_weights = class_weights
+        self._pretraining = pretraining
+        self._model = model
+        self._stochastic = model.is_stochastic
+        self._clip = clip if clip is not None else GradientClip()
+        self._weights = model.size - model.state
+        self._replays: dict[tuple[Any, ...], Replay] = {}
+        self._host = HostVectors(engine, model)
+        self._allocate(max_batch)
+        steps = 1
+        if local is not None:
+            steps = local.local_steps
+            self._trained = Parameters(model, engine.empty((model.size,)))
+            self._optimizer = LocalOptimizer(engine, local.optimizer, model.size, model.state)
+            if local.accumulates:
+                self._gradient = Parameters(model, engine.empty((model.size,)))
+        self._local = local
+        self._earlier_steps = 0  # of the local optimizer, since its state was zeroed
+        self._stats = engine.staging((steps, len(model.heads), 2))
+        self._streams = np.zeros((steps, 4), np.int32)
+        self._sums = reductions.workspace(engine, model.size)
+        on_device = model.size >= MIN_SIZE_CHECKED_ON_DEVICE and engine.info.compute_units > 1
+        self._square_sum = engine.staging((1,)) if on_device else None
+        self._compile()
+
+    def release_buffers(self) -> None:
+        """Drop all references to host arrays passed to earlier calls."""
+        self._replays.clear()
+        self._host.release_buffers()
+
+    def gradient(
+        self,
+        weights: Floats | None,
+        x: Floats,
+        y: npt.NDArray[Any],
+        out: Floats,
+        position: BatchPosition = DEFAULT_POSITION,
+        *,
+        sparse: SparseInput | None = None,
+    ) -> StepResult:
+        """Compute the gradient of the loss, summed over the examples, and wait for the device.
+
+        Args:
+            weights: float32 [size], or None for the previous call's. Must not change until replaced.
+            x: float32 [rows, inputs].
+            y: int32 labels [rows] or [rows, positions], or float32 targets [rows, outputs].
+            out: float32 [size]; receives the gradient.
+            position: Selects the random numbers and the pretraining stage.
+            sparse: The examples' ids and their rows, if the model has sparse layers.
+
+        Returns:
+            The metrics summed over the examples, and the gradients of the rows.
+        """
+        rows, given = self._load(x, y, sparse), self._host.upload(weights)
+        self._seed_rng(0, position)
+        gradient = self._host.result(out)
+
+        def compute() -> None:
+            self._enqueue_gradient(given, rows, 0, gradient, position)
+            self._enqueue_square_sum(gradient)
+
+        what = self._pretrainer.replay_key(self._stage_at(position), position.microbatch)
+        self._replay(("gradient", what, rows, id(given), id(gradient)), compute)
+        self._host.download(gradient, out)
+        if sparse is None or self._activations.sparse is None:
+            return self._finish(rows, 1, out, position, self._square_sum)
+        tables = self._activations.sparse.download_gradients()
+        result = self._finish(rows, 1, out, position, self._square_sum)
+        return replace(
+            result,
+            finite=result.finite and all(is_finite(one.reshape(-1)) for one in tables.values()),
+            rows={name: RowGradient(sparse.batch.ids, one) for name, one in tables.items()},
+        )
+
+    def local_steps(
+        self,
+        weights: Floats | None,
+        minibatches: Iterable[Minibatch],
+        rate: float,
+        out: Floats,
+        momentum: float | None = None,
+    ) -> StepResult:
+        """Take one optimizer step per minibatch, starting from ``weights``.
+
+        The minibatches' arrays must not change until this call or `wait` returns.
+
+        Args:
+            weights: As in `gradient`.
+            minibatches: Between one and ``local_steps`` minibatches.
+            rate: Learning rate.
+            out: float32 [size]; receives the weights or their delta, as `LocalTraining` specifies.
+            momentum: Momentum, or None for the optimizer's default.
+
+        Returns:
+            The metrics summed over all minibatches.
+        """
+        local = self._local
+        assert local is not None
+        given, gradient = self._host.upload(weights), self._host.result(out)
+        self._earlier_steps *= local.keeps_state
+        if not self._earlier_steps:
+            self._optimizer.reset()
+        current: Parameters = given
+        examples = steps = 0
+        for minibatch in minibatches:
+            examples += self._local_step(current, gradient, steps, minibatch, rate, momentum)
+            steps += 1
+            current = self._trained
+        self._earlier_steps += steps
+        if local.average:
+            self._host.download(gradient, out, current.flat)
+        else:
+            factor = examples if local.weighted else 1.0
+            start, new = given.flat, current.flat
+            vectors.difference(self._engine, start, new, gradient.flat, factor=factor)
+            self._host.download(gradient, out)
+        return self._finish(examples, steps, out, minibatch[2])
+
+    def accumulate(
+        self,
+        weights: Floats | None,
+        minibatches: Iterable[Minibatch],
+        rate: float,
+        out: Floats,
+        *,
+        add: bool,
+    ) -> StepResult:
+        """Take one SGD step per minibatch, and sum the mean gradients.
+
+        Args:
+            weights: float32 [size], or None to continue from the previous call's last step.
+            minibatches: As in `local_steps`.
+            rate: Learning rate.
+            out: float32 [size]; receives the sum.
+            add: Add to the previous call's sum instead of overwriting it.
+
+        Returns:
+            The metrics summed over all minibatches.
+        """
+        before, total = self._host.upload(weights), self._host.result(out)
+        if not add:
+            vectors.fill(self._engine, total.flat, 0.0)
+        current: Parameters = before if weights is not None else self._trained
+        examples = steps = 0
+        for minibatch in minibatches:
+            rows = self._local_step(current, self._gradient, steps, minibatch, rate)
+            vectors.affine(
+                self._engine, self._gradient.flat, total.flat, scale=1.0 / rows, accumulate=True
+            )
+            examples += rows
+            steps += 1
+            current = self._trained
+        self._host.download(total, out)
+        return self._finish(examples, steps, out, minibatch[2])
+
+    def evaluate(
+        self,
+        weights: Floats | None,
+        x: Floats,
+        y: npt.NDArray[Any],
+        outputs: Floats | None = None,
+        *,
+        weighted: bool = False,
+        sparse: SparseInput | None = None,
+    ) -> StepResult:
+        """Run the forward pass and return the summed metrics; arguments as in `gradient`.
+
+        ``outputs`` [rows, width], if given, receives the model's outputs. The class weights apply
+        only if ``weighted`` is set.
+        """
+        rows, given = self._load(x, y, sparse), self._host.upload(weights)
+
+        def compute() -> None:
+            self._forward(given, rows, 0, training=False, weighted=weighted)
+
+        self._replay(("evaluate", weighted, rows, id(given)), compute)
+        if outputs is not None:
+            download_outputs(self._engine, self._activations.outputs(rows), outputs)
+        return self._finish(rows, 1)
+
+    def load(self, weights: Floats) -> None:
+        """Set the weights for the following calls; they must not change until replaced."""
+        self._host.upload(weights)
+
+    def wait(self) -> None:
+        """Block until the device has finished all enqueued work."""
+        self._engine.wait()
+
+    def _compile(self) -> None:
+        """Compile every kernel that a step uses, so that no step waits for the compiler."""
+        weights, gradient = self._host.warmup_buffers()
+        with self._engine.recording():
+            begins = self._pretraining.start_epochs if self._pretraining is not None else (0,)
+            for epoch in begins:
+                self._enqueue_gradient(weights, 1, 0, gradient, BatchPosition(0, epoch, 0))
+            self._enqueue_square_sum(gradient)
+            if self._local is not None:
+                vectors.fill(self._engine, gradient.flat, 0.0)
+                vectors.difference(self._engine, weights.flat, weights.flat, gradient.flat)
+                vectors.affine(self._engine, gradient.flat, gradient.flat)
+
+    def _local_step(
+        self,
+        current: Parameters,
+        gradient: Parameters,
+        step: int,
+        minibatch: Minibatch,
+        rate: float,
+        momentum: float | None = None,
+    ) -> int:
+        """Enqueue one gradient and one update from ``current`` weights; return the number of
+        examples.
+        """
+        assert self._local is not None
+        if step == self._local.local_steps:
+            raise ModelError(f"more minibatches than local_steps ({step})")
+        x, y, position = minibatch
+        rows, stage = self._load(x, y), self._stage_at(position)
+        self._seed_rng(step, position)
+        what = self._pretrainer.replay_key(stage, position.microbatch)
+        self._replay(
+            ("local", what, rows, step, id(current), id(gradient)),
+            lambda: self._enqueue_gradient(current, rows, step, gradient, position),
+        )
+        self._optimizer(
+            current.flat,
+            self._trained.flat,
+            gradient.flat,
+            scale=1.0 / rows,
+            rate=rate,
+            step=self._earlier_steps + step + 1,
+            momentum=momentum,
+            trainable=None
+            if self._pretraining is None
+            else self._pretraining.trainable_spans(stage),
+        )
+        return rows
+
+    def _enqueue_gradient(
+        self,
+        weights: Parameters,
+        rows: int,
+        step: int,
+        gradient: Parameters,
+        position: BatchPosition,
+    ) -> None:
+        stage = self._stage_at(position)
+        if stage is not None:
+            x, stats = self._input.array.view(0, (rows, self._model.inputs)), self._stats_of(step)
+            self._pretrainer.enqueue(
+                stage, x, self._activations, weights, gradient, stats, position.microbatch
+            )
+        else:
+            x = self._forward(weights, rows, step, training=True, weighted=True)
+            self._activations.backward(x, weights, gradient)
+            self._pretrainer.zero_frozen_gradients(gradient)
+        # The gradient is a sum over the rows; the bounds apply to its mean.
+        clipped = gradient.flat.view(0, (self._weights,))
+        if self._clip.value is not None:
+            vectors.clip_value(self._engine, clipped, self._clip.value * rows)
+        if self._clip.norm is not None:
+            limit = self._clip.norm * rows
+            vectors.clip_norm(self._engine, clipped, limit, self._sums)
+
+    def _enqueue_square_sum(self, gradient: Parameters) -> None:
+        """Enqueue the sum of a gradient's squares, if the device is to check that it is finite."""
+        if self._square_sum is not None:
+            total = reductions.square_sum(self._engine, gradient.flat, self._sums)
+            vectors.affine(self._engine, total, self._square_sum.array)
+
+    def _replay(self, key: tuple[Any, ...], compute: Callable[[], None]) -> None:
+        """Enqueue the launches of ``compute``, recording them on first use and replaying them
+        afterwards.
+        """
+        replay = self._replays.get(key)
+        if replay is None:
+            with self._engine.recording() as replay:
+                compute()
+            if len(self._replays) >= MAX_REPLAYS:
+                self._replays.clear()
+            self._replays[key] = replay
+        replay()
+
+    def _load(self, x: Floats, y: npt.NDArray[Any], sparse: SparseInput | None = None) -> int:
+        rows = len(x)
+        if not rows:
+            raise ModelError("the minibatch is empty")
+        if len(y) != rows:
+            raise ModelError(f"{rows} rows of inputs with {len(y)} of targets")
+        if rows > self._max_batch:
+            self._engine.wait()  # for steps that still use the present buffers
+            self._allocate(rows)
+        if (buffers := self._activations.sparse) is not None:
+            if sparse is None or len(sparse.batch) != rows:
+                raise ModelError(f"the model needs the ids of all {rows} examples")
+            if buffers.load(sparse):
+                self._replays.clear()
+        self._input.put(x)
+        self._targets.put(y)
+        return rows
+
+    def _seed_rng(self, step: int, position: BatchPosition) -> None:
+        """Set the random number stream of a step from its position."""
+        stage = self._stage_at(position)
+        if stage is None and not self._stochastic:
+            return
+        self._streams[step] = rng_state(position.seed, position.epoch, position.position)
+        if stage is None:
+            self._activations.set_rng_stream(self._streams[step])
+        else:
+            self._pretrainer.set_rng_streams(
+                stage, self._streams[step], position.seed, position.microbatch
+            )
+
+    def _stage_at(self, position: BatchPosition) -> int | None:
+        """Return the pretraining stage at a position; None if the whole model trains."""
+        return None if self._pretraining is None else self._pretraining.stage_at(position.epoch)
+
+    def _allocate(self, rows: int) -> None:
+        """Allocate the buffers for minibatches of up to ``rows`` examples."""
+        engine, model = self._engine, self._model
+        self._replays.clear()
+        self._max_batch = 0  # nothing fits if one of these allocations fails
+        self._input = engine.staging((rows, model.inputs))
+        self._targets = Targets(engine, model, rows, self._class_weights)
+        self._activations = Activations(engine, model, plan_activations(model, rows, training=True))
+        self._pretrainer = Pretrainer(engine, self._pretraining, rows)
+        self._max_batch = rows
+
+    def _forward(
+        self, weights: Parameters, rows: int, step: int, *, training: bool, weighted: bool
+    ) -> Array:
+        """Enqueue the forward pass, the loss and ``grad_output``; return the inputs on the device."""
+        x = self._input.array.view(0, (rows, self._model.inputs))
+        outputs = self._activations.forward(x, weights, training=training)
+        self._targets.compute_loss(
+            outputs, self._activations, self._stats_of(step), weighted=weighted
+        )
+        return x
+
+    def _stats_of(self, step: int) -> Array:
+        """Return the [heads, 2] buffer for one local step's summed loss and correct predictions."""
+        heads = len(self._model.heads)
+        return self._stats.array.view(2 * heads * step, (heads, 2))
+
+    def _finish(
+        self,
+        examples: int,
+        steps: int,
+        pushed: Floats | None = None,
+        position: BatchPosition | None = None,
+        square_sum: StagingArray | None = None,
+    ) -> StepResult:
+        """Wait for the device, sum the steps' metrics, and check that ``pushed`` is finite.
+
+        A finite ``square_sum`` of ``pushed`` proves that; an infinite one may just have overflowed.
+        """
+        self._stats.fetch()
+        if square_sum is not None:
+            square_sum.fetch()
+        self._host.release_weights()
+        self._engine.wait()
+        stats = self._stats.host[:steps].tolist()  # NumPy is slow on so few numbers
+        loss = sum(head[0] for step in stats for head in step)
+        proven = square_sum is not None and math.isfinite(square_sum.host[0])
+        finite = math.isfinite(loss) and (pushed is None or proven or is_finite(pushed))
+        sums, second = {"loss": loss}, sum(step[0][1] for step in stats)
+        stage = None if position is None else self._stage_at(position)
+        if stage is None:
+            if self._model.loss in CLASSIFICATION_LOSSES:  # averaged over a sequence's positions
+                sums["accuracy"] = second / self._model.positions
+        elif self._pretraining is not None and self._pretraining.stages[stage].is_binary:
+            sums["pseudo_likelihood"] = -second  # the kernel sums the negative log
+        return StepResult(examples, sums, finite)

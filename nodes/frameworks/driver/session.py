@@ -1,0 +1,344 @@
+"""One run of a script, from starting its copies to the end of the code after its loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import shlex
+import socket
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from nodes.builtin.driver.sanity_checks import check_rounds
+from nodes.builtin.driver.session import Session
+from nodes.frameworks.description import Description
+from nodes.frameworks.driver.config import ScriptConfig
+from nodes.frameworks.driver.peers import plan_copies
+from nodes.frameworks.driver.roster import Roster
+from nodes.frameworks.driver.service import CHECK_INTERVAL, CopyService
+from nodes.frameworks.messages import Line, ScriptEnd
+from nodes.frameworks.task import ScriptTask, description_of
+from nodes.run.advice import explain_script_speed, more_local_steps
+from nodes.run.joined import existing_cluster, join_options
+from nodes.run.launched import LaunchedPeers, new_cluster
+from paramserver.base.waiting import cancel_and_wait
+from paramserver.base.wording import echo, pluralize
+from paramserver.checkpoint.runs.files import MANIFEST
+from paramserver.config.address import is_loopback, split_address
+from paramserver.config.sections import TlsConfig
+from paramserver.config.spec.rates import MAX_SAFE_INTEGER
+from paramserver.config.spec.run import SCRIPT_TASK, RunSpec
+from paramserver.errors import BadCheckpoint, InvalidDocument, ParamserverError, TryAgain, UserError
+from paramserver.monitor.events.run_page import RunPage
+from paramserver.monitor.planning.local_steps import allowed_local_steps
+from paramserver.peer.launch.bootstrap import BootstrapInfo
+from paramserver.peer.launch.local_runs import LocalRun
+from paramserver.peer.peer import Peer
+from paramserver.scheduler.run_document import RunDocument, TimeBreakdownDocument
+from paramserver.training.driver.plan import Plan, Resume
+from paramserver.training.events import EVENTS_FILE, EventStream
+
+log = logging.getLogger(__name__)
+
+
+class ScriptSession(Session[ScriptTask]):
+    """The run of a script; see `Session` for the arguments."""
+
+    def prepare(
+        self,
+        config: ScriptConfig,
+        script: Sequence[str],
+        options: Sequence[str],
+        show: Callable[[Line], None],
+        parent: int | None = None,
+    ) -> None:
+        """Check the checkpoint, and connect to the launcher. Blocks.
+
+        Args:
+            config: The run's settings.
+            script: The script's path and arguments.
+            options: The options that a resume command must repeat.
+            show: Writes one of the script's lines, or a traceback, for the user; may block.
+            parent: If the parent process is the only copy, the pipe on which it awaits the run's
+                address and secret; see `nodes.frameworks.worker.standalone`.
+
+        Raises:
+            UserError: The script does not exist, or the checkpoint is not that of a script.
+            NotReady: The engine is unreachable, or the extra of a tracker is not installed.
+        """
+        self._config, self._script, self._options, self._show = config, script, options, show
+        self._parent = parent
+        self._fixed_microbatches: int | None = None
+        self._local_steps: list[int] = []  # those that would give DiLoCo enough rounds
+        elsewhere = parent is not None or config.launch.on == "kubernetes"  # a notebook, an image
+        if not elsewhere and not os.path.isfile(script[0]):
+            raise UserError(f"{script[0]}: no such file: pass the path of a Python script")
+        self._saved = self._saved_description()
+        parameters = {
+            "script": shlex.join(script),
+            "mode": config.mode,
+            **config.train.model_dump(),
+        }
+        self._track(config.tracking, parameters)
+        self._joined = self._joins(config)
+        if self._joined and "shards" in config.cluster.model_fields_set:
+            raise UserError("--shards starts a new cluster: omit it, or --join and --zookeeper")
+        if not self._joined:  # a run's own cluster has a secret instead of certificates
+            cluster = config.cluster.model_copy(update={"tls": TlsConfig()})
+            if not (is_loopback(cluster.host) or cluster.secret_file or cluster.insecure):
+                raise UserError(
+                    "--listen needs --secret-file: cluster.tls is for standing clusters"
+                )
+            config = self._config = config.model_copy(update={"cluster": cluster})
+        join = None if not self._joined else ["--join", self._join] if self._join else []
+        self.result.settings = {"script": list(script), **config.model_dump(mode="json")}
+        peers = plan_copies(config, self.result.run, self.directory, script, join)
+        if parent is not None:
+            shards = {name: peers.job.commands[name] for name in sorted(peers.shards)}
+            peers = replace(peers, job=replace(peers.job, commands=shards))
+        self._connect(peers)
+        if not (self.directory / EVENTS_FILE).exists():
+            self.track_file(self.directory / EVENTS_FILE)
+
+    def _saved_description(self) -> Description | None:
+        if (checkpoint := self._checkpoint) is None:
+            return None
+        where, spec = f"checkpoint {checkpoint.directory}", checkpoint.spec
+        if spec.task != SCRIPT_TASK:
+            raise BadCheckpoint(f"{where} is not a script's: use `paramserver train --resume`")
+        if self._config.train.microbatches not in (None, spec.table.microbatches):
+            raise UserError(
+                f"--microbatches cannot change when resuming: it is {spec.table.microbatches}"
+            )
+        self._check_same_method(spec)
+        try:
+            saved = description_of(spec)
+        except InvalidDocument as error:
+            raise BadCheckpoint(f"{where}: {MANIFEST} is corrupt: {error}") from None
+        expected = self._make_task(saved, None).spec(spec.name, 1, None)
+        sizes = [
+            (one.table.size, one.table.state, one.examples, one.validation_examples)
+            for one in (spec, expected)
+        ]
+        if sizes[0] != sizes[1]:
+            raise BadCheckpoint(f"{where}: {MANIFEST} is corrupt: its sizes contradict each other")
+        return saved
+
+    def _check_same_method(self, spec: RunSpec) -> None:
+        """Refuse to resume with another mode or codec, so that neither is on without its option."""
+        config, codec = self._config, spec.table.compression
+        rounds = config.build_rounds()
+        settings: dict[str, tuple[object, object]] = {"mode": (config.mode, spec.mode)}
+        if spec.diloco is not None:
+            settings["train.local_steps"] = rounds and rounds.local_steps, spec.local_steps
+        settings["train.compression"] = config.train.compression, codec and codec.codec
+        if codec is not None:
+            settings["train.top_k_density"] = config.train.top_k_density, codec.density
+        if spec.diloco is not None:  # these may change, but not by being forgotten
+            final = spec.table.optimizer.hyperparameters_at(MAX_SAFE_INTEGER)
+            for key, value in zip(("learning_rate", "momentum"), final, strict=False):
+                if key not in config.diloco.model_fields_set:
+                    settings[f"diloco.{key}"] = getattr(config.diloco, key), value
+        sets = [
+            f"--set {key}={'none' if saved is None else saved}"
+            for key, (given, saved) in settings.items()
+            if given != saved
+        ]
+        if sets:
+            raise UserError(f"a run resumes with its own settings: pass {' '.join(sets)}")
+
+    def _make_task(self, description: Description, microbatches: int | None) -> ScriptTask:
+        config = self._config
+        compression, rounds = config.train.build_compression(), config.build_rounds()
+        return ScriptTask(description, config.cluster, microbatches, compression, rounds)
+
+    async def _train(self, stream: EventStream, page: RunPage) -> None:
+        config, result, launch = self._config, self.result, self._launched
+        assert launch is not None
+        launched = launch.peers.workers
+        roster = Roster(
+            result.run, launched, socket.gethostname(), self._saved, diloco=config.mode == "diloco"
+        )
+
+        def on_state(state: RunDocument) -> None:
+            roster.observe(state)
+            stream(state)
+
+        async with self._cluster(page) as (peer, bootstrap):
+            peers = LaunchedPeers(
+                config, launch, peer, bootstrap, roster.review, own=not self._joined
+            )
+            copies = CopyService(roster, result.run, peer, peers.supervisor, launched, self._show)
+            if self._parent is not None:
+                run = LocalRun(result.run, config.cluster.name, peer.address, bootstrap.secret)
+                os.write(self._parent, f"{json.dumps(asdict(run))}\n".encode())
+                os.close(self._parent)
+            page.waits_for = lambda: peers.supervisor.waits_for or "the script to reach its loop"
+            async with peers.running(result):
+                try:
+                    description = await copies.wait_for_description(config.cluster.worker_count)
+                    plan = await self._make_plan(description, peer)
+                    async with self._stopping_on_failure(copies):
+                        await peers.train(
+                            plan, result, self.directory, on_state, self._on_driver, page
+                        )
+                    if result.status == "done":
+                        await self._finish(plan.task, copies)
+                except ParamserverError as error:
+                    if not isinstance(error, UserError):  # which says it all, without the logs
+                        self._directory.keep()
+                    raise
+                finally:
+                    over = ScriptEnd(TryAgain.exit_code, f"run {result.run} has stopped")
+                    await copies.dismiss(over)
+
+    @contextlib.asynccontextmanager
+    async def _cluster(self, page: RunPage) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
+        config, run = self._config, self.result.run
+        assert self._launched is not None
+        if self._joined:
+            async with existing_cluster(config, self._join, page) as peer:
+                yield peer, BootstrapInfo("", "")  # the copies' options name the cluster
+        else:
+            async with new_cluster(config, run, self._launched.host, page, shared=True) as cluster:
+                yield cluster
+
+    async def _make_plan(self, description: Description, peer: Peer) -> Plan[ScriptTask]:
+        """Plan the run of the script that the copies have described, and print a summary."""
+        config, checkpoint, run = self._config, self._checkpoint, self.result.run
+        microbatches = config.train.microbatches
+        if checkpoint is not None and not checkpoint.spec.elastic_microbatches:
+            microbatches = checkpoint.spec.table.microbatches
+        task = self._make_task(description, microbatches)
+        assert self._launched is not None
+        workers = len(self._launched.peers.workers)
+        spec = task.spec(run, workers, None)  # raises for microbatches that do not fit the script
+        if not spec.elastic_microbatches and spec.diloco is None:
+            self._fixed_microbatches = spec.table.microbatches
+        plan = Plan(
+            task,
+            run,
+            config.checkpoint.every,
+            config.checkpoint.keep,
+            cluster_options=tuple(self._options),
+            script=tuple(self._script),
+        )
+        if checkpoint is not None:
+            resume = await asyncio.to_thread(Resume.load, checkpoint, task, self.directory)
+            plan = replace(plan, resume=resume)
+        plan = self._commit(plan, config.checkpoint)
+        steps = description.epochs * description.data.steps
+        steps = min(steps, description.max_steps or steps)
+        parameters = sum(slot.tensor.size for slot in description.parameters)
+        rows = f" and {pluralize(len(description.rows), 'row table')}" if description.rows else ""
+        method = "bsp" if spec.diloco is None else "diloco"
+        method += f" with {config.train.compression}" if config.train.compression else ""
+        echo(
+            f"run {run}: {pluralize(parameters, 'trainable parameter')}{rows}, "
+            f"{pluralize(description.data.examples, 'example')}, "
+            f"{pluralize(steps, 'step')}{f', {method}' if method != 'bsp' else ''}"
+        )
+        self._local_steps = allowed_local_steps(steps, workers)
+        if checkpoint is None:
+            validations = -(-steps // description.data.steps) if spec.validation_examples else 0
+            for warning in check_rounds(steps, spec.local_steps, workers, validations):
+                echo(warning)
+        else:
+            done = pluralize(checkpoint.run["steps"], "step")
+            echo(f"resuming from {checkpoint.directory}, after {done}")
+        if self._parent is not None:
+            return plan
+        when = "" if config.launch.on == "local" else ", once the workers have exited"
+        echo(f"what the loop prints is in {self.directory / 'worker-*.log'}{when}")
+        echo(f"add a worker {self._invitation(peer)}")
+        if (limit := task.explain_worker_limit(workers)) is not None:
+            echo(limit)
+        return plan
+
+    def _invitation(self, peer: Peer) -> str:
+        """Say where and how another copy can be started."""
+        cluster, options = self._config.cluster, ["--run", self.result.run]
+        shared = self._joined or cluster.secret_file is not None or cluster.insecure
+        if shared:
+            options += join_options(cluster, self._join if self._joined else peer.address)
+            options += ["--insecure"] * cluster.insecure
+        anywhere = shared and not is_loopback(split_address(peer.address)[0])
+        command = shlex.join(["paramserver", "worker", *options, *self._script])
+        return f"on {'any' if anywhere else 'this'} machine with: {command}"
+
+    @contextlib.asynccontextmanager
+    async def _stopping_on_failure(self, copies: CopyService) -> AsyncIterator[None]:
+        """Stop the run gracefully if its script has failed for good, so that it has a checkpoint."""
+        failures: list[ParamserverError] = []
+
+        async def watch() -> None:
+            while True:
+                await asyncio.sleep(CHECK_INTERVAL)
+                try:
+                    copies.check()
+                except ParamserverError as error:
+                    failures[:] = failures or [error]
+                    if self._driver is not None and self._driver.started:
+                        self._driver.stop("the script has failed")
+                    elif self._task is not None:
+                        self._task.cancel()
+                        return
+
+        watching = asyncio.create_task(watch())
+        try:
+            yield
+        except (asyncio.CancelledError, ParamserverError) as error:
+            if not failures or self._stop_requested:
+                raise
+            if isinstance(error, ParamserverError):
+                log.warning("%s", error)
+            elif self._task is not None:
+                self._task.uncancel()
+        finally:
+            await cancel_and_wait(watching)
+        if failures:
+            self.result.stopped_because = None
+            raise failures[0]
+
+    async def _finish(self, task: ScriptTask, copies: CopyService) -> None:
+        """Let one copy run the code after the loop. A request to stop cancels that."""
+        result, self._driver = self.result, None
+
+        def on_chosen(name: str) -> None:
+            if self._parent is None:
+                echo(f"training is done: {name} runs the rest of {self._script[0]}")
+            self._progress.show_activity("finishing the script")
+
+        try:
+            if not self._stop_requested:
+                assert result.model_file is not None
+                model_file = Path(result.model_file)
+                weights = await asyncio.to_thread(task.load, model_file)
+                await copies.finish(weights, model_file, on_chosen)
+                return
+        except asyncio.CancelledError:
+            if not self._stop_requested or self._task is None:
+                raise
+            self._task.uncancel()
+        result.status = "stopped"
+        result.error = result.stopped_because = "stopped before the end of the code after the loop"
+
+    def linger(self, seconds: float) -> None:
+        """Keep serving the status page, unless the script never trained, as with ``--help``."""
+        if self.result.steps:
+            super().linger(seconds)
+
+    def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
+        config, options = self._config, []
+        remote = config.launch.on != "local" or self._joined or not is_loopback(config.cluster.host)
+        if (rounds := config.build_rounds()) is not None:
+            options += more_local_steps(rounds.local_steps, self._local_steps)
+        elif remote and not self.result.rows:
+            options.append("--set mode=diloco")
+        if remote and config.train.compression is None:
+            options.append("--set train.compression=int8")
+        return explain_script_speed(time, self._fixed_microbatches, options)

@@ -1,0 +1,1 @@
+"""A worker that runs the user's script: its process, its peer and its training loop."""

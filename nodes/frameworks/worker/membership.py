@@ -1,0 +1,79 @@
+"""How a copy of a script finds its cluster: through its launcher, its options, or a local run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from paramserver.base.identity import PeerId
+from paramserver.cli.options import without_zookeeper
+from paramserver.cli.run_peer import listening_toward
+from paramserver.config.address import is_loopback, join_address, parse_address, split_address
+from paramserver.config.secrets import read_secret
+from paramserver.config.sections import PeerConfig, TlsConfig
+from paramserver.peer.launch.bootstrap import BootstrapInfo
+from paramserver.peer.launch.lifeline import read_bootstrap_info
+from paramserver.peer.launch.local_runs import find_local_run
+
+
+class Membership(NamedTuple):
+    """How a copy joins its run.
+
+    Attributes:
+        config: Its peer's configuration.
+        me: Its peer's identity.
+        secret: The cluster's secret.
+        join: The coordinator's address; None for the configured ZooKeeper.
+        run: The run's name; None for any run of a script.
+        lifeline: The file descriptor of the launcher's pipe, if any.
+    """
+
+    config: PeerConfig
+    me: PeerId
+    secret: bytes
+    join: str | None
+    run: str | None = None
+    lifeline: int | None = None
+
+
+def find_membership(
+    config: PeerConfig,
+    me: PeerId,
+    join: str | None,
+    run: str | None,
+    lifeline: int | None,
+    bootstrap: Path | None,
+) -> Membership:
+    """Resolve the options of ``paramserver worker``. Blocks until a launcher has sent its address.
+
+    Raises:
+        NotReady: No cluster is given and there is no such local run, or its machine is unreachable.
+        UserError: The secret is invalid, or several local runs match.
+    """
+    info = read_bootstrap_info(lifeline) if lifeline is not None else None
+    info = BootstrapInfo.read(bootstrap) if bootstrap is not None else info
+    zookeeper = config.cluster.zookeeper.address
+    if info is not None and info.join:
+        join, secret = info.join, bytes.fromhex(info.secret)
+        config = _in_cluster(config, config.cluster.name)
+    elif join is not None or zookeeper is not None:
+        secret = read_secret(config, join)
+    else:
+        local = find_local_run(run)
+        join, secret, run = local.address, bytes.fromhex(local.secret), local.run
+        config = _in_cluster(config, local.cluster)
+    if join is not None:
+        config, host = without_zookeeper(config), split_address(join)[0]
+    else:
+        host = parse_address(zookeeper or "").hosts[0][0]
+    # The others probe this peer, to notice its death at once.
+    protected = secret or config.cluster.insecure or config.cluster.tls.enabled
+    if protected and is_loopback(config.cluster.host) and not is_loopback(host):
+        config = listening_toward(config, join_address(host, 1) if join is None else join)
+    return Membership(config, me, secret, join, run, lifeline)
+
+
+def _in_cluster(config: PeerConfig, name: str) -> PeerConfig:
+    """Return ``config`` for a run's own cluster, which has a secret instead of certificates."""
+    cluster = config.cluster.model_copy(update={"name": name, "tls": TlsConfig()})
+    return config.model_copy(update={"cluster": cluster})

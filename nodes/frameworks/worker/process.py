@@ -1,0 +1,259 @@
+"""Runs a script as a worker: its process, its signals, and what the driver learns of its end."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import io
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+import traceback
+from collections.abc import Sequence
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Any
+
+from nodes.frameworks.description import Description
+from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
+from nodes.frameworks.worker.compute import ScriptBackend
+from nodes.frameworks.worker.membership import Membership
+from nodes.frameworks.worker.peer import EXIT_TIMEOUT, LEFT_LOOP, Copy, exit_within
+from nodes.frameworks.worker.standalone import train_standalone
+from paramserver.base.loop import TERMINATION_SIGNALS
+from paramserver.base.wording import echo
+from paramserver.cli.signals import SignalDebouncer, exit_by_signal
+from paramserver.errors import NotReady, UserError
+from paramserver.peer.launch.lifeline import die_with_parent
+
+MAX_ERROR_CHARS = 1000
+_BUFFERED_FILES = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
+_PACKAGES = tuple(
+    str(Path(__file__).parents[3] / name) + os.sep for name in ("nodes", "paramserver")
+)
+
+_process: _Process | None = None
+
+
+def join_run(description: Description, backend: ScriptBackend) -> None:
+    """Offer a script's loop to its run; the peer that passes it work runs in a background thread.
+
+    Raises:
+        UserError: The script has already had a loop, or this is one of its child processes.
+        ParamserverError: The script was started by itself, and its own driver did not start.
+    """
+    if _process is None:
+        train_standalone(description, backend)
+    else:
+        _process.enter_loop(description, backend)
+
+
+def uses_diloco() -> bool:
+    """Return True if this process is a copy of a script in a run with the mode "diloco"."""
+    return _process is not None and _process.diloco
+
+
+def exit_if_spare() -> None:
+    """Exit at once if the run is complete, and another copy has run the code after the loop.
+
+    A `SystemExit` would run the script's ``finally`` blocks. One that saves the model would then
+    overwrite the other copy's file with older weights.
+    """
+    if _process is not None:
+        _process.exit_if_spare()
+
+
+def run_script(membership: Membership, script: str, arguments: Sequence[str]) -> int:
+    """Join a run, and execute a script as ``python script arguments`` does; return the exit code.
+
+    Raises:
+        ParamserverError: The run cannot be joined.
+    """
+    global _process
+    copy = Copy(membership)
+    run = copy.start()
+    echo(f"{membership.me.name} has joined run {run}")
+    _process = process = _Process(copy, script)
+    if not os.path.isfile(script):
+        error = (
+            f"{script} does not exist on {socket.gethostname()}: put it on a shared file system, "
+            "into the image, or into the job's working directory"
+        )
+        return process.fail(ScriptEnd(NotReady.exit_code, error))
+    sys.argv = [script, *arguments]
+    _add_to_path(Path(script).resolve().parent)
+    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    copy.output.install()
+    adapters = logging.getLogger(__package__)  # their warnings are part of the script's output
+    adapters.addHandler(logging.StreamHandler(sys.stderr))
+    adapters.propagate = False
+    # Unlike with runpy, the module stays in place for the script's threads and exit handlers.
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    main.__file__ = path = os.path.abspath(script)
+    try:
+        exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(main))
+    except BaseException as error:
+        return process.conclude(error)
+    return process.conclude(None)
+
+
+def _add_to_path(directory: Path) -> None:
+    """Put a script's directory first on ``sys.path``, where ``python -m`` puts the current one."""
+    # With -P or PYTHONSAFEPATH it puts nothing there, so the first entry is from PYTHONPATH.
+    implicit = not sys.flags.safe_path and sys.path[0] in ("", os.getcwd())
+    sys.path[: int(implicit)] = [str(directory)]
+
+
+class _Process:
+    """The process-wide state of a copy: signal handlers, forks and the exit."""
+
+    def __init__(self, copy: Copy, script: str) -> None:
+        self._copy, self._script, self._pid = copy, script, os.getpid()
+        self.diloco = copy.diloco
+        self._handlers: dict[signal.Signals, Any] = {}
+        self._requests = SignalDebouncer()
+        self._signal: signal.Signals | None = None
+        self._forked_from_main = False
+        os.register_at_fork(before=self._before_fork, after_in_child=self._after_fork)
+        atexit.register(self._at_exit)  # first, so that it runs after the script's own
+
+    def enter_loop(self, description: Description, backend: ScriptBackend) -> None:
+        if os.getpid() != self._pid:
+            raise UserError("run.batches() must be called in the script's own process")
+        if self._copy.backend is not None:
+            raise UserError("a script can have only one loop over run.batches(): split the script")
+        self._copy.enter_loop(description, backend)
+        if threading.current_thread() is threading.main_thread():
+            for number in TERMINATION_SIGNALS:
+                if (handler := signal.getsignal(number)) not in (signal.SIG_IGN, None):
+                    self._handlers[number] = handler
+                    signal.signal(number, self._on_signal)
+
+    def exit_if_spare(self) -> None:
+        if os.getpid() != self._pid or self._copy.dismissal != ScriptEnd(0):
+            return
+        self._copy.end(None)
+        atexit._run_exitfuncs()
+        for file in [one for one in gc.get_objects() if type(one) in _BUFFERED_FILES]:
+            with contextlib.suppress(OSError, ValueError):
+                file.flush()
+        os._exit(0)
+
+    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        """Drain inside the loop. After it, behave as the script would without this package."""
+        backend = self._copy.backend
+        if backend is not None and backend.state != "training" and self._signal is None:
+            self._restore_handlers()
+            signal.raise_signal(number)
+        elif self._requests.is_new(number):
+            if self._signal is not None:
+                exit_by_signal(self._signal)
+            self._signal = signal.Signals(number)
+            self._copy.leave(128 + number)
+
+    def _restore_handlers(self) -> None:
+        while self._handlers:
+            signal.signal(*self._handlers.popitem())
+
+    def _before_fork(self) -> None:
+        self._forked_from_main = threading.current_thread() is threading.main_thread()
+
+    def _after_fork(self) -> None:
+        """Tie a child, such as a data loader, to this process.
+
+        It has inherited the peer's sockets, which would hide this process's death from the run.
+        Linux watches the thread that forked, and only the main thread lives as long as the process.
+        """
+        self._copy.output.recording = False
+        self._restore_handlers()
+        if self._forked_from_main and os.getppid() == self._pid:
+            die_with_parent()
+
+    def conclude(self, error: BaseException | None) -> int:
+        """Handle the script's end, by ``error`` or by returning; return the process's exit code."""
+        copy = self._copy
+        if os.getpid() != self._pid:
+            raise error or SystemExit(0)
+        if copy.backend is not None:
+            copy.backend.close()  # the script may still refer to its iterator
+        if isinstance(error, KeyboardInterrupt):
+            self._signal = self._signal or signal.SIGINT
+        if copy.dismissal is None and self._signal is None:
+            end = describe_end(error, self._script, copy.backend.state if copy.backend else None)
+            return self.fail(end) if end.exit_code else 0
+        copy.end(None)
+        if self._signal is not None:
+            exit_by_signal(self._signal)
+        assert copy.dismissal is not None
+        if copy.dismissal.error:
+            echo(f"paramserver: {copy.dismissal.error}")
+        return copy.dismissal.exit_code
+
+    def fail(self, end: ScriptEnd) -> int:
+        """Report a failure to the driver and in this process's own output; return its exit code."""
+        self._copy.end(end)
+        echo(f"{end.traceback}paramserver: {end.error}")
+        exit_within(EXIT_TIMEOUT, ScriptEnd(end.exit_code))
+        return end.exit_code
+
+    def _at_exit(self) -> None:
+        """Report success, now that the script's threads and exit handlers have ended too."""
+        if os.getpid() == self._pid:
+            self._copy.end(ScriptEnd(0))
+
+
+def describe_end(error: BaseException | None, script: str, state: str | None) -> ScriptEnd:
+    """Explain how a script has ended.
+
+    Args:
+        error: The exception that ended it; None if it returned.
+        script: Its path.
+        state: `ScriptBackend.state`; None if it has not reached its loop.
+    """
+    if error is None or isinstance(error, SystemExit):
+        code = (error.code if error is not None else 0) or 0
+        if not code and state is not None:
+            return ScriptEnd(0) if state == "completed" else LEFT_LOOP
+        how = f"exited with code {code}" if isinstance(code, int) else f"exited ({code})"
+        if state is not None:
+            return ScriptEnd(1, _line(f"{script} {how}"))
+        if not code:
+            how = "ended without training: it must iterate over prepare(…).batches(…)"
+            return ScriptEnd(UserError.exit_code, _line(f"{script} {how}"))
+        usage = code == UserError.exit_code  # as from argparse
+        return ScriptEnd(
+            UserError.exit_code if usage else 1, _line(f"{script} {how} before its training loop")
+        )
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_globals.get("__name__") == __name__:
+        trace = trace.tb_next
+    if isinstance(error, UserError):
+        frames = [
+            one for one in traceback.extract_tb(trace) if not one.filename.startswith(_PACKAGES)
+        ]
+        frames = [one for one in frames if "site-packages" not in one.filename] or frames
+        where = f"{_short(frames[-1].filename)}:{frames[-1].lineno}: " if frames else ""
+        source = f" (at `{frames[-1].line}`)" if frames and frames[-1].line else ""
+        return ScriptEnd(error.exit_code, _line(f"{where}{error}{source}"))
+    text = "".join(traceback.format_exception(type(error), error, trace))
+    summary = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}".rstrip(": ")
+    return ScriptEnd(1, _line(summary), _encodable(text)[-MAX_TRACEBACK_CHARS:])
+
+
+def _short(path: str) -> str:
+    with contextlib.suppress(ValueError, OSError):
+        return str(Path(path).relative_to(Path.cwd()))
+    return path
+
+
+def _line(text: str) -> str:
+    return _encodable(" ".join(text.split()))[:MAX_ERROR_CHARS]
+
+
+def _encodable(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()

@@ -1,1 +1,0 @@
-"""Model evaluation, and the rendering of metrics and results for terminals and notebooks."""

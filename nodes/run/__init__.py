@@ -1,0 +1,1 @@
+"""What runs of built-in models and runs of scripts share."""

@@ -1,0 +1,158 @@
+"""Train a recipe on an existing cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shlex
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from pathlib import Path
+
+from nodes.builtin.driver.task import RecipeTask
+from nodes.run.peers import RunSettings, peer_config
+from paramserver.base.identity import new_identity
+from paramserver.base.wording import echo, pluralize
+from paramserver.config.secrets import read_secret
+from paramserver.config.sections import ClusterConfig
+from paramserver.config.spec.run import RECIPE_TASK
+from paramserver.errors import NotReady
+from paramserver.monitor.events.run_page import RunPage
+from paramserver.peer.peer import Peer
+from paramserver.training.driver.directory import run_directory
+from paramserver.training.driver.driver import Driver, StateListener, missing_peers
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.restarts import drive
+from paramserver.training.result import Result
+
+FIRST_NOTICE_AFTER = 0.5
+NOTICE_INTERVAL = 10.0
+"""Seconds between notices about missing peers."""
+
+
+@contextlib.asynccontextmanager
+async def existing_cluster(
+    settings: RunSettings, join: str | None, page: RunPage
+) -> AsyncIterator[Peer]:
+    """Join the cluster at ``join``, or else that of the configured ZooKeeper, as a driver."""
+    config = peer_config(settings)
+    peer = Peer(
+        config, new_identity(None, "driver"), read_secret(config, join), join=join, candidate=False
+    )
+    async with peer.running(), page.attach(peer):
+        yield peer
+
+
+async def train_on_cluster(
+    peer: Peer,
+    plan: Plan[RecipeTask],
+    result: Result,
+    output: Path,
+    listener: StateListener,
+    on_driver: Callable[[Driver], None],
+    page: RunPage,
+) -> Result:
+    """Wait for ``cluster.min_workers`` workers and one shard, then drive a run on that cluster.
+
+    Args:
+        peer: The driver's peer, from `existing_cluster`.
+        plan: What to train.
+        result: Updated as the run progresses, and returned.
+        output: The run's directory.
+        listener: Called with each state of the run.
+        on_driver: Called with the driver of each attempt.
+        page: The run's status page.
+
+    Raises:
+        NotReady: The peers did not join within ``cluster.recovery_timeout`` seconds.
+    """
+    cluster = plan.task.recipe.cluster
+    members = peer.coordinator.members
+    page.waits_for = lambda: missing_peers(
+        members.current.values(), plan.run, RECIPE_TASK, cluster.min_workers, 1
+    )
+    if not plan.term or plan.run not in peer.view.map.runs:  # else it may only need saving
+        await wait_for_peers(peer, plan)
+    present = [member for member in members.current.values() if not member.leaving]
+    workers = sum(member.serves(plan.run, RECIPE_TASK) for member in present)
+    spec = plan.spec(
+        workers=max(min(workers, cluster.max_workers or workers), 1),
+        min_workers=cluster.min_workers,
+        max_workers=cluster.max_workers,
+        min_shards=1,
+    )
+    result.peers = sum(bool(member.roles) for member in present)
+    driver = Driver(plan, spec, peer, output, listener)
+    return await drive(driver, result, on_driver, restarts=plan.task.recipe.train.max_restarts or 0)
+
+
+def join_options(cluster: ClusterConfig, join: str | None) -> list[str]:
+    """Return the options with which a peer joins the cluster at ``join``, or at its ZooKeeper."""
+    address = join or cluster.zookeeper.address or ""
+    options = ["--join" if join else "--zookeeper", address]
+    if cluster.name != ClusterConfig().name:
+        options += ["--set", f"cluster.name={cluster.name}"]
+    if cluster.secret_file is not None:
+        options += ["--set", f"cluster.secret_file={cluster.secret_file}"]
+    for key, path in cluster.tls:
+        options += ["--set", f"cluster.tls.{key}={path}"] if path is not None else []
+    return options
+
+
+def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int) -> tuple[str, str]:
+    """Describe the peers that a cluster is missing for a run, and the commands that start them."""
+    cluster = plan.task.recipe.cluster
+    address = join or cluster.zookeeper.address or ""
+    options = join_options(cluster, join)
+    lacks, commands = [], []
+    if workers < cluster.min_workers:
+        has = f", and has {workers}" if workers else ""
+        lacks.append(f"{pluralize(cluster.min_workers, 'worker')}{has}")
+        commands.append(f"`{shlex.join(['paramserver', 'worker', *options])}`")
+    if not shards:
+        lacks.append("a shard")
+        commands.append(f"`{shlex.join(['paramserver', 'serve', *options])}`")
+    return (
+        f"cluster {cluster.name} at {address} lacks {' and '.join(lacks)}",
+        f"start one with {' and one with '.join(commands)}, or {_without_cluster(plan)}",
+    )
+
+
+def _without_cluster(plan: Plan[RecipeTask]) -> str:
+    """Return advice on how to train on this machine instead."""
+    if plan.resume is None:
+        return "train on this machine without --join and --zookeeper"
+    peers = ("--peers", "2") if plan.task.recipe.cluster.zookeeper.address is not None else ()
+    own = run_directory("", plan.resume.checkpoint)
+    command = replace(plan, cluster_options=()).resume_command(own, *peers)
+    return f"resume on this machine with `{command}`"
+
+
+async def wait_for_peers(peer: Peer, plan: Plan[RecipeTask]) -> None:
+    """Wait until the cluster has the workers and the shard that the run needs.
+
+    Raises:
+        NotReady: They did not join within ``cluster.recovery_timeout`` seconds.
+    """
+    members, cluster = peer.coordinator.members, plan.task.recipe.cluster
+
+    def workers() -> int:
+        return sum(one.serves(plan.run, RECIPE_TASK) for one in members.current.values())
+
+    def shards() -> int:
+        return sum("shard" in one.roles and not one.leaving for one in members.current.values())
+
+    def enough() -> bool:
+        return workers() >= cluster.min_workers and shards() > 0
+
+    deadline = asyncio.get_running_loop().time() + cluster.recovery_timeout
+    timeout = FIRST_NOTICE_AFTER
+    while not await peer.coordinator.changes.until(enough, timeout):
+        left = deadline - asyncio.get_running_loop().time()
+        lacks, remedy = missing(plan, peer.join, workers(), shards())
+        if left <= 0:
+            raise NotReady(
+                f"{lacks} after {cluster.recovery_timeout:g} s (cluster.recovery_timeout): {remedy}"
+            )
+        echo(f"{lacks}: waiting up to {left:.0f} s; {remedy}")
+        timeout = min(left, NOTICE_INTERVAL)

@@ -1,0 +1,173 @@
+"""Train on peers that a launcher starts, with this process as the coordinator."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+from nodes.run.peers import Launch, RunSettings, loopback_host, peer_config
+from paramserver.base.identity import new_identity
+from paramserver.config.address import is_loopback
+from paramserver.config.secrets import read_secret
+from paramserver.config.sections import ClusterConfig, PeerConfig, StatusConfig
+from paramserver.monitor.events.run_page import RunPage
+from paramserver.peer.launch.bootstrap import BootstrapInfo
+from paramserver.peer.launch.local_runs import register_local_run
+from paramserver.peer.launch.supervisor import Supervisor, Verdict
+from paramserver.peer.peer import Peer
+from paramserver.scheduler.run_document import RunDocument
+from paramserver.training.driver.driver import Driver, StateListener
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.restarts import drive
+from paramserver.training.result import Result
+from paramserver.training.task import Task
+
+DEFAULT_MAX_RESTARTS = 3
+"""Restarts of a launched run after lost slices, unless ``train.max_restarts`` is set."""
+
+
+def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> PeerConfig:
+    """Return the configuration of the peer that hosts the coordinator.
+
+    Args:
+        settings: The run's settings. On an engine, ``cluster.port`` and ``cluster.advertise`` apply.
+        host: What `Launcher.connect` returned.
+        shared: Listen on ``cluster.host`` and ``cluster.port`` even if the peers are local.
+    """
+    cluster = settings.cluster
+    own = ClusterConfig(
+        name=cluster.name,
+        timeout=cluster.timeout,
+        session_timeout=cluster.session_timeout,
+        host=loopback_host(cluster),
+    )
+    if shared or settings.launch.on != "local":
+        if shared and (settings.launch.on == "local" or not is_loopback(cluster.host)):
+            host = cluster.host
+        elif cluster.advertise is not None:  # it may be a NAT's address, which cannot be bound
+            any_address = "::" if ":" in cluster.advertise else "0.0.0.0"
+            host = cluster.advertise if is_loopback(cluster.advertise) else any_address
+        # Not validated, which would ask for a secret file: the run generates its secret.
+        keys = {"host": host, "port": cluster.port, "advertise": cluster.advertise}
+        own = own.model_copy(update=keys)
+    status = StatusConfig(
+        host=settings.status.host, port=settings.status.port, token_file=settings.status.token_file
+    )
+    return PeerConfig.model_construct(cluster=own, status=status)
+
+
+@contextlib.asynccontextmanager
+async def new_cluster(
+    settings: RunSettings, run: str, host: str, page: RunPage, *, shared: bool = False
+) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
+    """Host the coordinator of a cluster for one run; yield its peer, and what others need to join.
+
+    Args:
+        settings: The run's settings.
+        run: Its name, under which this user's commands find the cluster.
+        host: What `Launcher.connect` returned.
+        page: The run's status page.
+        shared: Whether peers may also be started by hand. The cluster then has the configured
+            address and secret, if there are any, instead of generated ones.
+    """
+    secret = secrets.token_bytes(32)
+    if shared and (settings.cluster.secret_file is not None or settings.cluster.insecure):
+        secret = read_secret(peer_config(settings), None)
+    peer = Peer(
+        driver_config(settings, host, shared=shared),
+        new_identity("launcher"),
+        secret,
+        candidate=False,
+    )
+    async with peer.running(), page.attach(peer):
+        with register_local_run(run, settings.cluster.name, peer.address, secret):
+            remote = settings.launch.on != "local"
+            yield peer, BootstrapInfo(secret.hex(), peer.address, remote=remote)
+
+
+class LaunchedPeers:
+    """The peers that a run starts for itself.
+
+    Args:
+        settings: The run's settings.
+        launch: The peers and their launcher.
+        peer: The driver's running peer.
+        bootstrap: What the peers need to join its cluster.
+        review: Judges the peers that exit; see `Supervisor`.
+        own: False if the peers are workers that join an existing cluster, and use its shards.
+
+    Attributes:
+        supervisor: Restarts the peers that die.
+    """
+
+    def __init__(
+        self,
+        settings: RunSettings,
+        launch: Launch,
+        peer: Peer,
+        bootstrap: BootstrapInfo,
+        review: Callable[[str], Verdict | None] | None = None,
+        *,
+        own: bool = True,
+    ) -> None:
+        self._own = own
+        self._settings, self._peers, self._peer = settings, launch.peers, peer
+        self.supervisor = Supervisor(
+            launch.launcher,
+            launch.peers.job,
+            launch.peers.workers,
+            bootstrap,
+            recovery_timeout=settings.cluster.recovery_timeout,
+            review=review,
+        )
+
+    @contextlib.asynccontextmanager
+    async def running(self, result: Result) -> AsyncIterator[None]:
+        """Start the peers, supervise them inside the context, and then stop them."""
+        result.peers = len(self._peers.job.commands)
+        try:
+            async with self.supervisor.running():
+                yield
+        finally:
+            result.replaced_peers = self.supervisor.replaced
+
+    async def train(
+        self,
+        plan: Plan[Task],
+        result: Result,
+        output: Path,
+        listener: StateListener,
+        on_driver: Callable[[Driver], None],
+        page: RunPage,
+    ) -> Result:
+        """Drive a run on the running peers; see `nodes.run.joined.train_on_cluster`."""
+        cluster, supervisor = self._settings.cluster, self.supervisor
+        peers, peer = self._peers, self._peer
+        min_shards = cluster.shard_count if self._own else 1
+        least = {"min_workers": cluster.worker_count, "min_shards": min_shards}
+        spec = plan.spec(workers=cluster.worker_count, **least)
+        if not spec.elastic_microbatches:  # leave a microbatch for each peer that may come
+            spec = plan.spec(workers=len(peers.workers), **least)
+
+        def begin(driver: Driver) -> None:
+            """Let an attempt start without the peers that were drained or could not be restarted."""
+            members = peer.coordinator.members.current
+            gone = supervisor.gone.keys() | {name for name in members if members[name].leaving}
+            workers = min(max(len(peers.workers - gone), 1), cluster.worker_count)
+            shards = min(max(len(peers.shards - gone), 1), min_shards)
+            driver.require_peers(workers=workers, shards=shards)
+            supervisor.needed = workers, shards
+            on_driver(driver)
+            page.waits_for = lambda: supervisor.waits_for or driver.waits_for()
+
+        def on_state(state: RunDocument) -> None:
+            supervisor.run_started, supervisor.needed = True, (1, 1)
+            listener(state)
+
+        restarts = self._settings.train.max_restarts
+        if restarts is None:
+            restarts = DEFAULT_MAX_RESTARTS if self._own else 0
+        driver = Driver(plan, spec, peer, output, on_state, supervisor.check)
+        return await drive(driver, result, begin, restarts=restarts)

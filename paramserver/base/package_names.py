@@ -1,0 +1,65 @@
+"""Checks that ``import nodes`` resolves to this project's package.
+
+The name is generic: PyPI has an unrelated ``nodes``, and the current directory may hold a ``nodes.py``.
+The commands run this check first, so this module must not import ``nodes``.
+"""
+
+import contextlib
+import os
+import sys
+from importlib.metadata import distributions
+from importlib.util import find_spec
+from pathlib import Path
+
+from paramserver.errors import NotReady
+
+INSTALL_ROOT = Path(__file__).resolve().parents[2]
+"""The directory that contains this project's ``paramserver`` and ``nodes`` packages."""
+
+
+def check_nodes_package() -> None:
+    """Verify that ``nodes`` is importable and belongs to this project.
+
+    Raises:
+        NotReady: The package is missing, shadowed by another module, or shares its directory with
+            another distribution.
+    """
+    expected = INSTALL_ROOT / "nodes" / "__init__.py"
+    spec = find_spec("nodes")
+    if spec is None or spec.origin is None:
+        raise NotReady(f"{expected} is missing: reinstall paramserver")
+    actual = Path(spec.origin).resolve()
+    if owner := foreign_owner(actual):
+        raise NotReady(
+            f"{actual} from {owner} conflicts with paramserver's nodes package: "
+            "install paramserver in a separate virtual environment"
+        )
+    if actual != expected:
+        raise NotReady(
+            f"{actual} shadows paramserver's nodes package: rename it, or run from another directory"
+        )
+
+
+def foreign_owner(file: Path) -> str | None:
+    """Return the name and version of another distribution that installed a module file, if any."""
+    site = file.parent.parent if file.name == "__init__.py" else file.parent
+    entry = f"\n{file.relative_to(site).as_posix()},"
+    for installed in distributions(path=[str(site)]):
+        if (
+            entry in "\n" + (installed.read_text("RECORD") or "")
+            and installed.name != "paramserver"
+        ):
+            return f"{installed.name} {installed.version}"
+    return None
+
+
+def safe_path() -> list[str]:
+    """Return the interpreter options that give a child the same import path as this process.
+
+    ``python -m`` searches the current directory first, where a user's ``nodes.py`` or ``random.py``
+    would break the child.
+    """
+    with contextlib.suppress(FileNotFoundError):
+        if not {"", os.getcwd()} & set(sys.path):
+            return ["-P"]
+    return []

@@ -1,0 +1,170 @@
+"""A bucket of an object store, through obstore."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from paramserver.base.extras import import_optional
+from paramserver.checkpoint.storage.credentials import profile_options
+from paramserver.errors import NotReady, UserError
+
+CONNECT_TIMEOUT, IDLE_TIMEOUT = timedelta(seconds=5), timedelta(seconds=30)
+REQUEST_TIMEOUT = timedelta(days=7)
+"""Replaces obstore's 30 s for a whole request: a slow download is not a failure."""
+STREAM_BYTES = 64 << 10
+MAX_REASON_CHARS = 300
+MAX_DOCUMENT_BYTES = 32 << 20
+_VARIABLES = {
+    "s": "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL",
+    "g": "GOOGLE_APPLICATION_CREDENTIALS",
+    "a": "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
+}
+"""What to check if a store cannot be used, by the first letter of its scheme."""
+
+
+class ObjectInfo(NamedTuple):
+    """An object's key, size in bytes, ETag if the store has them, and time of modification."""
+
+    key: str
+    size: int
+    etag: str | None
+    modified: str
+
+
+class Document(NamedTuple):
+    """A small object's content, its version for `Bucket.write_if`, and its Unix time of writing."""
+
+    content: bytes
+    version: dict[str, Any]
+    modified: float
+
+
+class Bucket:
+    """Lists, reads and writes objects. All methods block, and are thread-safe.
+
+    They raise `UserError` if the store denies access or the bucket does not exist, and `NotReady` if
+    it is unreachable or silent for `IDLE_TIMEOUT`. No message contains credentials.
+
+    Args:
+        url: The bucket's URL, such as ``s3://bucket``.
+        retries: How often a failed request is repeated.
+        idle_timeout: Replaces `IDLE_TIMEOUT`.
+
+    Raises:
+        NotReady: obstore is not installed.
+    """
+
+    def __init__(self, url: str, retries: int = 4, idle_timeout: timedelta | None = None) -> None:
+        self.url = url
+        self._obstore = import_optional("obstore", "an object store", "s3")
+        profile = profile_options() if url.startswith("s3") else {}
+        with self._errors(""):
+            self._store = self._obstore.store.from_url(
+                url,
+                client_options={
+                    "allow_http": True,  # only if the user's own endpoint starts with http://
+                    "connect_timeout": CONNECT_TIMEOUT,
+                    "read_timeout": idle_timeout or IDLE_TIMEOUT,
+                    "timeout": REQUEST_TIMEOUT,
+                },
+                retry_config={"max_retries": retries, "retry_timeout": REQUEST_TIMEOUT},
+                **profile,
+            )
+
+    def head(self, key: str) -> ObjectInfo | None:
+        """Describe an object; return None if there is none."""
+        with self._errors(key), contextlib.suppress(FileNotFoundError):
+            return _info(self._store.head(key))._replace(key=key)
+        return None
+
+    def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        """Yield the objects under a directory-like prefix, at any depth and in any order."""
+        with self._errors(prefix):
+            for page in self._store.list(prefix or None, chunk_size=1000):
+                yield from map(_info, page)
+
+    def read(self, key: str, etag: str | None = None) -> Iterator[memoryview]:
+        """Yield an object's content in pieces.
+
+        Raises:
+            FileNotFoundError: There is no such object, or it no longer has ``etag``.
+        """
+        gone = FileNotFoundError, self._obstore.exceptions.PreconditionError
+        with self._errors(key), contextlib.suppress(*gone):
+            reply = self._store.get(key, options={"if_match": etag} if etag else {})
+            yield from (memoryview(piece) for piece in reply.stream(STREAM_BYTES))
+            return
+        raise FileNotFoundError(f"{self.url}/{key}")
+
+    def write(self, key: str, content: bytes) -> None:
+        """Create or replace an object, atomically."""
+        with self._errors(key):
+            self._store.put(key, content, use_multipart=False)
+
+    def write_stream(self, key: str, pieces: Iterator[bytes], size: int, transfers: int) -> None:
+        """Like `write`, with ``transfers`` parts of ``size`` bytes in memory at a time."""
+        # On obstore's own thread, the iterator could not make requests.
+        with self._errors(key), ThreadPoolExecutor(1, "read") as reader:
+            source = iter(lambda: reader.submit(lambda: next(pieces, b"")).result(), b"")
+            self._store.put(key, source, chunk_size=size, max_concurrency=transfers)
+
+    def read_document(self, key: str) -> Document | None:
+        """Read an object, truncated at about `MAX_DOCUMENT_BYTES`; return None if there is none."""
+        with self._errors(key):
+            try:
+                reply = self._store.get(key)
+            except FileNotFoundError as error:
+                if "NoSuchBucket" in str(error):
+                    raise
+                return None
+            meta, content = reply.meta, bytearray()
+            for piece in reply.stream(STREAM_BYTES):
+                content += memoryview(piece)
+                if len(content) > MAX_DOCUMENT_BYTES:
+                    break
+        version = {name: meta[name] for name in ("e_tag", "version") if meta[name] is not None}
+        return Document(bytes(content), version, meta["last_modified"].timestamp())
+
+    def write_if(self, key: str, content: bytes, version: dict[str, Any] | None) -> bool:
+        """Write an object only if it has ``version``, or for None, is absent; return True if so."""
+        errors = self._obstore.exceptions
+        conflicts = errors.AlreadyExistsError, errors.PreconditionError
+        with self._errors(key), contextlib.suppress(*conflicts):
+            self._store.put(key, content, mode=version or "create", use_multipart=False)
+            return True
+        return False
+
+    def delete(self, keys: Sequence[str]) -> None:
+        """Delete objects; some may be gone already."""
+        if keys:
+            with self._errors(keys[0]), contextlib.suppress(FileNotFoundError):
+                self._store.delete(keys)
+
+    @contextlib.contextmanager
+    def _errors(self, key: str) -> Iterator[None]:
+        try:
+            yield
+        except (self._obstore.exceptions.BaseError, OSError, ValueError) as error:
+            where, advice = f"{self.url}/{key}", f"check {_VARIABLES[self.url[0]]}"
+            text = str(error).partition("\n\nDebug source")[0]
+            if "NoSuchBucket" in text or isinstance(error, FileNotFoundError):
+                raise UserError(f"{self.url}: no such bucket") from None
+            if "/latest/api/token" in text:  # instance metadata, the last source to be tried
+                raise UserError(
+                    f"{self.url}: found no credentials: set AWS_ACCESS_KEY_ID and "
+                    "AWS_SECRET_ACCESS_KEY, or install boto3 to use a profile in ~/.aws"
+                ) from None
+            if re.search(r"\b40[13] (Forbidden|Unauthorized)", text):
+                raise UserError(f"{where}: access denied: {advice}") from None
+            # A response's body or a signed URL's query can repeat credentials.
+            reason = re.sub(r"\?\S+", "", " ".join(text.partition("<")[0].split()))
+            raise NotReady(f"{where}: {reason[:MAX_REASON_CHARS]}: {advice}") from None
+
+
+def _info(meta: Any) -> ObjectInfo:
+    return ObjectInfo(meta["path"], meta["size"], meta["e_tag"], str(meta["last_modified"]))

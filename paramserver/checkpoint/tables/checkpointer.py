@@ -1,0 +1,319 @@
+"""Takes the checkpoints of the tables whose first slice has this shard as its primary.
+
+It needs neither the leader nor the coordinator, so it also works while the cluster shuts down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import xxhash
+
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
+from paramserver.base.waiting import Notifier
+from paramserver.checkpoint.messages import ReportCheckpoints, SliceFile, WriteSlices
+from paramserver.checkpoint.tables.calls import StorageCalls
+from paramserver.checkpoint.tables.files import Manifest
+from paramserver.checkpoint.tables.log import TableLog
+from paramserver.checkpoint.tables.primaries import Primaries
+from paramserver.cluster.health import Problem
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_view import MapView
+from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.shard.messages import CheckpointStatus, CheckpointTable
+from paramserver.shard.store import SliceStore
+
+log = logging.getLogger(__name__)
+
+KEPT_CHECKPOINTS = 2
+"""Checkpoints kept per table. The older one makes room before the next is written."""
+MAX_PERIODIC = 4
+"""The number of tables of which a shard takes periodic checkpoints at a time."""
+MAX_EXACT_FAILURES = 5
+"""Failures in a row after which the slices of an ASP table may be stored at different updates."""
+QUIET_FAILURES = 3
+"""Failures in a row that are not logged, because failovers and restores cause them."""
+MAX_ABANDONED = 16
+
+
+@dataclass(slots=True)
+class _Schedule:
+    """The checkpoints of one attempt of a table. Checkpoints are numbered as they start.
+
+    Attributes:
+        attempt: The table's attempt.
+        due: The event loop time of the next periodic checkpoint.
+        requested: The highest number that a client waits for.
+        started: The number of the last checkpoint that started.
+        ended: The number of the last one that ended.
+        succeeded: The number of the last one that succeeded.
+        saved: The number of the last one that succeeded with the table paused for a shutdown.
+        leaving: The peer for whose shutdown the next checkpoint was requested, if any.
+        error: Why the last checkpoint failed.
+        failures: The number of failures in a row.
+        abandoned: Failed checkpoints that may have left files behind.
+    """
+
+    attempt: int
+    due: float
+    requested: int = 0
+    started: int = 0
+    ended: int = 0
+    succeeded: int = 0
+    saved: int = 0
+    leaving: PeerId | None = None
+    error: ParamserverError | None = None
+    failures: int = 0
+    abandoned: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_ABANDONED))
+
+    @property
+    def is_failing(self) -> bool:
+        """True if the last checkpoint failed, and no failover or restore explains that."""
+        if isinstance(self.error, StorageFailed):
+            return self.failures > 0
+        return self.failures > QUIET_FAILURES
+
+
+class TableCheckpointer:
+    """Takes checkpoints periodically and on request. `run` must be running.
+
+    Args:
+        me: This peer.
+        store: The slices of which this peer is the primary.
+        pool: Connections to other peers.
+        view: The cluster map.
+        calls: Access to the storage.
+        leader: Returns the leader's address, or None if it is unknown.
+        interval: Seconds between the starts of a table's periodic checkpoints.
+        timeout: Request timeout in seconds.
+    """
+
+    def __init__(
+        self,
+        me: PeerId,
+        store: SliceStore,
+        pool: ConnectionPool,
+        view: MapView,
+        calls: StorageCalls,
+        leader: Callable[[], str | None],
+        *,
+        interval: float,
+        timeout: float,
+    ) -> None:
+        self._me = me
+        self._id = xxhash.xxh3_64_intdigest(repr(me).encode()) >> 1  # unique among all processes
+        self._store = store
+        self._pool = pool
+        self._view = view
+        self._calls = calls
+        self._leader = leader
+        self._interval = interval
+        self._timeout = timeout
+        self._schedules: dict[str, _Schedule] = {}
+        self._numbers = itertools.count(1)
+        self._unreported: dict[str, tuple[int, float]] = {}
+        self._changes = Notifier()
+        self._dirty = False
+        view.changes.subscribe(self._apply_map)
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """This service's request handlers by message type."""
+        return collect_handlers(self)
+
+    def problems(self) -> list[Problem]:
+        """Return a problem for each table whose checkpoints are failing."""
+        return [
+            Problem(
+                kind="checkpoint_failed",
+                message=f"table {name}: its last checkpoint failed, because {schedule.error}",
+                peers=[],
+            )
+            for name, schedule in self._schedules.items()
+            if schedule.is_failing
+        ]
+
+    def _apply_map(self) -> None:
+        cluster_map, previous = self._view.map, self._schedules
+        self._schedules = {}
+        for name, entry in cluster_map.tables.items():
+            if entry.storage and cluster_map.members[entry.blocks[0].chain[0]].id == self._me:
+                known = previous.get(name)
+                is_same = known is not None and known.attempt == entry.attempt
+                self._schedules[name] = previous[name] if is_same else _Schedule(entry.attempt, 0.0)
+        if self._schedules or previous:
+            self._wake()
+
+    def _wake(self) -> None:
+        self._dirty = True
+        self._changes.notify()
+
+    @handles(CheckpointTable)
+    async def _request(self, request: Request[CheckpointTable]) -> Response:
+        message = request.message
+        schedule = self._schedules.get(message.table)
+        if schedule is None or schedule.attempt != request.attempt:
+            raise Moved(f"{self._me.name} does not checkpoint table {message.table!r}")
+        issuer, number = message.ticket or (None, 0)
+        if issuer != self._id:
+            number, schedule.leaving = next(self._numbers), message.leaving or schedule.leaving
+        schedule.requested = max(schedule.requested, number)
+        self._wake()
+        wait = min(message.wait, LONG_POLL_FRACTION * self._timeout)
+        await self._changes.until(lambda: schedule.ended > number, wait)
+        if schedule.succeeded < number < schedule.ended and schedule.error is not None:
+            raise schedule.error.copy()
+        if message.leaving is not None and schedule.saved < number < schedule.ended:
+            raise NotReady(f"table {message.table!r} was not paused for its checkpoint: retry")
+        return Response(CheckpointStatus(schedule.succeeded > number, (self._id, number)))
+
+    async def run(self) -> None:
+        """Start the checkpoints that are due, and report them to the leader, until cancelled."""
+        now = asyncio.get_running_loop().time
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._report())
+            while True:
+                self._dirty = False
+                idle = [
+                    item for item in self._schedules.items() if item[1].started == item[1].ended
+                ]
+                running = len(self._schedules) - len(idle)
+                for name, schedule in sorted(idle, key=lambda item: item[1].due):
+                    is_due = schedule.due <= now() and running < MAX_PERIODIC
+                    if schedule.requested > schedule.started or (is_due and self._is_set(name)):
+                        running += 1
+                        schedule.started = next(self._numbers)
+                        leaving, schedule.leaving = schedule.leaving, None
+                        group.create_task(self._take(name, schedule, leaving))
+                await self._changes.until(lambda: self._dirty, min(POLL_INTERVAL, self._interval))
+
+    def _is_set(self, name: str) -> bool:
+        """Return True if this shard's slices of a table have weights."""
+        return all(s.current is not None for s in self._store.tables[name].slices.values())
+
+    async def _take(self, name: str, schedule: _Schedule, leaving: PeerId | None) -> None:
+        now = asyncio.get_running_loop().time
+        started, taken = now(), time.time()
+        try:
+            if self._schedules.get(name) is not schedule:
+                raise Moved(f"{self._me.name} no longer checkpoints table {name!r}")
+            checkpoint = _Checkpoint(
+                self._pool, self._calls, self._view.map, name, leaving, self._timeout
+            )
+            await checkpoint.take(schedule, f"{self._id:x}-{schedule.started}", taken)
+        except ParamserverError as error:
+            schedule.error, schedule.failures = error.copy(), schedule.failures + 1
+            delay = POLL_INTERVAL * 2 ** min(schedule.failures - 1, 20)
+            schedule.due = now() + min(delay, self._interval)
+            level = logging.WARNING if schedule.is_failing else logging.DEBUG
+            log.log(level, "cannot checkpoint table %s: %s", name, error)
+        else:
+            schedule.succeeded, schedule.failures = schedule.started, 0
+            if leaving is not None:
+                schedule.saved = schedule.started
+            schedule.due = started + self._interval
+            self._unreported[name] = schedule.attempt, taken
+        schedule.ended = schedule.started
+        self._wake()
+
+    async def _report(self) -> None:
+        """Have the times of checkpoints recorded in the map, in at most one write per second."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            if not self._unreported or (leader := self._leader()) is None:
+                continue
+            tables, self._unreported = self._unreported, {}
+            message = ReportCheckpoints([(name, *rest) for name, rest in tables.items()])
+            try:
+                await self._pool.request(leader, message, timeout=self._timeout)
+            except ParamserverError as error:
+                log.debug("cannot report checkpoints to the leader: %s", error)
+                self._unreported = tables | self._unreported
+
+
+class _Checkpoint:
+    """One try to checkpoint a table, with the primaries of one cluster map."""
+
+    def __init__(
+        self,
+        pool: ConnectionPool,
+        calls: StorageCalls,
+        cluster_map: ClusterMap,
+        name: str,
+        leaving: PeerId | None,
+        timeout: float,
+    ) -> None:
+        self._calls = calls
+        self._name = name
+        self._leaving = leaving
+        self._primaries = Primaries(pool, cluster_map, name, timeout)
+        self._entry = self._primaries.entry
+        self._id = ""
+
+    async def take(self, schedule: _Schedule, writer: str, started: float) -> None:
+        """Make the storage hold every push that was acknowledged before this call.
+
+        Args:
+            schedule: The table's earlier checkpoints.
+            writer: Distinguishes this try from all others.
+            started: The current Unix time.
+        """
+        entry, primaries, run = self._entry, self._primaries, self._calls.run
+        assert entry.storage is not None
+        stored = self._calls.log(entry.storage.folder)
+        position, newest, previous = await run(stored.open, entry.storage.epoch)
+        is_same_epoch = newest is not None and newest.epoch == position.epoch
+        if is_same_epoch and previous is not None and previous.attempt != entry.attempt:
+            raise stored.fenced()  # two clusters restored the table at the same moment
+        self._id = f"{position}-{writer}"
+        try:
+            if self._leaving is None:
+                await primaries.reserve()
+            updates = await primaries.pin(self._id, leaving=self._leaving)
+            if self._leaving is not None and len(set(updates)) > 1:
+                updates = await primaries.pin(
+                    self._id, leaving=self._leaving, catch_up=max(updates)
+                )
+            if previous is None or updates != [file.updates for file in previous.slices]:
+                files = await self._write(stored, schedule, max(updates))
+                manifest = Manifest(
+                    table=self._name,
+                    attempt=entry.attempt,
+                    spec=entry.spec,
+                    time=started,
+                    shards=len(primaries.replicas),
+                    checkpoint=self._id,
+                    slices=tuple(files),
+                )
+                await run(stored.commit, position, manifest)
+                schedule.abandoned.clear()
+                with contextlib.suppress(ParamserverError):  # the next checkpoint tries again
+                    await run(stored.collect, KEPT_CHECKPOINTS)
+        except ParamserverError:
+            await primaries.end(self._id)
+            with contextlib.suppress(ParamserverError):
+                await run(stored.abandon, [*schedule.abandoned])
+            raise
+        await primaries.end(self._id, self._leaving)
+
+    async def _write(self, stored: TableLog, schedule: _Schedule, updates: int) -> list[SliceFile]:
+        """Have all slices written, at ``updates`` if possible, and return their files."""
+        if self._leaving is not None and self._entry.spec.consistency != "bsp":
+            updates = 0  # the table is paused, so no slice would catch up
+        message = WriteSlices(self._name, self._id, updates, schedule.failures < MAX_EXACT_FAILURES)
+        await self._calls.run(stored.collect, KEPT_CHECKPOINTS - 1)
+        try:
+            return await self._primaries.write(message)
+        except ParamserverError:
+            schedule.abandoned.append(self._id)
+            raise

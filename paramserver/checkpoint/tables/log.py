@@ -1,0 +1,288 @@
+"""The log of a table's checkpoints in the storage. All calls block.
+
+    tables/FOLDER/log/EPOCH-NUMBER.json                        a manifest; if empty, a seal
+    tables/FOLDER/log/dropped                                  the table was dropped
+    tables/FOLDER/slices/EPOCH-NUMBER-WRITER/INDEX.safetensors  with any rows: see `transfer`
+
+A checkpoint is committed by creating its manifest at the next position, which only one writer can
+do. Each restore starts a new epoch, and first seals the earlier ones by taking their next position,
+as in CORFU (Balakrishnan et al. 2012). So a shard that survived in a partition can commit nothing
+once the table has been restored elsewhere. Seals and tombstones are empty, so that a table can be
+restored and dropped on a full disk.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from paramserver.checkpoint.messages import SliceFile
+from paramserver.checkpoint.storage.directory import Directory
+from paramserver.checkpoint.tables.files import (
+    MAX_MANIFEST_BYTES,
+    Manifest,
+    decode_manifest,
+    decode_slice,
+    encode_manifest,
+    encode_slice,
+)
+from paramserver.cluster.messages import StoredTable
+from paramserver.config.spec.table import FOLDER_PATTERN
+from paramserver.errors import BadCheckpoint, Fenced, NotReady, Rejected, StorageFailed
+from paramserver.shard.images import SliceImage
+
+ROOT = "tables"
+MAX_SEAL_CONFLICTS = 100
+_POSITION = re.compile(rf"{ROOT}/[^/]+/(?:log|slices)/(\d{{6,15}})-(\d{{10,15}})(.*)")
+
+
+class Position(NamedTuple):
+    """A position in the log. The names of positions sort as the positions do."""
+
+    epoch: int
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.epoch:06d}-{self.number:010d}"
+
+
+class _Records(NamedTuple):
+    """A listing of the log: the positions of all records and of the manifests, in order."""
+
+    positions: list[Position]
+    manifests: list[Position]
+    dropped: bool
+
+    @property
+    def next(self) -> Position:
+        """The position that the next record would take."""
+        if not self.positions:
+            return Position(0, 0)
+        epoch, number = last = self.positions[-1]
+        return Position(epoch, number + 1) if last in self.manifests else Position(epoch + 1, 0)
+
+
+class Head(NamedTuple):
+    """The next free position of a log, and its newest manifest, if any, with its position."""
+
+    next: Position
+    newest: Position | None
+    manifest: Manifest | None
+
+
+class SliceFiles:
+    """The slices of the checkpoints under ``prefix``. Calls also raise the errors of `Directory`."""
+
+    def __init__(self, storage: Directory, prefix: str) -> None:
+        self._storage = storage
+        self._prefix = prefix
+        self.location = f"{storage.location}/{prefix}"
+
+    def write_slice(
+        self, checkpoint: str, index: int, image: SliceImage, part: int | None = None
+    ) -> SliceFile:
+        """Store the tensors of a slice, or of a ``part`` of its rows; return the file's entry."""
+        pieces, entry = encode_slice(image)
+        self._storage.write(self._slice_key(checkpoint, index, part), *pieces)
+        return entry
+
+    def read_slice(
+        self, checkpoint: str, index: int, entry: SliceFile, part: int | None = None
+    ) -> SliceImage:
+        """Read the tensors of a slice of a checkpoint, or of a ``part`` of its rows.
+
+        Raises:
+            BadCheckpoint: Its file is missing or corrupt.
+        """
+        key = self._slice_key(checkpoint, index, part)
+        content = self._storage.read(key, entry.size + 1)
+        try:
+            if content is None:
+                raise BadCheckpoint("no such file")
+            return decode_slice(content, entry)
+        except BadCheckpoint as error:
+            raise self._corrupt(key, checkpoint, error) from None
+
+    def is_complete(self, checkpoint: str, files: Sequence[SliceFile]) -> bool:
+        """Return True if this storage has the files of all slices of a checkpoint."""
+        sizes = self._storage.list(f"{self._prefix}/slices/{checkpoint}")
+        return all(
+            sizes.get(self._slice_key(checkpoint, index)) == entry.size
+            for index, entry in enumerate(files)
+        )
+
+    def not_shared(self) -> StorageFailed:
+        """Return the error for a checkpoint that all shards wrote, but that is not complete."""
+        return StorageFailed(
+            f"slices that other shards wrote are not in {self.location}: cluster.storage must be "
+            "the same folder or bucket on all shards"
+        )
+
+    def abandon(self, checkpoints: Iterable[str]) -> None:
+        """Delete the slices of checkpoints that will never be committed."""
+        for checkpoint in checkpoints:
+            self._storage.delete([*self._storage.list(f"{self._prefix}/slices/{checkpoint}")])
+
+    def _corrupt(self, key: str, checkpoint: str, error: Exception) -> BadCheckpoint:
+        return BadCheckpoint(f"{self._storage.location}/{key} is damaged ({error})")
+
+    def _slice_key(self, checkpoint: str, index: int, part: int | None = None) -> str:
+        name = f"{index:04d}" if part is None else f"{index:04d}-{part:06d}"
+        return f"{self._prefix}/slices/{checkpoint}/{name}.safetensors"
+
+
+class TableLog(SliceFiles):
+    """The checkpoints of the table in ``folder``."""
+
+    def __init__(self, storage: Directory, folder: str) -> None:
+        super().__init__(storage, f"{ROOT}/{folder}")
+        self._tombstone = f"{self._prefix}/log/dropped"
+
+    def open(self, epoch: int) -> Head:
+        """Seal all epochs before ``epoch``, and return the head of the log.
+
+        Raises:
+            Fenced: The table has been restored in a later epoch.
+            Rejected: The table was dropped.
+            BadCheckpoint: The newest manifest is corrupt.
+        """
+        conflicts = 0
+        while (records := self._records()).next.epoch < epoch and not records.dropped:
+            conflicts += not self._storage.create(self._record_key(records.next), b"")
+            if conflicts > MAX_SEAL_CONFLICTS:
+                raise NotReady(f"cannot take over {self.location}: another cluster keeps writing")
+        self._check_writable(records, epoch)
+        newest = records.manifests[-1] if records.manifests else None
+        return Head(records.next, newest, self._manifest(newest) if newest is not None else None)
+
+    def _check_writable(self, records: _Records, epoch: int) -> None:
+        if records.dropped:
+            raise Rejected(f"{self.location} was deleted when its table was dropped: drop it again")
+        if records.next.epoch > epoch:
+            raise self.fenced()
+
+    def fenced(self) -> Fenced:
+        """Return the error for a writer whose table has been taken over."""
+        return Fenced(
+            f"{self.location} has been restored elsewhere: if two clusters share cluster.storage, "
+            "give each its own cluster.name"
+        )
+
+    def commit(self, position: Position, manifest: Manifest) -> None:
+        """Make a checkpoint the newest. After an error, it may or may not be committed.
+
+        Raises:
+            StorageFailed: Some of its slices are not in this storage.
+            NotReady: Another writer was first.
+            Fenced, Rejected: See `open`.
+        """
+        if not self.is_complete(manifest.checkpoint, manifest.slices):
+            self.abandon([manifest.checkpoint])
+            self._check_writable(self._records(), position.epoch)
+            if self._records().next == position:
+                raise self.not_shared()
+        elif self._storage.create(self._record_key(position), encode_manifest(manifest)):
+            # The position may have been free only because its record was garbage collected.
+            records = self._records()
+            if records.manifests[-1:] == [position] and not records.dropped:
+                if self.is_complete(manifest.checkpoint, manifest.slices):
+                    return
+                self._storage.delete([self._record_key(position)])
+        self._check_writable(self._records(), position.epoch)
+        raise NotReady(f"another shard has committed a checkpoint in {self.location}: retry")
+
+    def collect(self, keep: int) -> None:
+        """Delete all but the newest ``keep`` checkpoints, and what failed writers left behind.
+
+        Files at free positions stay: their writer may still commit them.
+        """
+        records = self._records()
+        kept = {position: self._manifest(position) for position in records.manifests[-keep:]}
+        folders = tuple(f"{self._prefix}/slices/{one.checkpoint}/" for one in kept.values())
+        oldest, garbage = min(kept, default=Position(0, 0)), []
+        for key in self._storage.list(self._prefix):
+            position, suffix = _parse(key)
+            if position is None or position >= records.next or key.startswith(folders):
+                continue
+            if suffix != ".json" or position < oldest:
+                garbage.append(key)
+        self._storage.delete(sorted(garbage))  # manifests first, so that none lacks its slices
+
+    def drop(self) -> None:
+        """Delete all checkpoints, leaving a tombstone that stops writers."""
+        self._storage.create(self._tombstone, b"")
+        self._storage.delete(sorted(self._storage.list(self._prefix).keys() - {self._tombstone}))
+
+    def describe(self, *, in_use: bool) -> StoredTable | None:
+        """Describe the newest checkpoint, if any. Removes a dropped table unless it is ``in_use``.
+
+        Raises:
+            BadCheckpoint: The newest manifest is corrupt.
+        """
+        records = self._records()
+        if records.dropped and not in_use:
+            self.drop()
+            self._storage.delete([self._tombstone])
+        if records.dropped or not records.manifests:
+            return None
+        manifest = self._manifest(newest := records.manifests[-1])
+        return StoredTable(
+            manifest.table,
+            self._prefix.removeprefix(f"{ROOT}/"),
+            records.next.epoch,
+            str(newest),
+            manifest.time,
+            manifest.shards,
+            manifest.spec.model_dump(mode="json", exclude_defaults=True),
+        )
+
+    def _records(self) -> _Records:
+        sizes = self._storage.list(f"{self._prefix}/log")
+        parsed = [(*_parse(key), size) for key, size in sizes.items()]
+        found = {at: size for at, suffix, size in parsed if at is not None and suffix == ".json"}
+        positions = sorted(found)
+        return _Records(positions, [at for at in positions if found[at]], self._tombstone in sizes)
+
+    def _manifest(self, position: Position) -> Manifest:
+        key = self._record_key(position)
+        content = self._storage.read(key, MAX_MANIFEST_BYTES)
+        if content is None:
+            raise NotReady(f"{self._storage.location}/{key} was just replaced: retry")
+        try:
+            return decode_manifest(content)
+        except BadCheckpoint as error:
+            raise self._corrupt(key, str(position), error) from None
+
+    def _corrupt(self, key: str, checkpoint: str, error: Exception) -> BadCheckpoint:
+        root, (position, _) = self._storage.location, _parse(f"{self._prefix}/slices/{checkpoint}")
+        return BadCheckpoint(
+            f"{root}/{key} is damaged ({error}): put back a copy, or fall back to the previous "
+            f"checkpoint by deleting {root}/{self._record_key(position)} while the cluster is stopped"
+        )
+
+    def _record_key(self, position: Position | None) -> str:
+        return f"{self._prefix}/log/{position}.json"
+
+
+def _parse(key: str) -> tuple[Position | None, str]:
+    """Return the position that a file belongs to, if any, and the rest of its key."""
+    match = _POSITION.fullmatch(key)
+    return (Position(int(match[1]), int(match[2])), match[3]) if match else (None, "")
+
+
+def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[StoredTable], list[str]]:
+    """Return the tables that have a checkpoint, and an error message for each unreadable one.
+
+    Args:
+        storage: The cluster's storage.
+        in_use: The folders of the tables in the cluster map, whose tombstones are still needed.
+    """
+    tables, errors = [], []
+    for folder in sorted({key.split("/")[1] for key in storage.list(ROOT) if key.count("/") > 2}):
+        try:
+            if re.fullmatch(FOLDER_PATTERN, folder):
+                tables.append(TableLog(storage, folder).describe(in_use=folder in in_use))
+        except BadCheckpoint as error:
+            errors.append(str(error))
+    return [table for table in tables if table is not None], errors

@@ -1,0 +1,129 @@
+"""The requests with which a checkpoint's leader has the primaries of a table store their slices."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import PROBE_TIMEOUT
+from paramserver.base.waiting import gather_or_cancel
+from paramserver.checkpoint.messages import (
+    EndCheckpoint,
+    LastCheckpoint,
+    PinSlices,
+    ReserveBuffers,
+    SliceFile,
+    WriteSlices,
+)
+from paramserver.client.routing import find_table
+from paramserver.cluster.map import ClusterMap, Member
+from paramserver.errors import ParamserverError
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.shard.messages import SliceRef
+
+T = TypeVar("T")
+
+MIN_RESERVED_SIZE = 1 << 22
+"""The number of weights from which page faults would delay a push noticeably."""
+
+
+class Primaries:
+    """The primaries of a table in one cluster map. Nothing is retried: a failover ends the try.
+
+    Args:
+        pool: Connections to the shards.
+        cluster_map: The cluster map.
+        name: The table's name.
+        timeout: Request timeout in seconds.
+
+    Attributes:
+        entry: The table's entry in the map.
+        replicas: All shards that hold a slice of it.
+
+    Raises:
+        UnknownTable: The map has no such table.
+    """
+
+    def __init__(
+        self, pool: ConnectionPool, cluster_map: ClusterMap, name: str, timeout: float
+    ) -> None:
+        self._pool = pool
+        self._name = name
+        self._timeout = timeout
+        self.entry = entry = find_table(cluster_map, name)
+        self.replicas = [*{m: None for c in cluster_map.chains_of(name) for m in c.all_members}]
+        self._slices: dict[Member, list[SliceRef]] = {}
+        for index, chain in enumerate(entry.chains):
+            refs = self._slices.setdefault(cluster_map.members[chain[0]], [])
+            refs.append(SliceRef(index, entry.chain_versions[index]))
+
+    async def reserve(self) -> None:
+        """Have the primaries of a large table reserve buffers, for as long as they make progress."""
+
+        async def reserve(primary: Member) -> None:
+            message, left = ReserveBuffers(self._name), self.entry.slices + 1
+            while left:
+                reply = await self._pool.request(primary.address, message, timeout=self._timeout)
+                left = reply.slices if reply.slices < left else 0
+
+        if self.entry.spec.size >= MIN_RESERVED_SIZE:
+            await gather_or_cancel(map(reserve, self._slices))
+
+    async def pin(
+        self,
+        checkpoint: str,
+        *,
+        leaving: PeerId | None = None,
+        catch_up: int = 0,
+        target: int | None = None,
+    ) -> list[int]:
+        """Pin all slices, and return their update counts. See `PinSlices` for the arguments."""
+
+        async def pin(primary: Member, refs: list[SliceRef]) -> dict[int, int]:
+            reply = await self._pool.request(
+                primary.address,
+                PinSlices(self._name, checkpoint, refs, leaving, catch_up, target),
+                timeout=self._timeout,
+                attempt=self.entry.attempt,
+            )
+            return dict(zip((ref.slice for ref in refs), reply.updates, strict=True))
+
+        return _in_order(await gather_or_cancel(itertools.starmap(pin, self._slices.items())))
+
+    async def write(self, message: WriteSlices) -> list[SliceFile]:
+        """Have the pinned slices written, and return their files."""
+
+        async def write(primary: Member, refs: list[SliceRef]) -> dict[int, SliceFile]:
+            while True:  # the primary bounds the wait: it fails if its storage makes no progress
+                reply = await self._pool.request(
+                    primary.address, message, timeout=self._timeout, attempt=self.entry.attempt
+                )
+                if reply.files is not None:
+                    return dict(zip((ref.slice for ref in refs), reply.files, strict=True))
+
+        return _in_order(await gather_or_cancel(itertools.starmap(write, self._slices.items())))
+
+    async def end(self, checkpoint: str, saved_for: PeerId | None = None) -> None:
+        """Unpin the slices; after a last checkpoint, tell all replicas that they may exit."""
+        last = LastCheckpoint(saved_for, [one.id for one in self._slices]) if saved_for else None
+        message = EndCheckpoint(self._name, checkpoint, last)
+
+        async def end(member: Member) -> None:
+            with contextlib.suppress(ParamserverError):  # its session expires
+                await self._pool.request(
+                    member.address,
+                    message,
+                    timeout=min(PROBE_TIMEOUT, self._timeout),
+                    attempt=self.entry.attempt,
+                )
+
+        await gather_or_cancel(map(end, self.replicas if saved_for else self._slices))
+
+
+def _in_order(parts: Iterable[Mapping[int, T]]) -> list[T]:
+    """Merge values by slice index into one list."""
+    merged = {index: value for part in parts for index, value in part.items()}
+    return [merged[index] for index in sorted(merged)]

@@ -1,0 +1,223 @@
+"""The leader's part in durability: decides when tables are restored, and drops their checkpoints.
+
+It reaches the storage only through shards, so workers and spare peers need no access to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Mapping
+
+from paramserver.base.clock import PauseAwareClock
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
+from paramserver.base.waiting import gather_or_cancel
+from paramserver.base.wording import pluralize
+from paramserver.checkpoint.messages import (
+    Acknowledged,
+    DropStoredTable,
+    ListStoredTables,
+    ReportCheckpoints,
+)
+from paramserver.cluster.coordination.coordinator import Coordinator
+from paramserver.cluster.health import Problem
+from paramserver.cluster.leader.durable import (
+    absent_chains,
+    restore_tables,
+    storage_shards,
+    tables_to_restore,
+    with_checkpoints,
+)
+from paramserver.cluster.leader.recovery_timer import MAX_POLL_GAP
+from paramserver.cluster.leader.service import Leader
+from paramserver.cluster.map import ClusterMap, Member
+from paramserver.cluster.map_view import MapView
+from paramserver.cluster.messages import StoredTable
+from paramserver.config.sections import ClusterConfig
+from paramserver.errors import NotReady, ParamserverError, StorageFailed
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+
+log = logging.getLogger(__name__)
+
+
+class Restorer:
+    """Restores tables after a restart of the cluster, and after the loss of all replicas of a slice.
+
+    Idle unless this peer is the leader and the shards have a storage.
+
+    Args:
+        leader: Writes the cluster map.
+        coordinator: The cluster's membership.
+        pool: Connections to other peers.
+        view: The cluster map.
+        config: The timeouts.
+    """
+
+    def __init__(
+        self,
+        leader: Leader,
+        coordinator: Coordinator,
+        pool: ConnectionPool,
+        view: MapView,
+        config: ClusterConfig,
+    ) -> None:
+        self._leader = leader
+        self._coordinator = coordinator
+        self._pool = pool
+        self._view = view
+        self._config = config
+        self._now = asyncio.get_running_loop().time
+        self._awake = PauseAwareClock(self._now(), MAX_POLL_GAP)
+        self._absent_since: dict[Member, float] = {}
+        self._waiting: tuple[float, set[PeerId]] | None = None  # since when, and with which shards
+        self._unsaved: set[tuple[str, int]] = set()  # lost tables without a checkpoint
+        self._said: list[str] = []
+        self._turn = 0
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """This service's request handlers by message type."""
+        return collect_handlers(self)
+
+    def problems(self) -> list[Problem]:
+        """Return why this leader cannot restore tables, if it cannot."""
+        return [Problem(kind="restore_failed", message=text, peers=[]) for text in self._said]
+
+    @handles(ReportCheckpoints)
+    async def _record(self, request: Request[ReportCheckpoints]) -> Response:
+        await self._leader.update_map(lambda v: with_checkpoints(v.map, request.message.tables))
+        return Response(Acknowledged())
+
+    async def drop_checkpoints(self, name: str, attempt: int) -> None:
+        """Delete a table's checkpoints. This comes before dropping it, or a restart could undo that.
+
+        Raises:
+            NotReady, RequestFailed: No shard could delete them.
+        """
+        view = await self._leader.read_view()
+        entry, shards = view.map.tables.get(name), storage_shards(view)
+        if entry is None or entry.attempt != attempt or entry.storage is None:
+            return
+        if not shards:
+            raise NotReady(f"cannot drop table {name!r}: no shard has cluster.storage")
+        self._turn += 1
+        await self._pool.request(
+            shards[self._turn % len(shards)].address,
+            DropStoredTable(entry.storage.folder),
+            timeout=self._config.timeout,
+        )
+
+    async def run(self) -> None:
+        """Restore tables whenever this peer is the leader, until cancelled."""
+        while True:
+            if self._leader.leads and self._shards():
+                try:
+                    await self._restore()
+                except StorageFailed as error:
+                    self._say([f"cannot restore tables: {error}"])
+                except NotReady as error:
+                    log.debug("cannot restore tables yet: %s", error)
+                except ParamserverError as error:
+                    self._say([f"cannot restore tables: {error}"])
+                await asyncio.sleep(POLL_INTERVAL if self._view.map.restored else POLL_INTERVAL / 4)
+            else:
+                self._absent_since, self._waiting, self._said = {}, None, []
+                await self._coordinator.changes.until(
+                    lambda: self._leader.leads and bool(self._shards()), POLL_INTERVAL
+                )
+
+    def _shards(self) -> dict[PeerId, str]:
+        members = self._coordinator.members.current.values()
+        return {m.id: m.address for m in members if m.storage and not m.leaving}
+
+    async def _restore(self) -> None:
+        before = self._view.map
+        lost = await self._lost_tables(before)
+        if (before.restored and not lost) or not (shards := self._shards()):
+            self._waiting, self._said = None, []
+            return
+        self._turn += 1
+        stored = await self._pool.request(
+            sorted(shards.values())[self._turn % len(shards)],
+            ListStoredTables(),
+            timeout=self._config.recovery_timeout,
+        )
+        tables = tables_to_restore(before, stored.tables, lost)
+        problems = [f"cannot restore a table: {error}" for error in stored.errors]
+        for name in sorted(lost - tables.keys()) if not problems else ():
+            log.warning("table %s is lost, and has no checkpoint: drop it", name)
+            self._unsaved.add((name, before.tables[name].attempt))
+        self._say(problems)
+        if self._awaits_shards(tables):
+            return
+        await self._leader.update_map(
+            lambda view: restore_tables(view, before, tables, complete=not problems)
+        )
+        self._waiting = None
+        for name, table in tables.items():
+            log.log(
+                logging.WARNING if name in lost else logging.INFO,
+                "restoring table %s from its checkpoint of %s%s",
+                name,
+                time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(table.time)),
+                ": all replicas of some slices were lost" if name in lost else "",
+            )
+        await self._view.changes.until(lambda: self._view.map is not before, POLL_INTERVAL)
+        if problems:
+            await asyncio.sleep(self._config.timeout)
+
+    def _awaits_shards(self, tables: Mapping[str, StoredTable]) -> bool:
+        """Return True while more shards may join: the first ones may be too small for the tables."""
+        shards, wanted = self._shards(), max((t.shards for t in tables.values()), default=0)
+        if len(shards) >= wanted:
+            return False
+        delay = self._config.restore_delay
+        if self._waiting is None or shards.keys() - self._waiting[1]:
+            self._waiting = self._now(), set(shards)
+            missing = pluralize(wanted - len(shards), "more shard")
+            log.info("waiting up to %g s for %s before restoring tables", delay, missing)
+        return self._now() - self._waiting[0] < delay
+
+    async def _lost_tables(self, cluster_map: ClusterMap) -> set[str]:
+        """Return the durable tables that have a chain whose members are all gone for good."""
+        self._unsaved &= {(name, entry.attempt) for name, entry in cluster_map.tables.items()}
+        registered = {member.id for member in self._coordinator.members.current.values()}
+        chains = [
+            (name, members)
+            for name, members in absent_chains(cluster_map, registered)
+            if (name, cluster_map.tables[name].attempt) not in self._unsaved
+        ]
+        now = self._awake.read(self._now())
+        since = {m: self._absent_since.get(m, now) for _, members in chains for m in members}
+        self._absent_since = since
+        if not since:
+            return set()
+        gone = await gather_or_cancel(self._is_gone(m, now - at) for m, at in since.items())
+        dead = {member for member, is_gone in zip(since, gone, strict=True) if is_gone}
+        return {name for name, members in chains if dead.issuperset(members)}
+
+    async def _is_gone(self, member: Member, absent_for: float) -> bool:
+        """Return True if an unregistered peer has exited, or has been silent for too long.
+
+        One that is merely frozen or cut off may come back with pushes that no checkpoint has.
+        """
+        successor = self._coordinator.members.current.get(member.name)
+        if successor is not None and successor.id != member.id:
+            return True
+        if absent_for > self._config.recovery_timeout and self._coordinator.quiesced:
+            return True
+        try:
+            remote = (await self._pool.connection(member.address, PROBE_TIMEOUT)).remote
+        except ParamserverError as error:
+            return isinstance(error.__cause__, ConnectionRefusedError)
+        return (remote.name, remote.incarnation) != member.id
+
+    def _say(self, problems: list[str]) -> None:
+        """Log the problems that are new."""
+        for problem in problems:
+            if problem not in self._said:
+                log.warning("%s", problem)
+        self._said = problems

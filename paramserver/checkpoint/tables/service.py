@@ -1,0 +1,127 @@
+"""Everything that a shard does with ``cluster.storage``, as one component of its peer."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import LEAVE_TIMEOUT
+from paramserver.checkpoint.storage.directory import Directory
+from paramserver.checkpoint.tables.calls import StorageCalls
+from paramserver.checkpoint.tables.checkpointer import TableCheckpointer
+from paramserver.checkpoint.tables.loader import SliceLoader
+from paramserver.checkpoint.tables.writer import SliceWriter
+from paramserver.client.checkpoints import request_checkpoint
+from paramserver.client.routing import Router
+from paramserver.cluster.health import Problem
+from paramserver.cluster.map_view import LocalMap, MapView
+from paramserver.config.sections import ClusterConfig
+from paramserver.errors import ParamserverError
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Handler
+from paramserver.shard.applier import Applier
+from paramserver.shard.store import SliceStore
+
+log = logging.getLogger(__name__)
+
+
+class DurableTables:
+    """Checkpoints and restores one shard's slices. `run` must be running.
+
+    Args:
+        me: This peer.
+        storage: The cluster's storage.
+        store: The slices of which this peer is the primary.
+        applier: Executes their updates.
+        pool: Connections to other peers.
+        view: The cluster map.
+        leader: Returns the leader's address, or None if it is unknown.
+        config: The checkpoint interval and the timeouts.
+    """
+
+    def __init__(
+        self,
+        me: PeerId,
+        storage: Directory,
+        store: SliceStore,
+        applier: Applier,
+        pool: ConnectionPool,
+        view: MapView,
+        leader: Callable[[], str | None],
+        config: ClusterConfig,
+    ) -> None:
+        self._me = me
+        self._pool = pool
+        self._view = view
+        self._store = store
+        self._timeout = timeout = config.timeout
+        self._calls = calls = StorageCalls(storage, config.recovery_timeout)
+        self._writer = SliceWriter(store, applier, view, calls, timeout=timeout)
+        self._loader = SliceLoader(store, applier, view, calls, timeout=timeout)
+        self._checkpointer = TableCheckpointer(
+            me,
+            store,
+            pool,
+            view,
+            calls,
+            leader,
+            interval=config.checkpoint_interval,
+            timeout=timeout,
+        )
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """The request handlers by message type."""
+        return self._writer.handlers | self._loader.handlers | self._checkpointer.handlers
+
+    def problems(self) -> list[Problem]:
+        """Return the checkpoints and the restores that are failing on this shard."""
+        restores = [
+            Problem(
+                kind="restore_failed",
+                message=f"table {name}: not restored, because {table.restore_error}",
+                peers=[],
+            )
+            for name, table in self._store.tables.items()
+            if table.restore_error is not None
+        ]
+        return [*restores, *self._checkpointer.problems()]
+
+    async def run(self) -> None:
+        """Serve until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                for part in (self._writer, self._loader, self._checkpointer):
+                    group.create_task(part.run())
+        finally:
+            self._calls.close()
+
+    def begin_shutdown(self) -> None:
+        """Note that this peer will exit, so that a table that another peer paused stays paused."""
+        self._writer.shutting_down = True
+
+    async def save(self, tables: Iterable[str]) -> None:
+        """Pause durable tables and take their last checkpoints, after `begin_shutdown`."""
+        await asyncio.gather(*map(self._save, tables))
+
+    async def _save(self, name: str) -> None:
+        entry = self._view.map.tables.get(name)
+        if entry is None or entry.storage is None:
+            return
+        router = Router(LocalMap(self._view), name, entry.attempt)
+        try:
+            await request_checkpoint(
+                self._pool,
+                router,
+                name,
+                timeout=self._timeout,
+                retry_for=max(LEAVE_TIMEOUT, self._timeout),  # long enough for a failover
+                leaving=self._me,
+                is_done=lambda: self._writer.is_saved(name),
+            )
+        except ParamserverError as error:
+            log.warning("table %s loses the pushes since its last checkpoint: %s", name, error)
+        else:
+            log.info("table %s is saved in %s", name, self._calls.storage.location)

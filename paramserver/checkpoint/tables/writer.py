@@ -1,0 +1,371 @@
+"""A primary's part in a checkpoint: it pins its slices, and writes them to the storage."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary
+
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
+from paramserver.base.waiting import gather_or_cancel
+from paramserver.checkpoint.messages import (
+    Acknowledged,
+    EndCheckpoint,
+    LastCheckpoint,
+    PinSlices,
+    PinSlicesReply,
+    ReserveBuffers,
+    SliceFile,
+    WriteSlices,
+    WriteSlicesReply,
+)
+from paramserver.checkpoint.tables.calls import THREADS, StorageCalls
+from paramserver.checkpoint.tables.log import SliceFiles
+from paramserver.checkpoint.tables.runs import RunSlices
+from paramserver.checkpoint.tables.transfer import write_image
+from paramserver.cluster.map_view import MapView
+from paramserver.errors import NotReady, ParamserverError, WrongAttempt
+from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.shard.applier import Applier
+from paramserver.shard.images import Cut, CutAt
+from paramserver.shard.memory import allocate_resident
+from paramserver.shard.messages import SlicesLeft
+from paramserver.shard.slice import Slice
+from paramserver.shard.store import SliceStore
+from paramserver.shard.table import ShardTable
+
+ROW_WRITERS = 2
+"""The slices with rows that are written at a time; each reads its chunks on the event loop."""
+SESSION_TIMEOUTS = 3
+"""Multiple of ``cluster.timeout`` after which a silent checkpointer's slices are unpinned."""
+
+
+@dataclass(slots=True)
+class _Session:
+    """One checkpoint in progress; ``seen`` is the event loop time of its last request."""
+
+    checkpoint: str
+    cut: Cut
+    log: SliceFiles
+    seen: float
+    writing: asyncio.Task[list[SliceFile] | ParamserverError] | None = None
+
+
+@dataclass(slots=True)
+class _Pause:
+    """Keeps pushes from a table, so that its last checkpoint has all that were acknowledged.
+
+    Attributes:
+        attempt: The table's attempt.
+        leaving: The replicas that are shutting down. The pause lasts while any is a replica.
+        limit: See `ShardTable.update_limit`.
+        saved: The last checkpoint, from when it is durable until any primary may accept pushes again.
+    """
+
+    attempt: int
+    leaving: set[PeerId] = field(default_factory=set)
+    limit: int = 0
+    saved: LastCheckpoint | None = None
+
+
+class SliceWriter:
+    """Serves the requests of `paramserver.checkpoint.tables.primaries`. `run` must be running.
+
+    Args:
+        store: The slices of which this peer is the primary.
+        applier: Orders the pinning of slices with their updates.
+        view: The cluster map.
+        calls: Access to the storage.
+        timeout: ``cluster.timeout`` in seconds.
+
+    Attributes:
+        shutting_down: Set to True to keep paused tables paused, whatever the map says.
+    """
+
+    def __init__(
+        self,
+        store: SliceStore,
+        applier: Applier,
+        view: MapView,
+        calls: StorageCalls,
+        *,
+        timeout: float,
+    ) -> None:
+        self._store = store
+        self._applier = applier
+        self._view = view
+        self._calls = calls
+        self._timeout = timeout
+        self._wait = LONG_POLL_FRACTION * timeout
+        self._sessions: dict[str, _Session] = {}
+        self._tasks: dict[asyncio.Task[list[SliceFile] | ParamserverError], None] = {}
+        self._pinned_at: WeakKeyDictionary[ShardTable, int] = WeakKeyDictionary()  # sum of updates
+        self._reserved_at: WeakKeyDictionary[ShardTable, float] = WeakKeyDictionary()
+        self._pauses: dict[str, _Pause] = {}
+        self.shutting_down = False
+        view.changes.subscribe(self._apply_pauses)
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """This service's request handlers by message type."""
+        return collect_handlers(self)
+
+    def is_saved(self, name: str) -> bool:
+        """Return True if a table is paused, and the storage has all its acknowledged pushes."""
+        return name in self._pauses and self._pauses[name].saved is not None
+
+    async def run(self) -> None:
+        """End the checkpoints whose checkpointer is gone, until cancelled."""
+        now = asyncio.get_running_loop().time
+        try:
+            while True:
+                await asyncio.sleep(POLL_INTERVAL)
+                for name, session in [*self._sessions.items()]:
+                    if now() - session.seen > SESSION_TIMEOUTS * self._timeout:
+                        self._end(name)
+                self._free_reserves(now() - SESSION_TIMEOUTS * self._timeout)
+        finally:
+            for name in [*self._sessions]:
+                self._end(name)
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _free_reserves(self, before: float) -> None:
+        """Free the buffers that were reserved before a time, for a checkpoint that never began."""
+        for table, reserved_at in [*self._reserved_at.items()]:
+            if reserved_at < before and table.name not in self._sessions:
+                self._free_reserve(table)
+
+    def _free_reserve(self, table: ShardTable) -> None:
+        table.buffers.reserve.clear()
+        self._reserved_at.pop(table, None)
+
+    @handles(ReserveBuffers)
+    async def _reserve(self, request: Request[ReserveBuffers]) -> Response:
+        """Allocate off the event loop what the first push after the pin would allocate on it."""
+        table, now = self._store.table(request.message.table), asyncio.get_running_loop().time
+        slices, deadline = [*table.slices.values()], now() + self._wait
+        updates = sum(slice_.n for slice_ in slices)
+        if self._pinned_at.get(table, updates) == updates:  # idle, so probably no push will come
+            return Response(SlicesLeft(0))
+        reserve, wanted = table.buffers.reserve, Counter[int]()
+        for done, slice_ in enumerate(slices):
+            wanted[slice_.size] += 1 + len(slice_.state)
+            while len(reserve.get(slice_.size, ())) < wanted[slice_.size]:
+                if now() > deadline:
+                    return Response(SlicesLeft(len(slices) - done))
+                array = await self._calls.run(allocate_resident, slice_.size)
+                reserve.setdefault(slice_.size, []).append(array)
+                self._reserved_at[table] = now()
+        return Response(SlicesLeft(0))
+
+    @handles(PinSlices)
+    async def _pin(self, request: Request[PinSlices]) -> Response:
+        message, name = request.message, request.message.table
+        table = self._store.table(name)
+        stored, run = self._view.map.tables[name].storage, self._view.map.run_of(name)
+        if request.attempt == table.attempt and run is not None:
+            return await self._pin_run(request, table, RunSlices(self._calls.storage, run.name))
+        if request.attempt != table.attempt or stored is None:
+            raise WrongAttempt(f"table {name!r} has been replaced", attempt=table.attempt)
+        slices = self._store.find(table, message.slices)
+        if any(slice_.current is None for slice_ in slices):
+            raise NotReady(f"table {name!r} has no weights yet")
+        if message.leaving is not None:
+            self._pause(name, table.attempt, message.leaving, message.catch_up)
+            await self._poll(lambda: all(slice_.n >= message.catch_up for slice_ in slices))
+            self._pause(name, table.attempt, message.leaving, 0)
+        cut = Cut(table, slices, self._applier.published.notify)
+        await self._begin(message.checkpoint, cut, self._calls.log(stored.folder))
+        await self._confirm(request, cut)
+        return Response(PinSlicesReply(cut.first))
+
+    async def _pin_run(
+        self, request: Request[PinSlices], table: ShardTable, log: SliceFiles
+    ) -> Response:
+        """Pin a run's slices at the target, and wait a while for them to reach it."""
+        message, published = request.message, self._applier.published
+        slices = self._store.find(table, message.slices)
+        session = self._sessions.get(table.name)
+        cut = session.cut if session and session.checkpoint == message.checkpoint else None
+        if not isinstance(cut, CutAt) or cut.slices != slices:
+            cut = CutAt(table, slices, published.notify, message.target or 0)
+            await self._begin(message.checkpoint, cut, log)
+        await published.until(lambda: not cut.behind, self._wait)
+        table.raise_if_stopped()
+        table.raise_if_moved(slices)
+        updates = cut.updates
+        if self._session(table.name, message.checkpoint).cut is not cut or not cut.first:
+            raise NotReady(f"checkpoint {message.checkpoint} was started again: retry")
+        if not cut.behind:
+            await self._confirm(request, cut)
+        return Response(PinSlicesReply(updates))
+
+    async def _begin(self, checkpoint: str, cut: Cut, log: SliceFiles) -> None:
+        """Start a table's session, in place of an earlier one."""
+        self._end(name := cut.table.name)
+        self._sessions[name] = _Session(checkpoint, cut, log, asyncio.get_running_loop().time())
+        await self._applier.submit(cut)
+        self._pinned_at[cut.table] = sum(cut.first)
+
+    async def _confirm(self, request: Request[PinSlices], cut: Cut) -> None:
+        """Wait for the backups: a deposed primary lacks pushes that its successor acknowledged."""
+        table = cut.table
+        if not await request.wait_until(
+            _confirmation(table, cut), self._applier.published, self._wait, lambda: _sent(table)
+        ):
+            raise _unconfirmed(table)
+        self._session(table.name, request.message.checkpoint)
+
+    @handles(WriteSlices)
+    async def _write(self, request: Request[WriteSlices]) -> Response:
+        message = request.message
+        session = self._session(message.table, message.checkpoint)
+        if session.writing is None:
+            session.cut.choose(message.updates)
+            session.writing = asyncio.create_task(self._write_slices(session, message))
+            self._tasks[session.writing] = None
+            session.writing.add_done_callback(self._tasks.pop)
+        await asyncio.wait([session.writing], timeout=self._wait)
+        if self._session(message.table, message.checkpoint) is not session:
+            raise NotReady(f"checkpoint {message.checkpoint} was started again: retry")
+        result = session.writing.result() if session.writing.done() else None
+        if isinstance(result, ParamserverError):
+            raise result.copy()
+        return Response(WriteSlicesReply(result))
+
+    @handles(EndCheckpoint)
+    def _release(self, request: Request[EndCheckpoint]) -> Response:
+        message, name = request.message, request.message.table
+        if name in self._sessions and self._sessions[name].checkpoint == message.checkpoint:
+            self._end(name)
+        if name in self._store.tables and name not in self._sessions:
+            self._free_reserve(self._store.tables[name])
+        if message.last is not None:
+            self._pause(name, request.attempt, message.last.leaving, 0, saved=message.last)
+        return Response(Acknowledged())
+
+    def _session(self, name: str, checkpoint: str) -> _Session:
+        """Return a checkpoint's session, and note that its checkpointer is alive."""
+        session = self._sessions.get(name)
+        if session is None or session.checkpoint != checkpoint:
+            raise NotReady(f"checkpoint {checkpoint} of table {name!r} was canceled: retry")
+        session.seen = asyncio.get_running_loop().time()
+        return session
+
+    def _end(self, name: str) -> None:
+        if (session := self._sessions.pop(name, None)) is not None:
+            session.cut.release()
+            if session.writing is not None:
+                session.writing.cancel()
+
+    async def _write_slices(
+        self, session: _Session, message: WriteSlices
+    ) -> list[SliceFile] | ParamserverError:
+        """Write the chosen versions. An error is returned, because nobody may be left to ask."""
+        cut, files, folder = session.cut, {}, message.folder or message.checkpoint
+
+        async def write(slices: Iterator[Slice]) -> None:
+            for slice_ in slices:
+                image = cut.take(slice_)
+                try:
+                    files[slice_.index] = await write_image(
+                        self._calls, session.log, folder, slice_.index, image
+                    )
+                finally:
+                    image.release()
+
+        try:
+            await self._settle(cut, exact=message.exact)
+            writers = ROW_WRITERS if cut.table.spec.rows else THREADS
+            await gather_or_cancel(map(write, [iter(cut.slices)] * writers))
+            return [files[slice_.index] for slice_ in cut.slices]
+        except ParamserverError as error:
+            return error.copy()
+        finally:
+            cut.release()
+
+    async def _settle(self, cut: Cut, *, exact: bool) -> None:
+        """Wait until the slices have reached the chosen version, and that version is committed.
+
+        Without BSP, slices may never catch up: a client that died in a push leaves them behind.
+        """
+        table = cut.table
+        await self._wait_for(lambda: cut.is_settled, lambda: cut.changes)
+        cut.stop()
+        if cut.behind and table.has_steps:
+            raise NotReady(f"a step of table {table.name!r} has reached only some of its slices")
+        if cut.behind and exact and cut.is_settled:
+            raise NotReady(f"table {table.name!r} changed faster than its checkpoint began: retry")
+        if not await self._wait_for(_confirmation(table, cut), lambda: _sent(table)):
+            raise _unconfirmed(table)
+
+    async def _wait_for(self, condition: Callable[[], bool], progress: Callable[[], int]) -> bool:
+        """Wait for ``condition`` for as long as the count ``progress`` grows."""
+        while True:
+            before = progress()
+            if await self._applier.published.until(condition, self._wait):
+                return True
+            if progress() == before:
+                return False
+
+    async def _poll(self, condition: Callable[[], bool], rounds: int = 50) -> None:
+        """Wait briefly for a condition of which small pushes notify nobody."""
+        for _ in range(rounds):
+            if await self._applier.published.until(condition, self._wait / rounds):
+                return
+
+    # Pauses
+
+    def _pause(
+        self,
+        name: str,
+        attempt: int,
+        leaving: PeerId,
+        limit: int,
+        *,
+        saved: LastCheckpoint | None = None,
+    ) -> None:
+        entry, pause = self._view.map.tables.get(name), self._pauses.get(name)
+        if entry is None or entry.attempt != attempt:
+            return
+        if pause is None or pause.attempt != attempt:
+            pause = self._pauses[name] = _Pause(attempt)
+        pause.leaving.add(leaving)
+        pause.limit, pause.saved = limit, saved or pause.saved
+        self._apply_pauses()
+
+    def _apply_pauses(self) -> None:
+        """Pause the tables, also newly promoted slices, until the leaving replicas are replaced."""
+        cluster_map = self._view.map
+        for name, pause in [*self._pauses.items()]:
+            entry = cluster_map.tables.get(name)
+            is_current = entry is not None and entry.attempt == pause.attempt
+            chains = cluster_map.chains_of(name) if is_current else []
+            replicas = {member.id for chain in chains for member in chain.all_members}
+            primaries = {chain.members[0].id for chain in chains}
+            # This shard may stay paused while other primaries resume, or never were paused.
+            if (saved := pause.saved) and not (
+                saved.leaving in replicas and primaries.issubset(saved.primaries)
+            ):
+                pause.saved = None
+            holds = is_current and (self.shutting_down or bool(pause.leaving & replicas))
+            if (table := self._store.tables.get(name)) is not None:
+                table.update_limit = (0 if pause.saved else pause.limit) if holds else None
+            if not holds:
+                del self._pauses[name]
+
+
+def _confirmation(table: ShardTable, cut: Cut) -> Callable[[], bool]:
+    assert table.replication is not None
+    return table.replication.confirm_condition(cut.slices)
+
+
+def _sent(table: ShardTable) -> int:
+    return table.replication.transferred if table.replication is not None else 0
+
+
+def _unconfirmed(table: ShardTable) -> NotReady:
+    return NotReady(f"the backups of table {table.name!r} are not responding: retry")

@@ -1,0 +1,142 @@
+"""A peer's entry point to membership, leader election and cluster records."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from paramserver.base.waiting import Notifier, root_cause
+from paramserver.cluster.coordination.documents import ABSENT, Documents
+from paramserver.cluster.coordination.election import Election, LeaderInfo
+from paramserver.cluster.coordination.layout import Layout, ParentNodes
+from paramserver.cluster.coordination.members import MemberInfo, Members
+from paramserver.cluster.coordination.node_data import NodeReader
+from paramserver.cluster.coordination.records import Records
+from paramserver.cluster.coordination.removal import Removals
+from paramserver.cluster.coordination.store.interface import CoordinationStore, StoreSession
+from paramserver.cluster.coordination.watching import WatchSet
+
+__all__ = ["ABSENT", "Coordinator", "LeaderInfo", "MemberInfo"]
+
+
+class Coordinator:
+    """Membership, leader election, evictions and records of one cluster.
+
+    The membership view and the election are updated only while `run` is running. Registering and
+    document reads and writes work without it.
+
+    Args:
+        store: The coordination store; `close` closes it.
+        cluster: Name of the cluster.
+        generation: The configured ``cluster.generation``.
+
+    Attributes:
+        changes: Notified when the members, leader, term, session state, run configurations or run
+            outcomes may have changed.
+    """
+
+    def __init__(self, store: CoordinationStore, *, cluster: str, generation: int = 1) -> None:
+        self._store = store
+        self._layout = Layout(cluster, generation)
+        self._parents = ParentNodes(store, self._layout)
+        self._watches = WatchSet(store)
+        self.changes = Notifier()
+        self._reader = reader = NodeReader()
+        self.members = Members(store, self._layout, self._parents, reader)
+        self.election = Election(store, self._layout, self._parents, reader)
+        self.documents = Documents(store, self._parents, reader)
+        self.records = Records(self.documents, self._layout, self.election, reader)
+        self.removals = Removals(self.members, self.election, self.changes)
+
+    def __repr__(self) -> str:
+        return f"<Coordinator of {self._layout.base} at {self._store.host}, {self.state}>"
+
+    @property
+    def host(self) -> str:
+        """Display name of the host that serves the coordination store."""
+        return self._store.host
+
+    @property
+    def session(self) -> StoreSession:
+        """This peer's session with the coordination store."""
+        return self._store.session
+
+    @property
+    def state(self) -> str:
+        """The session's state: connected, suspended, expired or closed."""
+        return self._store.session.state.value
+
+    @property
+    def quiesced(self) -> bool:
+        """True if all live peers have had time to re-register, so missing members have failed."""
+        return self._store.session.quiesced
+
+    async def run(self, *, candidate: bool = True) -> None:
+        """Watch the cluster until canceled or closed; join the election once registered.
+
+        Args:
+            candidate: If False, this peer never becomes the leader.
+
+        Raises:
+            NodeExists: This peer's session expired and another live peer took its name.
+        """
+        subscriptions: list[Callable[[], None]] = [
+            self.members.changes.subscribe(self.removals.clear_reregistered),
+            self.members.changes.subscribe(self.changes.notify),
+            self.election.changes.subscribe(self.changes.notify),
+            self._store.session.changes.subscribe(self.changes.notify),
+        ]
+        if candidate:
+            subscriptions.append(self.members.changes.subscribe(self._join_election))
+            self._join_election()
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self.members.run())
+                group.create_task(self.election.run())
+                group.create_task(self._watch_runs())
+        except BaseExceptionGroup as several:
+            raise root_cause(several) from several
+        finally:
+            for unsubscribe in subscriptions:
+                unsubscribe()
+
+    async def close(self) -> None:
+        """Leave the cluster, deleting this peer's ephemeral znodes. Takes under two seconds."""
+        self.removals.close()
+        await self._store.close()
+
+    def _join_election(self) -> None:
+        if self.members.own_info is not None:
+            self.election.join(self.members.own_info)
+
+    async def _watch_runs(self) -> None:
+        """Notify `changes` of new run configurations and outcomes until canceled or closed."""
+        await self._watches.refresh_loop(
+            self._refresh,
+            on_missing_parent=self._parents.invalidate_cache,
+            on_denied=lambda why: self._reader.report(
+                self._layout.base, {self._layout.base: f"access denied: {why}"}
+            ),
+        )
+
+    async def _refresh(self) -> None:
+        await self._parents.ensure()
+        self._reader.report(self._layout.base, {})
+        self._watches.arm(self._layout.configs, "children")
+        self._watches.arm(self._layout.outcomes, "children")
+        self.changes.notify()
+
+    # For the status document
+
+    @property
+    def faults(self) -> dict[str, str]:
+        """Error messages for invalid or unreadable znodes, by path."""
+        return self._reader.faults
+
+    def leader(self) -> LeaderInfo | None:
+        """Return the most recently observed leader, or None."""
+        return self.election.leader
+
+    def members_document(self) -> dict[str, object]:
+        """Return the members by name, as JSON-serializable values."""
+        return {name: info.dump() for name, info in sorted(self.members.current.items())}

@@ -1,0 +1,388 @@
+"""Group membership: one ephemeral znode per peer, and an eventually consistent local view."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import uuid
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Annotated
+
+from pydantic import AfterValidator, BaseModel, Field
+
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import PREDECESSOR_POLL_FRACTION, PREDECESSOR_WAIT_SESSIONS
+from paramserver.base.waiting import Notifier
+from paramserver.cluster.coordination.layout import Layout, ParentNodes, is_name
+from paramserver.cluster.coordination.node_data import NodeReader, encode
+from paramserver.cluster.coordination.store.interface import ANY, CoordinationStore, Delete, Stat
+from paramserver.cluster.coordination.watching import (
+    CONNECTION_ERRORS,
+    WatchSet,
+    wait_to_retry,
+    with_retries,
+)
+from paramserver.config.address import is_peer_address
+from paramserver.config.spec.run import RECIPE_TASK, WorkerScope
+from paramserver.config.untrusted import parse_strict
+from paramserver.errors import (
+    BadVersion,
+    Forbidden,
+    InvalidDocument,
+    NodeExists,
+    NoNode,
+    Unavailable,
+)
+
+log = logging.getLogger(__name__)
+
+MAX_MEMBER_BYTES = 16 * 1024
+"""Maximum size of a member znode, whose content appears on the status page."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberInfo:
+    """The data that a peer registers in its member znode.
+
+    Attributes:
+        name: Peer name, unique in the cluster.
+        incarnation: Distinguishes restarts of the peer.
+        address: host:port for requests from other peers.
+        roles: The peer's roles, such as "shard" or "worker".
+        status: host:port of the status page, if any.
+        device: Description of the compute device, if any.
+        driver: True for a driver, which is a member only during its run.
+        leaving: True while the peer drains: it hands off its slices and is assigned no new ones.
+        task: The kind of task that a worker computes; see `WorkerScope`.
+        run: The only run that a worker computes for, if it is pinned to one.
+        declined: The (name, attempt) of the active runs that a worker failed at or was banned from.
+        memory: The bytes that a shard offers for slices; None for no limit.
+        storage: True for a shard with ``cluster.storage``.
+        placement_group: A shard's ``cluster.placement_group``.
+    """
+
+    name: str
+    incarnation: int
+    address: str
+    roles: Sequence[str] = ()
+    status: str = ""
+    device: str = ""
+    driver: bool = False
+    leaving: bool = False
+    task: str = RECIPE_TASK
+    run: str | None = None
+    declined: tuple[tuple[str, int], ...] = ()
+    memory: int | None = None
+    storage: bool = False
+    placement_group: str | None = None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "roles", tuple(self.roles))
+
+    @property
+    def id(self) -> PeerId:
+        """The peer's name and incarnation."""
+        return PeerId(self.name, self.incarnation)
+
+    def serves(self, run: str, task: str) -> bool:
+        """Return True if the peer is a worker that is not draining and can compute for this run."""
+        scope = WorkerScope(self.task, self.run)
+        return "worker" in self.roles and not self.leaving and scope.covers(run, task)
+
+    def dump(self) -> dict[str, object]:
+        """Return the fields as a JSON-serializable dict."""
+        return {**asdict(self), "roles": list(self.roles), "declined": [*map(list, self.declined)]}
+
+    @classmethod
+    def read(cls, reader: NodeReader, data: bytes, stat: Stat) -> MemberInfo:
+        """Parse a member or election znode, ignoring unknown keys.
+
+        Raises:
+            InvalidDocument: The data is invalid, or the znode is not ephemeral.
+        """
+        if not stat.owner:
+            raise InvalidDocument("znode is not ephemeral, so no peer created it")
+        return cls(
+            **parse_strict(_MemberSchema, reader.decode(data, MAX_MEMBER_BYTES)).model_dump()
+        )
+
+
+def _address(text: str) -> str:
+    if not is_peer_address(text):
+        raise ValueError(f"must be host:port, not {text!r:.100}")
+    return text
+
+
+class _MemberSchema(BaseModel):
+    """Validation schema for a member znode."""
+
+    name: str
+    incarnation: Annotated[int, Field(ge=0, lt=1 << 63)]
+    address: Annotated[str, AfterValidator(_address)]
+    roles: tuple[str, ...] = ()
+    status: str = ""
+    device: str = ""
+    driver: bool = False
+    leaving: bool = False
+    task: str = RECIPE_TASK
+    run: str | None = None
+    declined: tuple[tuple[str, int], ...] = ()
+    memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
+    storage: bool = False
+    placement_group: Annotated[str, Field(max_length=64)] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Node:
+    """A member znode as last read: owning session, parsed member, and error message if invalid.
+
+    If the data becomes unreadable, the last valid member is kept while the session is the same.
+    """
+
+    owner: int
+    info: MemberInfo | None
+    fault: str = ""
+
+
+class Members:
+    """Registers this peer and maintains its view of the cluster's members.
+
+    Attributes:
+        current: The latest view, by peer name.
+        changes: Notified when the view changes and when this peer registers.
+    """
+
+    def __init__(
+        self, store: CoordinationStore, layout: Layout, parents: ParentNodes, reader: NodeReader
+    ) -> None:
+        self.current: dict[str, MemberInfo] = {}
+        self.changes = Notifier()
+        self._store = store
+        self._layout = layout
+        self._parents = parents
+        self._reader = reader
+        self._watches = WatchSet(store)
+        self._own_info: MemberInfo | None = None
+        self._nodes: dict[str, _Node] = {}
+        self._dirty: set[str] = set()
+        self._registered_session = 0
+        self._registering = asyncio.Lock()
+
+    def __repr__(self) -> str:
+        return f"<Members {sorted(self.current)}>"
+
+    @property
+    def own_info(self) -> MemberInfo | None:
+        """The info that this peer registered, or None before `register`."""
+        return self._own_info
+
+    async def register(self, info: MemberInfo) -> None:
+        """Register this peer or update its info. `run` re-registers it in each new session.
+
+        Waits up to two session timeouts for the znode of a previous incarnation to expire.
+
+        Raises:
+            NodeExists: A live peer already uses the name.
+            Unavailable: The store was unreachable for two session timeouts.
+            Forbidden: The store denied permission to register.
+        """
+        if self._own_info is not None:
+            self._own_info = info  # or a concurrent refresh would revert the update
+        await self._create_znode(info)
+        self._own_info = self._own_info or info  # a later update may have begun meanwhile
+        self._watches.invalidate()
+        self.changes.notify()
+
+    async def run(self) -> None:
+        """Keep the view current and this peer registered until canceled or the store is closed.
+
+        Raises:
+            NodeExists: This peer's session expired and another live peer took its name.
+        """
+        folder = self._layout.members
+        await self._watches.refresh_loop(
+            self._refresh,
+            on_missing_parent=self._parents.invalidate_cache,
+            on_denied=lambda why: self._reader.report(
+                folder, {folder: f"cannot refresh the member list: {why}"}
+            ),
+        )
+
+    async def read(self) -> list[MemberInfo]:
+        """Read the registered peers from the store, bypassing the cached view.
+
+        Raises:
+            Unavailable: The store was unreachable for two session timeouts.
+        """
+
+        async def read_all() -> list[_Node | None]:
+            await self._parents.ensure()
+            names = await self._store.children(self._layout.members)
+            return [await self._read(name) for name in names]
+
+        nodes = await with_retries(self._store.session, self._layout.members, read_all)
+        return [node.info for node in nodes if node is not None and node.info is not None]
+
+    async def delete_ops(self, name: str, incarnation: int) -> list[Delete]:
+        """Return the operations that delete a peer's member znode.
+
+        Raises:
+            Unavailable, SessionExpired: The connection to the store was lost.
+        """
+        path = self._layout.member(name)
+        try:
+            data, stat = await self._store.get(path)
+        except NoNode:
+            return []
+        known = self._nodes.get(name)
+        info = self._parse_node(name, data, stat, known).info
+        matches = info is not None and info.incarnation == incarnation
+        return [Delete(path, stat.version)] if matches else []
+
+    # The view
+
+    async def _refresh(self) -> None:
+        await self._parents.ensure()
+        own_info, watches = self._own_info, self._watches
+        if own_info is not None and not self._view_matches(own_info):  # view may be stale
+            self._nodes[own_info.name] = await self._read(own_info.name) or _Node(0, None)
+        watches.arm(self._layout.members, "children")
+        names = await self._store.children(self._layout.members)
+        if own_info is not None and (
+            own_info.name not in names
+            or self._registered_session != self._store.session.id
+            or not self._view_matches(own_info)
+        ):
+            if self._registered_session == self._store.session.id:
+                log.warning("znode of %s was deleted or changed: registering again", own_info.name)
+            await self._create_znode(own_info)
+            self._dirty.add(own_info.name)
+            names = sorted({*names, own_info.name})
+        nodes: dict[str, _Node] = {}
+        for name in names:
+            path = f"{self._layout.members}/{name}"
+            known = self._nodes.get(name)
+            if is_name(name) and watches.arm(path, "data"):
+                self._dirty.add(name)
+            if name in self._dirty or known is None:
+                known = await self._read(name)
+            if known is not None:
+                nodes[name] = known
+        for name in sorted(self._nodes.keys() - set(names)):
+            watches.disarm(f"{self._layout.members}/{name}", "data")
+        # Clear last, so that all reads are repeated if one fails.
+        self._dirty.clear()
+        self._nodes, watches.peers = nodes, len(nodes)
+        if own_info is not None and not self._view_matches(own_info):
+            watches.invalidate()
+        self._reader.report(
+            self._layout.members,
+            {
+                f"{self._layout.members}/{name}": f"invalid member: {node.fault}"
+                for name, node in nodes.items()
+                if node.fault
+            },
+        )
+        current = {name: node.info for name, node in nodes.items() if node.info is not None}
+        if current != self.current:
+            self.current = current
+            self.changes.notify()
+
+    def _view_matches(self, own_info: MemberInfo) -> bool:
+        """Return False if this peer's znode, as last read, differs from ``own_info``."""
+        node = self._nodes.get(own_info.name)
+        return node is None or (node.info == own_info and not node.fault)
+
+    async def _read(self, name: str) -> _Node | None:
+        """Read a member znode, or return None if it does not exist."""
+        if not is_name(name):
+            return _Node(0, None, "invalid peer name")
+        try:
+            data, stat = await self._store.get(f"{self._layout.members}/{name}")
+        except NoNode:
+            return None
+        except Forbidden as error:
+            before = self._nodes.get(name, _Node(0, None))
+            return replace(before, fault=str(error))
+        return self._parse_node(name, data, stat, self._nodes.get(name))
+
+    def _parse_node(self, name: str, data: bytes, stat: Stat, before: _Node | None) -> _Node:
+        try:
+            info = MemberInfo.read(self._reader, data, stat)
+            if info.name != name:
+                raise InvalidDocument(f"znode data names another peer: {info.name!r:.100}")
+        except InvalidDocument as error:
+            same = before is not None and before.owner == stat.owner
+            return _Node(stat.owner, before.info if same and before else None, str(error))
+        return _Node(stat.owner, info)
+
+    # Registration
+
+    async def _create_znode(self, info: MemberInfo) -> None:
+        """Create this peer's znode in the current session, replacing a dead incarnation's."""
+        async with self._registering:
+            session = self._store.session
+            seconds = PREDECESSOR_WAIT_SESSIONS * session.timeout
+            deadline = session.clock() + seconds
+            while True:
+                try:
+                    await self._parents.ensure()
+                    done, owner = await self._try_create_znode(info)
+                except CONNECTION_ERRORS as error:
+                    if not await wait_to_retry(session, deadline):
+                        raise Unavailable(
+                            f"cannot register {info.name} after {seconds:.1f} s: {error}"
+                        ) from error
+                    continue
+                if done:
+                    return
+                if owner is not None and session.clock() >= deadline:
+                    raise NodeExists(
+                        f"the name {info.name!r} belongs to a live peer: {owner.name} "
+                        f"#{owner.incarnation} at {owner.address}; choose another name or stop "
+                        "that peer"
+                    )
+
+    async def _try_create_znode(self, info: MemberInfo) -> tuple[bool, MemberInfo | None]:
+        """Try once to create this peer's znode; return (success, current owner of the name)."""
+        store, path = self._store, self._layout.member(info.name)
+        session = store.session.id
+        data = _encode(info)
+        # Set the watch first, so that a deletion during the attempt is not missed.
+        changed = store.watch(path, "data")
+        try:
+            with contextlib.suppress(NodeExists):
+                _, stat = await store.create(path, data, ephemeral=True)
+                self._registered_session = stat.owner
+                return True, None
+            try:
+                existing, stat = await store.get(path)
+            except Forbidden:
+                if self._registered_session != session:
+                    raise
+                await store.delete(path, ANY)  # our own znode, but its ACL was changed
+                return False, None
+            node = self._parse_node(info.name, existing, stat, None)
+            if stat.owner == session:
+                if node.info != info:
+                    await store.set(path, data, stat.version)
+                self._registered_session = session
+                return True, None
+            if not stat.owner or stat.owner in store.session.past:
+                await store.delete(path, stat.version)
+                return False, None
+            await asyncio.wait([changed], timeout=PREDECESSOR_POLL_FRACTION * store.session.timeout)
+            return False, node.info or replace(info, incarnation=-1, address="an unknown address")
+        except NoNode:
+            self._parents.invalidate_cache()  # the parent may have been deleted
+            return False, None
+        except BadVersion:
+            return False, None
+        finally:
+            changed.cancel()
+
+
+def _encode(info: MemberInfo) -> bytes:
+    return encode({**info.dump(), "request": uuid.uuid4().hex})

@@ -1,0 +1,88 @@
+"""The embedded backend: a coordination store hosted in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TypeVar
+
+from paramserver.base.clock import Clock
+from paramserver.cluster.coordination.store.link import Link
+from paramserver.cluster.coordination.store.service import StoreService
+from paramserver.cluster.coordination.store.session import SessionStore
+from paramserver.cluster.coordination.store.tree import TICK, Tree
+from paramserver.errors import DeadlineExceeded
+from paramserver.rpc.wire.registry import RequestMessage
+
+A = TypeVar("A")
+
+
+class LocalLink:
+    """A `Link` to a service in this process."""
+
+    def __init__(self, service: StoreService) -> None:
+        self._service = service
+
+    async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
+        """Call the service and return its reply within ``timeout`` seconds."""
+        try:
+            async with asyncio.timeout(timeout):
+                return await self._service.answer(message)
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"no reply from the embedded coordinator to {type(message).__name__} "
+                f"within {timeout:g} s"
+            ) from None
+
+    async def close(self) -> None:
+        """Do nothing: a local link has no connection."""
+
+
+class TreeHost:
+    """A znode tree with its request service and session expiry timer."""
+
+    def __init__(self, clock: Clock = time.monotonic) -> None:
+        self._clock = clock
+        self.tree = Tree(clock())
+        self.service = StoreService(self.tree, clock)
+
+    async def run(self) -> None:
+        """Expire timed-out sessions on every tick, until canceled."""
+        while True:
+            await asyncio.sleep(TICK)
+            self.tree.tick(self._clock())
+
+    async def dial(self, seconds: float) -> Link:
+        """Return an in-process link to the service."""
+        return LocalLink(self.service)
+
+
+class EmbeddedStore(SessionStore):
+    """A coordination store that hosts its znode tree in this process.
+
+    Requires a running event loop. Other processes access ``tree`` through a `StoreService`. The
+    tree stays readable after `close`.
+
+    Args:
+        session_timeout: Timeout of this process's own session, in seconds.
+        clock: Monotonic time source, in seconds.
+    """
+
+    def __init__(self, *, session_timeout: float, clock: Clock = time.monotonic) -> None:
+        self._tree_host = TreeHost(clock)
+        super().__init__(
+            self._tree_host.dial, "this process", session_timeout=session_timeout, clock=clock
+        )
+        self._ticking = asyncio.create_task(self._tree_host.run(), name="embedded coordinator")
+        self._keeper.start(None)
+
+    @property
+    def tree(self) -> Tree:
+        """The hosted znode tree."""
+        return self._tree_host.tree
+
+    async def close(self) -> None:
+        """Close this process's session and stop the session expiry timer."""
+        await super().close()
+        self._ticking.cancel()
+        await asyncio.gather(self._ticking, return_exceptions=True)

@@ -1,0 +1,179 @@
+"""Request and reply messages of the coordination store (message kinds 32 to 63)."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from paramserver.cluster.coordination.store.interface import (
+    Check,
+    Create,
+    Delete,
+    FiredWatch,
+    Op,
+    OpResult,
+    Set,
+    Stat,
+)
+from paramserver.errors import BadMessage
+from paramserver.rpc.wire.registry import RequestMessage, message
+
+
+class Caller(NamedTuple):
+    """The sender of a request: session ID and attachment (connection number in the session)."""
+
+    session: int
+    attachment: int
+
+
+class OpRecord(NamedTuple):
+    """Wire form of a "check", "create", "set" or "delete" operation; unused fields are empty."""
+
+    kind: str
+    path: str
+    data: bytes = b""
+    version: int = 0
+    ephemeral: bool = False
+    sequential: bool = False
+
+
+@message(33)
+class SessionOpened:
+    """Reply to `OpenSession`: session ID, attachment and negotiated timeout in seconds."""
+
+    session: int
+    attachment: int
+    timeout: float
+
+
+@message(32)
+class OpenSession(RequestMessage[SessionOpened]):
+    """Resume ``session``, or open a new session if it is 0."""
+
+    session: int
+    timeout: float
+
+
+@message(36)
+class Done:
+    """Reply to a request that has no result."""
+
+
+@message(34)
+class CloseSession(RequestMessage[Done]):
+    """Close the caller's session."""
+
+    caller: Caller
+
+
+@message(35)
+class KeepAlive(RequestMessage[Done]):
+    """Heartbeat that keeps the caller's session from expiring."""
+
+    caller: Caller
+
+
+@message(38)
+class GetNodeReply:
+    """Reply to `GetNode`."""
+
+    data: bytes
+    stat: Stat
+
+
+@message(37)
+class GetNode(RequestMessage[GetNodeReply]):
+    """Request a znode's data and stat."""
+
+    caller: Caller
+    path: str
+
+
+@message(40)
+class ListChildrenReply:
+    """Reply to `ListChildren`."""
+
+    names: list[str]
+
+
+@message(39)
+class ListChildren(RequestMessage[ListChildrenReply]):
+    """Request the names of a znode's children."""
+
+    caller: Caller
+    path: str
+
+
+@message(42)
+class TransactReply:
+    """Reply to `Transact`: one result per operation."""
+
+    results: list[OpResult]
+
+
+@message(41)
+class Transact(RequestMessage[TransactReply]):
+    """Apply the operations atomically (ZooKeeper's multi)."""
+
+    caller: Caller
+    ops: list[OpRecord]
+
+
+@message(43)
+class AddWatch(RequestMessage[Done]):
+    """Set a one-shot watch on ``path``."""
+
+    caller: Caller
+    path: str
+    kind: str
+
+
+@message(45)
+class AwaitEventsReply:
+    """Reply to `AwaitEvents`: the watches that fired."""
+
+    events: list[FiredWatch]
+
+
+@message(44)
+class AwaitEvents(RequestMessage[AwaitEventsReply]):
+    """Long-poll up to ``wait`` seconds for watch events numbered above ``after``."""
+
+    caller: Caller
+    after: int
+    wait: float
+
+
+@message(46)
+class SyncTree(RequestMessage[Done]):
+    """Wait until all previously completed writes are visible to the caller (ZooKeeper's sync)."""
+
+    caller: Caller
+    path: str
+
+
+def op_to_wire(op: Op) -> OpRecord:
+    """Return an operation in its wire form."""
+    match op:
+        case Check(path, version):
+            return OpRecord("check", path, version=version)
+        case Create(path, data, ephemeral, sequential):
+            return OpRecord("create", path, data, 0, ephemeral, sequential)
+        case Set(path, data, version):
+            return OpRecord("set", path, data, version)
+        case Delete(path, version):
+            return OpRecord("delete", path, version=version)
+
+
+def op_from_wire(op: OpRecord) -> Op:
+    """Decode an operation, or raise `BadMessage` if its kind is unknown."""
+    kind, path, data, version, ephemeral, sequential = op
+    match kind:
+        case "check":
+            return Check(path, version)
+        case "create":
+            return Create(path, data, ephemeral, sequential)
+        case "set":
+            return Set(path, data, version)
+        case "delete":
+            return Delete(path, version)
+    raise BadMessage(f"unknown operation {kind!r}: expected check, create, set or delete")

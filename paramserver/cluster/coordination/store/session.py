@@ -1,0 +1,155 @@
+"""The coordination store client, shared by all backends.
+
+`SessionKeeper` maintains the session across reconnects. If the server retains watches and
+undelivered events while the client is disconnected, none are lost. Otherwise, and after the session
+expires, all watches fire on reconnect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+
+from paramserver.base.clock import Clock
+from paramserver.cluster.coordination.store.interface import (
+    Create,
+    Delete,
+    Op,
+    OpResult,
+    SessionState,
+    Set,
+    Stat,
+    StoreSession,
+    WatchKind,
+    Written,
+    check_sizes,
+)
+from paramserver.cluster.coordination.store.link import Dial
+from paramserver.cluster.coordination.store.messages import (
+    AddWatch,
+    GetNode,
+    ListChildren,
+    SyncTree,
+    Transact,
+    op_to_wire,
+)
+from paramserver.cluster.coordination.store.reconnect import SessionKeeper
+from paramserver.cluster.coordination.store.watches import StoreWatches
+
+
+class SessionStore:
+    """A `CoordinationStore` that sends each operation as a request over a link. Call `open` first.
+
+    Args:
+        dial: Opens a link to the server.
+        host: Display name of the server.
+        session_timeout: Requested session timeout, in seconds.
+        clock: Monotonic time source, in seconds.
+        single: True for a single server, which retains watches across reconnects; False for a
+            ZooKeeper ensemble. See `StoreSession`.
+    """
+
+    def __init__(
+        self,
+        dial: Dial,
+        host: str,
+        *,
+        session_timeout: float,
+        clock: Clock = time.monotonic,
+        single: bool = True,
+    ) -> None:
+        self.host = host
+        self.session = StoreSession(session_timeout, clock, single=single)
+        self._watches = StoreWatches(self._arm, lambda: self._keeper.linked)
+        self._keeper = SessionKeeper(
+            dial, host, self.session, fire=self._watches.fire, attached=self._attached
+        )
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} at {self.host}: {self.session}>"
+
+    async def open(self, timeout: float) -> None:
+        """Connect and open a session within ``timeout`` seconds.
+
+        Raises:
+            Unavailable: The server was unreachable.
+            NotReady: The server rejected this client.
+        """
+        await self._keeper.open(timeout)
+
+    async def close(self) -> None:
+        """Close the session, deleting its ephemeral znodes. Takes at most one second."""
+        if self.session.state is not SessionState.CLOSED:
+            await self._keeper.close()
+            await self._watches.close()
+
+    # Nodes
+
+    async def create(
+        self, path: str, data: bytes, *, ephemeral: bool = False, sequential: bool = False
+    ) -> Written:
+        """Create a znode; see `CoordinationStore.create`."""
+        written = (await self.multi([Create(path, data, ephemeral, sequential)]))[0]
+        assert written is not None
+        return written
+
+    async def get(self, path: str) -> tuple[bytes, Stat]:
+        """Return a znode's data and stat."""
+        await self._watches.wait_registered()
+        node = await self._keeper.request(
+            lambda caller: GetNode(caller=caller, path=path), writes=False
+        )
+        return node.data, node.stat
+
+    async def set(self, path: str, data: bytes, version: int) -> Stat:
+        """Replace a znode's data if its version matches."""
+        written = (await self.multi([Set(path, data, version)]))[0]
+        assert written is not None
+        return written.stat
+
+    async def delete(self, path: str, version: int) -> None:
+        """Delete a znode if its version matches."""
+        await self.multi([Delete(path, version)])
+
+    async def children(self, path: str) -> list[str]:
+        """Return the sorted names of a znode's children."""
+        await self._watches.wait_registered()
+        reply = await self._keeper.request(
+            lambda caller: ListChildren(caller=caller, path=path), writes=False
+        )
+        return list(reply.names)
+
+    async def multi(self, ops: Sequence[Op]) -> list[OpResult]:
+        """Apply ``ops`` atomically and return their results."""
+        check_sizes(ops)
+        wire = [op_to_wire(op) for op in ops]
+        reply = await self._keeper.request(
+            lambda caller: Transact(caller=caller, ops=wire), writes=True
+        )
+        return reply.results
+
+    async def sync(self, path: str) -> None:
+        """Make subsequent reads see all writes that any session completed before this call."""
+        await self._watches.wait_registered()
+        await self._keeper.request(lambda caller: SyncTree(caller=caller, path=path), writes=False)
+
+    # Watches
+
+    def watch(self, path: str, kind: WatchKind) -> asyncio.Future[None]:
+        """Set a one-shot watch and return a future that completes when it fires."""
+        if self.session.state is SessionState.CLOSED:
+            future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            future.cancel()
+            return future
+        return self._watches.add(path, kind)
+
+    async def _arm(self, path: str, kind: WatchKind) -> None:
+        await self._keeper.request(
+            lambda caller: AddWatch(caller=caller, path=path, kind=kind),
+            writes=True,
+            renews_lease=False,
+        )
+
+    def _attached(self, renewed: bool) -> None:
+        self._watches.fire_unregistered(everything=renewed or not self.session.single)

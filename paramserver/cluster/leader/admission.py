@@ -1,0 +1,270 @@
+"""Decides which submitted runs start, why the others wait, and who works for which. No I/O.
+
+Runs start in the order of their submission. A run may only overtake one that does not compete with
+it, or that could not start even if it had the cluster to itself, so none starves. Whether a
+table can stay on the well-connected hosts depends on memory too, and so is decided here.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from paramserver.base.wording import describe_shortfall
+from paramserver.cluster.leader.allocation import Demand, allocate
+from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered, workers_for
+from paramserver.cluster.map import ClusterMap, Member, QueuedRun, RunEntry
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.slicing import ITEMSIZE
+from paramserver.config.spec.table import TableSpec, view_bytes
+from paramserver_kernels.optimizer import state_count
+
+MAX_ACTIVE_RUNS = 32
+MAX_QUEUED_RUNS = 100
+"""The most runs that the map lists as queued; further ones enter the queue as it advances."""
+BSP_VERSIONS = 3
+"""Versions of a replicated BSP slice's weights: the current one, and those of the retained steps."""
+ROUND_COPIES = 2
+"""Copies of a slice for DiLoCo: the open round, and the one that is being applied."""
+MAX_IMBALANCE = 2
+"""Slices that a shard may hold beyond its share of a balanced table."""
+
+
+def schedule_runs(view: LeaderView) -> ClusterMap:
+    """Return the map with the next run started, or else with its queue and workers brought up to date.
+
+    Returns ``view.map`` itself if nothing changes. Every active run must be submitted or lost.
+    """
+    demands = {
+        name: _demand(view, view.runs[name]) if name in view.runs else _current_demand(view, run)
+        for name, run in view.map.runs.items()
+    }
+    shares = allocate(demands)
+    queue: list[QueuedRun] = []
+    reserved_by: dict[str, str] = {}  # by worker: the first queued run that waits for it
+    barrier: str | None = None  # the first queued run that waits for what all runs need
+    for name in view.queued_runs[:MAX_QUEUED_RUNS]:
+        spec = view.runs[name]
+        if (lacks := _lacks(view, spec)) is not None:
+            queue.append(QueuedRun(name=name, waits_for=lacks))
+            continue
+        demand = _demand(view, spec)
+        ahead = barrier or next(
+            (reserved_by[w] for w in demand.candidates if w in reserved_by), None
+        )
+        if ahead is not None:
+            reason = f"run {ahead}, which is ahead in the queue"
+        elif len(demands) >= MAX_ACTIVE_RUNS:
+            reason, barrier = f"one of the {MAX_ACTIVE_RUNS} active runs to end", name
+        elif memory := _missing_memory(view, placed := _place(view, view.map, spec), spec):
+            reason, barrier = f"another run to free {memory}", name
+        elif _keeps_minimums(wanted := {**demands, name: demand}, shares, new := allocate(wanted)):
+            return _with_shares(view, placed, wanted, new)
+        else:
+            needed = describe_shortfall(
+                {"worker": (spec.min_workers, _spare(wanted, shares, name))}
+            )
+            reason = f"{needed or 'workers'}: other runs need the rest"
+        reserved_by = dict.fromkeys(demand.candidates, name) | reserved_by
+        queue.append(QueuedRun(name=name, waits_for=reason, behind_others=True))
+    updated = _with_shares(view, view.map, demands, shares)
+    if updated.runs == view.map.runs and tuple(queue) == view.map.queue:
+        return view.map
+    return updated.model_copy(update={"revision": view.map.revision + 1, "queue": tuple(queue)})
+
+
+def table_bytes(spec: TableSpec, replicas: int) -> int:
+    """Estimate the memory that one replica of a whole table takes on the shards, in bytes.
+
+    It has the versions of the weights, the optimizer state, and one buffer for pushes and updates.
+    """
+    versions = BSP_VERSIONS if spec.consistency == "bsp" and replicas > 1 else 1
+    return spec.size * ITEMSIZE * (versions + state_count(spec.optimizer.name) + 1)
+
+
+def checkpoint_bytes(spec: TableSpec) -> int:
+    """Estimate the memory that a checkpoint of a whole table adds on its primaries, in bytes.
+
+    One version of the weights and of the optimizer state is kept while updates go on.
+    """
+    return spec.size * ITEMSIZE * (1 + state_count(spec.optimizer.name))
+
+
+def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, frozenset[Member]]:
+    """Return the available shards that each table of a map should not use, by table name.
+
+    These are the shards on ``view.avoided_hosts``, unless the others lack hosts for the table's
+    replicas, or memory. A table with rows uses all shards, because it may grow to any size. The
+    result does not depend on where the slices are now, so a move never changes it.
+    """
+    shards, tables = available_shards(view), cluster_map.tables
+    avoided = frozenset(shard for shard in shards if shard.host in view.avoided_hosts)
+    others = [view.present[shard.name] for shard in shards if shard not in avoided]
+    hosts = len({peer.member.host for peer in others})
+    if not avoided or not hosts:
+        return {}
+    needed = sum(_most_bytes(view, cluster_map, name, hosts) for name in tables)
+    if any(peer.memory is not None and needed > peer.memory for peer in others):
+        return {}
+    return {name: avoided for name, e in tables.items() if e.replicas <= hosts and not e.spec.rows}
+
+
+def _most_bytes(view: LeaderView, cluster_map: ClusterMap, name: str, hosts: int) -> float:
+    """Return a bound of the memory that a table takes on one shard, if it is spread over ``hosts``."""
+    entry = cluster_map.tables[name]
+    share = min(entry.replicas / hosts + MAX_IMBALANCE / entry.slices, 1)
+    return share * (
+        table_bytes(entry.spec, entry.replicas) + _primary_bytes(view, cluster_map, name)
+    )
+
+
+def _primary_bytes(view: LeaderView, cluster_map: ClusterMap, name: str) -> int:
+    """Estimate the memory that a whole table takes on its primaries, beyond `table_bytes`."""
+    entry = cluster_map.tables[name]
+    is_saved = entry.storage is not None or cluster_map.run_of(name) is not None
+    size = view_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
+    if any(run.table_name == name and run.diloco is not None for run in view.runs.values()):
+        size += ROUND_COPIES * ITEMSIZE * entry.spec.size
+    return size
+
+
+def place_table(
+    view: LeaderView,
+    name: str,
+    shards: Sequence[Member],
+    place: Callable[[Sequence[Member]], ClusterMap],
+) -> ClusterMap:
+    """Return the map that ``place`` returns for those ``shards`` that a new table does not avoid."""
+    spread = place(shards)
+    avoided = avoided_shards(view, spread).get(name, ())
+    others = [shard for shard in shards if shard not in avoided]
+    return place(others) if avoided and others else spread
+
+
+def _is_paused(view: LeaderView, spec: RunSpec) -> bool:
+    """Return True if an active run must wait for a driver, which saves what it trains."""
+    if spec.pause_timeout is None or (run := view.map.runs.get(spec.name)) is None:
+        return False
+    return not is_registered(view, spec.driver) and (view.quiesced or run.paused)
+
+
+def _demand(view: LeaderView, spec: RunSpec) -> Demand:
+    if _is_paused(view, spec):
+        return Demand((), spec.min_workers, spec.max_workers)
+    candidates, held = _candidates_and_held(view, spec)
+    return Demand(candidates, spec.min_workers, spec.max_workers, held)
+
+
+def _current_demand(view: LeaderView, run: RunEntry) -> Demand:
+    """Return the demand of a lost run. Its limits are unknown, so it keeps what it has."""
+    candidates, held = ((), ()) if run.paused else _candidates_and_held(view, run)
+    return Demand(candidates, len(held), None if run.workers is None else len(held), held)
+
+
+def _candidates_and_held(
+    view: LeaderView, spec: RunSpec | RunEntry
+) -> tuple[Sequence[str], Sequence[str]]:
+    candidates, run = workers_for(view, spec), view.map.runs.get(spec.name)
+    held = () if run is None else candidates if run.workers is None else run.workers
+    if not view.quiesced:  # they are probably still at work, and about to register again
+        candidates = [*candidates, *(name for name in held if name not in view.present)]
+    return candidates, held
+
+
+def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
+    """Return what a run would wait for even without any other run, or None."""
+    if spec.driver is not None and not is_registered(view, spec.driver):
+        return f"its driver {spec.driver[0]:.128}"
+    peers = {
+        "worker": (spec.min_workers, len(workers_for(view, spec))),
+        "shard": (spec.min_shards, len(available_shards(view))),
+    }
+    if (shortfall := describe_shortfall(peers)) is not None:
+        return shortfall
+    if view.awaits_links:
+        return "the links between the shards to be measured"
+    alone = view.map
+    for run in view.map.runs:
+        alone = alone.without_run(run)
+    if (memory := _missing_memory(view, _place(view, alone, spec), spec)) is not None:
+        return f"{memory}: add a shard, or raise its cluster.shard_memory"
+    return None
+
+
+def _place(view: LeaderView, cluster_map: ClusterMap, spec: RunSpec) -> ClusterMap:
+    place = partial(cluster_map.with_run, spec, replicas=view.replicas)
+    return place_table(view, spec.table_name, available_shards(view), place)
+
+
+def _missing_memory(view: LeaderView, placed: ClusterMap, spec: RunSpec) -> str | None:
+    """Describe the first shard of a run that ``placed`` gives more than its memory, if any."""
+    total, own = Counter[Member](), Counter[Member]()
+    for name, entry in placed.tables.items():
+        on_primaries = _primary_bytes(view, placed, name)
+        for chain in placed.chains_of(name):
+            size = table_bytes(entry.spec, len(chain.members)) * chain.slices // entry.slices
+            sizes = Counter(dict.fromkeys(chain.all_members, size))
+            sizes[chain.members[0]] += on_primaries * chain.slices // entry.slices
+            total.update(sizes)
+            if name == spec.table_name:
+                own.update(sizes)
+    for shard, needed in own.items():
+        limit = view.present[shard.name].memory
+        if limit is not None and total[shard] > limit:
+            free = max(limit - total[shard] + needed, 0)
+            return f"memory on {shard.name} (needs {_mib(needed)}, has {_mib(free)})"
+    return None
+
+
+def _mib(size: int) -> str:
+    return f"{size / 2**20:,.1f} MiB"
+
+
+def _keeps_minimums(
+    demands: Mapping[str, Demand],
+    before: Mapping[str, tuple[str, ...]],
+    after: Mapping[str, tuple[str, ...]],
+) -> bool:
+    """Return True if a new run has its minimum, and no other run loses a worker that it needs."""
+    return all(
+        len(after[run])
+        >= min(demand.minimum, len(before[run]) if run in before else demand.minimum)
+        for run, demand in demands.items()
+    )
+
+
+def _spare(demands: Mapping[str, Demand], shares: Mapping[str, tuple[str, ...]], run: str) -> int:
+    """Count the workers that a queued run could have without breaking another's minimum."""
+    usable = set(demands[run].candidates)
+    needed = (
+        max(min(demands[other].minimum, len(share)) - len(set(share) - usable), 0)
+        for other, share in shares.items()
+    )
+    return len(usable) - sum(needed)
+
+
+def _with_shares(
+    view: LeaderView,
+    cluster_map: ClusterMap,
+    demands: Mapping[str, Demand],
+    shares: Mapping[str, tuple[str, ...]],
+) -> ClusterMap:
+    """Return the map with each run's workers, at the same revision."""
+    tasks = Counter(run.task for run in cluster_map.runs.values())
+    runs = {}
+    for name, run in cluster_map.runs.items():
+        spec = view.runs.get(name)
+        paused = run.paused if spec is None else _is_paused(view, spec)
+        takes_all = tasks[run.task] == 1 and demands[name].maximum is None and not paused
+        starved = not shares[name] and bool(demands[name].candidates)
+        workers = None if takes_all else shares[name]
+        runs[name] = run.model_copy(
+            update={
+                "workers": workers,
+                "starved": starved,
+                "paused": paused,
+                "term": (spec or run).term,
+            }
+        )
+    return cluster_map.model_copy(update={"runs": runs})

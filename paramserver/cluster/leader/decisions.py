@@ -1,0 +1,218 @@
+"""The leader's decision logic: start and end runs, and add and drop tables. No I/O."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from functools import partial
+
+from paramserver.cluster.leader.admission import place_table, schedule_runs
+from paramserver.cluster.leader.failover import lost_chains, repair_chains
+from paramserver.cluster.leader.moves import rebalance
+from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered
+from paramserver.cluster.map import ClusterMap, RunEntry
+from paramserver.config.spec.table import TableSpec
+from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
+
+MAX_DIFFS = 5
+"""Maximum number of differences between two table specs that an error message lists."""
+
+
+@dataclass(slots=True)
+class Decision:
+    """The coordinator writes that the leader should perform.
+
+    Attributes:
+        map: The new cluster map, or None if it is unchanged.
+        outcomes: Outcome documents of runs that just ended, by run name.
+        expired_outcomes: Names of runs whose outcome documents should be deleted.
+    """
+
+    map: ClusterMap | None = None
+    outcomes: dict[str, dict[str, object]] = field(default_factory=dict)
+    expired_outcomes: list[str] = field(default_factory=list)
+
+
+def decide(view: LeaderView) -> Decision:
+    """Return the writes that the current cluster state calls for, if any.
+
+    A run with an invalid configuration fails, even if it is already active.
+    """
+    if view.map_lost:
+        decision = _restore_map(view)
+    else:
+        decision = _end_run(view)
+        for step in (_flag_lost_runs, repair_chains, schedule_runs, rebalance):
+            if decision.map is None and (changed := step(view)) is not view.map:
+                decision.map = changed
+        if decision.map is None and view.map_conflict:  # peers only accept a higher revision
+            decision.map = view.map.model_copy(update={"revision": view.map.revision + 1})
+    needed = {*view.runs, *view.invalid_runs, *view.runs_in_doubt}
+    decision.expired_outcomes = sorted(view.outcomes - needed | view.stale_outcomes)
+    for name, reason in view.invalid_runs.items():
+        if name not in view.outcomes:
+            error = f"run {name} was rejected: invalid configuration: {reason}"
+            outcome = {"status": "failed", "error": error, "exit_code": UserError.exit_code}
+            decision.outcomes[name] = outcome
+    return decision
+
+
+def _restore_map(view: LeaderView) -> Decision:
+    """Rewrite the last known map after the coordinator lost it.
+
+    An active run without a configuration would then look withdrawn, so it is flagged. That takes a
+    new revision, and so waits for the members that may know a newer map to register again.
+    """
+    if view.lost_runs and not view.quiesced:
+        return Decision()
+    return Decision(map=_flag_lost_runs(view))
+
+
+def _flag_lost_runs(view: LeaderView) -> ClusterMap:
+    """Return the map with ``config_lost`` set for exactly the lost runs; ``view.map`` if it is."""
+    lost = view.lost_runs
+    changed = {
+        name: run.model_copy(update={"config_lost": name in lost})
+        for name, run in view.map.runs.items()
+        if run.config_lost != (name in lost)
+    }
+    if not changed:
+        return view.map
+    update = {"revision": view.map.revision + 1, "runs": view.map.runs | changed}
+    return view.map.model_copy(update=update)
+
+
+def add_table(
+    view: LeaderView,
+    name: str,
+    spec: TableSpec,
+    max_bytes: int,
+    *,
+    creation: int = 0,
+    exist_ok: bool = True,
+) -> ClusterMap:
+    """Return the cluster map with a new client table; unchanged if an existing one is accepted.
+
+    Args:
+        view: The leader's view of the cluster.
+        name: The table name.
+        spec: The table's shapes, optimizer and consistency model.
+        max_bytes: Size limit of the map, serialized as JSON.
+        creation: Idempotency token of the request; 0 for none.
+        exist_ok: Accept an existing table with the same spec.
+
+    Raises:
+        TableExists: A table with this name exists and is not acceptable.
+        Rejected: The map would exceed ``max_bytes``.
+        NotReady: The cluster has no available shard.
+    """
+    entry = view.map.tables.get(name)
+    if entry is not None:
+        if creation and entry.creation == creation:
+            return view.map
+        differences = _describe_differences(entry.spec, spec)
+        if exist_ok and not differences:
+            return view.map
+        advice = "choose another name" if differences else "create it with exist_ok=True to use it"
+        raise TableExists(
+            f"table {name!r} exists{' with ' if differences else ''}{differences}: {advice}, "
+            f"or drop it with `paramserver tables drop {name}`"
+        )
+    shards = available_shards(view)
+    if not shards:
+        raise NotReady("the cluster has no shard to store a table: run `paramserver serve`")
+    place = partial(view.map.with_table, name, spec, replicas=view.replicas, creation=creation)
+    cluster_map = place_table(view, name, shards, place)
+    size = len(json.dumps(cluster_map.dump()))
+    if size > max_bytes:
+        raise Rejected(
+            f"cannot create table {name!r}: the cluster map with {len(cluster_map.tables)} tables "
+            f"would take {size} bytes, and the limit is {max_bytes}; drop tables with "
+            "`paramserver tables drop NAME`"
+        )
+    return cluster_map
+
+
+def drop_table(view: LeaderView, name: str, attempt: int) -> ClusterMap:
+    """Return the cluster map without this attempt of a table; unchanged if it is already gone.
+
+    Raises:
+        Rejected: The table holds the model of an active run.
+    """
+    entry, run = view.map.tables.get(name), view.map.run_of(name)
+    if entry is None or entry.attempt != attempt:
+        return view.map
+    if run is not None:
+        raise Rejected(f"cannot drop table {name!r}: it is the model of active run {run.name}")
+    return view.map.without_table(name)
+
+
+def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
+    """Describe the first few differences between two table specs; empty if they are equal."""
+    if existing.rows.keys() != requested.rows.keys():
+        return "sparse rows" if existing.rows else "dense weights, not sparse rows"
+    old, new = _flatten_spec(existing), _flatten_spec(requested)
+    diffs = [
+        f"{key} {old.get(key, 'none')!s:.50}, not {new.get(key, 'none')!s:.50}"
+        for key in old | new
+        if old.get(key) != new.get(key)
+    ]
+    more = f"; and {len(diffs) - MAX_DIFFS} more" if len(diffs) > MAX_DIFFS else ""
+    return "; ".join(diffs[:MAX_DIFFS]) + more
+
+
+def _flatten_spec(spec: TableSpec) -> dict[str, object]:
+    """Flatten a table spec, its optimizer settings, array shapes and row tables into one dict."""
+    values = spec.model_dump(mode="json", exclude={"size", "shapes"})
+    optimizer = {f"optimizer.{key}": value for key, value in values.pop("optimizer").items()}
+    rows: dict[str, object] = {}
+    for name, table in values.pop("rows").items():
+        table |= {f"optimizer.{key}": value for key, value in table.pop("optimizer").items()}
+        rows |= {f"{key} of {name}": value for key, value in table.items()}
+    arrays = {
+        f"shape of {path}" if path else "shape": [*shape] for path, shape in spec.arrays.items()
+    }
+    return {**arrays, **rows, **values, **optimizer}
+
+
+def _end_run(view: LeaderView) -> Decision:
+    """End one active run that is over, if any."""
+    for run in view.map.runs.values():
+        if (decision := _check_run(view, run)).map is not None:
+            return decision
+    return Decision()
+
+
+def _check_run(view: LeaderView, run: RunEntry) -> Decision:
+    """End an active run if it was withdrawn, lost all replicas of a chain, or blocks another run.
+
+    A finished run keeps its weights until its driver fetches them and withdraws the run or, if the
+    driver is gone, until another run waits for it. A lost run continues while its driver may still
+    resubmit it.
+    """
+    if run.name in view.lost_runs and run.name not in view.abandoned:
+        return Decision()
+    spec = view.runs.get(run.name)
+    if spec is None or run.name in view.outcomes:
+        return Decision(map=view.map.without_run(run.name))
+    if spec.attempt != run.attempt or not view.map.has_tables_of(spec):  # resubmitted
+        return Decision(map=view.map.without_run(run.name))
+    if run.name in view.finished and view.has_backlog and not is_registered(view, spec.driver):
+        outcome = {"status": "finished", "attempt": run.attempt}
+        return Decision(map=view.map.without_run(run.name), outcomes={run.name: outcome})
+    lost = lost_chains(view, run.name)
+    if not lost:
+        return Decision()
+    total = sum(view.map.tables[table].slices for table in run.tables)
+    scheduler = view.map.scheduler(run.name)
+    descriptions = []
+    for members, slices in lost.items():
+        held = f"{slices} of {total} slices" if slices else "no slices"
+        descriptions.append(
+            f"{' and '.join(f'{member.name} at {member.address}' for member in members)} "
+            f"({held}{', the scheduler' if members[0] == scheduler else ''})"
+        )
+    error = f"lost {'; '.join(descriptions)}: no other replica exists"
+    code = SlicesLost.exit_code
+    outcome = {"status": "failed", "error": error, "exit_code": code, "attempt": run.attempt}
+    return Decision(map=view.map.without_run(run.name), outcomes={run.name: outcome})

@@ -1,0 +1,130 @@
+"""The leader's decisions about durable tables: create, restore, and record checkpoints. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from functools import partial
+
+from paramserver.base.identity import PeerId
+from paramserver.cluster.leader.admission import place_table
+from paramserver.cluster.leader.view import LeaderView, available_shards
+from paramserver.cluster.map import ClusterMap, Member, TableStorage
+from paramserver.cluster.messages import StoredTable
+from paramserver.config.spec.table import parse_table_spec
+from paramserver.errors import NotReady
+
+RESTORE_PENDING = (
+    "the cluster has not restored its tables from cluster.storage yet: retry shortly, or see the "
+    "leader's log for what it waits for"
+)
+
+
+def storage_shards(view: LeaderView) -> list[Member]:
+    """Return the available shards that have a storage."""
+    return [shard for shard in available_shards(view) if view.present[shard.name].storage]
+
+
+def with_durable_table(view: LeaderView, created: ClusterMap, name: str, now: float) -> ClusterMap:
+    """Return ``created``, in which a new table ``name`` is durable if the shards have a storage.
+
+    Raises:
+        NotReady: The storage may hold a table of that name.
+    """
+    if name in view.map.tables or not storage_shards(view):
+        return created
+    if not created.restored:
+        raise NotReady(RESTORE_PENDING)
+    readable = re.sub(r"[^A-Za-z0-9_-]", "_", name)[:100]
+    folder = f"{readable}-{created.revision:x}-{created.tables[name].creation:08x}"
+    return _with_storage(created, {name: TableStorage(folder=folder, checkpointed=now)})
+
+
+def with_checkpoints(
+    cluster_map: ClusterMap, times: Iterable[tuple[str, int, float]]
+) -> ClusterMap:
+    """Return the next map, with the (name, attempt, Unix time) of tables' newest checkpoints."""
+    changed = {
+        name: entry.storage.model_copy(update={"checkpointed": time, "restoring": None})
+        for name, attempt, time in times
+        if (entry := cluster_map.tables.get(name)) and entry.storage and entry.attempt == attempt
+    }
+    if not changed:
+        return cluster_map
+    return _with_storage(cluster_map, changed).model_copy(
+        update={"revision": cluster_map.revision + 1}
+    )
+
+
+def absent_chains(
+    cluster_map: ClusterMap, registered: Collection[PeerId]
+) -> list[tuple[str, tuple[Member, ...]]]:
+    """Return the table and members of each durable chain of which no member is registered."""
+    return [
+        (name, chain.members)
+        for name, entry in cluster_map.tables.items()
+        if entry.storage is not None
+        for chain in cluster_map.chains_of(name)
+        if not any(member.id in registered for member in chain.members)
+    ]
+
+
+def tables_to_restore(
+    cluster_map: ClusterMap, stored: Iterable[StoredTable], lost: Collection[str]
+) -> dict[str, StoredTable]:
+    """Return the stored tables that are ``lost`` or not in the map; of one name, the newest."""
+
+    def is_needed(table: StoredTable) -> bool:
+        entry = cluster_map.tables.get(table.name)
+        if entry is None or entry.storage is None:
+            return entry is None
+        return table.name in lost and entry.storage.folder == table.folder
+
+    return {t.name: t for t in sorted(stored, key=lambda table: table.time) if is_needed(t)}
+
+
+def restore_tables(
+    view: LeaderView, before: ClusterMap, tables: Mapping[str, StoredTable], *, complete: bool
+) -> ClusterMap:
+    """Return the map with ``tables`` placed afresh, each as a new attempt in a new epoch.
+
+    The whole table goes back to its checkpoint, also the slices that survived: they would not match
+    the restored ones.
+
+    Args:
+        view: The leader's view of the cluster.
+        before: The map from before the storage was listed.
+        tables: From `tables_to_restore`.
+        complete: True if the storage holds no unreadable table.
+
+    Raises:
+        NotReady: The cluster has changed, so the storage must be listed again.
+    """
+    cluster_map, shards = view.map, storage_shards(view)
+    registered = [peer.member.id for peer in view.present.values()]
+    absent = {name for name, _ in absent_chains(cluster_map, registered)}
+    for name, table in tables.items():
+        old, entry = before.tables.get(name), cluster_map.tables.get(name)
+        is_same = (old and old.attempt) == (entry and entry.attempt)
+        if not shards or not is_same or (entry is not None and name not in absent):
+            raise NotReady(f"the cluster changed before table {name!r} could be restored")
+        epoch = max(table.epoch, entry.storage.epoch if entry and entry.storage else 0) + 1
+        spec = parse_table_spec(name, table.spec)
+        cluster_map = cluster_map.without_table(name)
+        place = partial(cluster_map.with_table, name, spec, replicas=view.replicas)
+        cluster_map = place_table(view, name, shards, place)
+        storage = TableStorage(
+            folder=table.folder, epoch=epoch, checkpointed=table.time, restoring=table.manifest
+        )
+        cluster_map = _with_storage(cluster_map, {name: storage})
+    if complete and not cluster_map.restored:
+        update = {"restored": True, "revision": cluster_map.revision + 1}
+        return cluster_map.model_copy(update=update)
+    return cluster_map
+
+
+def _with_storage(cluster_map: ClusterMap, storage: Mapping[str, TableStorage]) -> ClusterMap:
+    changed = {
+        n: cluster_map.tables[n].model_copy(update={"storage": s}) for n, s in storage.items()
+    }
+    return cluster_map.model_copy(update={"tables": cluster_map.tables | changed})

@@ -1,0 +1,60 @@
+"""Tracks how long runs have been waiting for missing peers or their drivers. No I/O."""
+
+from __future__ import annotations
+
+from paramserver.base.clock import PauseAwareClock
+from paramserver.cluster.leader.failover import missing_replicas
+from paramserver.cluster.leader.view import LeaderView, is_registered
+from paramserver.config.spec.run import RunSpec
+
+MAX_POLL_GAP = 5.0
+"""Longest expected gap between two leader checks, in seconds; longer gaps mean a paused process."""
+
+
+def _patience(spec: RunSpec, peer: tuple[str, int]) -> float:
+    """Return the seconds for which a run waits for a missing peer."""
+    return (spec.pause_timeout if peer == spec.driver else None) or spec.recovery_timeout
+
+
+class RecoveryTimer:
+    """Records since when each peer that a submitted run depends on has been missing.
+
+    Such a peer is the driver or holds the last replica of a chain. The run can resume when the peer
+    returns, so it waits for its ``recovery_timeout``, or for a driver its ``pause_timeout``.
+
+    Args:
+        now: The current time in monotonic seconds.
+        recovery_timeout: Seconds to wait for a driver to resubmit a run that the coordinator lost.
+    """
+
+    def __init__(self, now: float, recovery_timeout: float) -> None:
+        self._recovery_timeout = recovery_timeout
+        self._lost_since: dict[str, float] = {}  # by run
+        self._awake = PauseAwareClock(now, MAX_POLL_GAP)
+        self._missing_since: dict[tuple[str, tuple[str, int]], float] = {}  # by run and peer
+
+    def awaited_peers(self, view: LeaderView, now: float) -> frozenset[tuple[str, int]]:
+        """Update the timers, and return the missing peers still within a run's recovery timeout."""
+        now = self._awake.read(now)
+        previous, self._missing_since = self._missing_since, {}
+        for run, spec in view.runs.items() if view.quiesced else ():
+            missing = set[tuple[str, int]](
+                missing_replicas(view, run) if run in view.map.runs else ()
+            )
+            if spec.driver is not None and not is_registered(view, spec.driver):
+                missing.add(spec.driver)
+            self._missing_since |= {(run, peer): previous.get((run, peer), now) for peer in missing}
+        return frozenset(
+            peer
+            for (run, peer), since in self._missing_since.items()
+            if now - since <= _patience(view.runs[run], peer)
+        )
+
+    def abandoned_runs(self, view: LeaderView, now: float) -> frozenset[str]:
+        """Update the timers, and return the lost runs that their drivers did not resubmit in time."""
+        now = self._awake.read(now)
+        lost = view.lost_runs if view.quiesced else ()
+        self._lost_since = {run: self._lost_since.get(run, now) for run in lost}
+        return frozenset(
+            run for run, since in self._lost_since.items() if now - since > self._recovery_timeout
+        )

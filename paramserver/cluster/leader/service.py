@@ -1,0 +1,564 @@
+"""The leader's control loop: keeps the cluster map up to date, and starts and ends runs.
+
+Every write is fenced by a version check on the leader's election node in the same transaction, so a
+deposed leader cannot change anything. A dead leader is deposed by
+`paramserver.cluster.failure_detector`, any other when its session expires. The decision logic is in
+`paramserver.cluster.leader.decisions`.
+
+The coordinator may lose the map or roll it back, possibly before a watch has delivered it to the
+leader. So the leader compares the stored map with the last one that it read or wrote, and with
+those that the members report when they are probed, and restores the newest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import replace
+
+from paramserver.base.clock import Clock
+from paramserver.base.identity import ChainOwner, PeerId
+from paramserver.base.timing import POLL_INTERVAL, PROBE_INTERVAL, PROBE_TIMEOUT
+from paramserver.base.waiting import Notifier
+from paramserver.cluster.coordination.coordinator import ABSENT, Coordinator
+from paramserver.cluster.coordination.election import Term
+from paramserver.cluster.coordination.layout import is_name
+from paramserver.cluster.coordination.members import MemberInfo
+from paramserver.cluster.coordination.store.interface import MAX_ZNODE_BYTES
+from paramserver.cluster.failure_detector import FailureDetector
+from paramserver.cluster.leader.decisions import add_table, decide, drop_table
+from paramserver.cluster.leader.durable import with_durable_table
+from paramserver.cluster.leader.failover import (
+    finish_catch_up,
+    remove_unreachable,
+    unreachable_replicas,
+)
+from paramserver.cluster.leader.moves import BrokenLinks
+from paramserver.cluster.leader.recovery_timer import RecoveryTimer
+from paramserver.cluster.leader.view import LeaderView, Registration, is_registered
+from paramserver.cluster.map import ClusterMap, Member, RunEntry, initial_map, parse_map
+from paramserver.cluster.map_view import MapView
+from paramserver.cluster.messages import GetMap
+from paramserver.cluster.run_specs import RunSpecs
+from paramserver.cluster.stored_map import StoredMap
+from paramserver.cluster.topology.surveyor import Surveyor
+from paramserver.config.spec.run import RunSpec, WorkerScope
+from paramserver.config.spec.table import TableSpec
+from paramserver.errors import (
+    BadVersion,
+    Fenced,
+    InvalidDocument,
+    NotReady,
+    ParamserverError,
+    StoreError,
+    ValueTooLarge,
+)
+from paramserver.rpc.pool import ConnectionPool
+
+log = logging.getLogger(__name__)
+
+MAX_TABLES_BYTES = MAX_ZNODE_BYTES - 64 * 1024
+"""Maximum map size in bytes after adding a client table; the rest is reserved for a run's table."""
+
+
+class Leader:
+    """Maintains the cluster map while this peer is the elected leader, and idles otherwise.
+
+    Args:
+        coordinator: Membership, election and stored documents.
+        pool: Connections to other peers.
+        view: The newest cluster map known to this peer.
+        stored: Reads and serializes the coordinator's map.
+        detector: Reports unreachable members.
+        surveyor: Reports the hosts that chains should avoid.
+        adopt: Applies a map to ``view`` and to this peer's components, if it is newer.
+        is_finished: Asks the scheduler at an address whether the named run has finished.
+        replicas: Replication factor of new tables.
+        recovery_timeout: Seconds to wait for a driver to resubmit a run that the coordinator lost.
+        rejoin_grace: Seconds from now in which peers that know an earlier map may still rejoin.
+        clock: Returns monotonic seconds.
+
+    Attributes:
+        last_view: The view on which the latest decision was based; None unless this peer leads.
+        snapshot_rejects: The (peer, owner) pairs to which a snapshot could not be sent.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        pool: ConnectionPool,
+        view: MapView,
+        stored: StoredMap,
+        detector: FailureDetector,
+        surveyor: Surveyor,
+        adopt: Callable[[ClusterMap], None],
+        *,
+        is_finished: Callable[[str, str], Awaitable[bool]],
+        replicas: int,
+        recovery_timeout: float,
+        rejoin_grace: float = 0.0,
+        clock: Clock = time.monotonic,
+    ) -> None:
+        self.last_view: LeaderView | None = None
+        self._queried: set[PeerId] = set()
+        self.snapshot_rejects: set[tuple[PeerId, ChainOwner]] = set()
+        self._broken_links = BrokenLinks()
+        self._view = view
+        self._adopt = adopt
+        self._is_finished = is_finished
+        self._last_stored = ClusterMap()  # the newest map read from or written to the coordinator
+        self._probed_term: Term | None = None
+        self._replicas = replicas
+        self._clock = clock
+        self._rejoin_deadline = clock() + rejoin_grace
+        self._stored = stored
+        self._detector = detector
+        self.surveyor = surveyor
+        self._coordinator = coordinator
+        self._pool = pool
+        self._changes = Notifier()
+        self._specs = RunSpecs()
+        self._dirty = True
+        self._last_error = ""
+        self._timer = RecoveryTimer(clock(), recovery_timeout)
+        self._awaited: frozenset[tuple[str, int]] = frozenset()
+        self._stepped_down_for: set[PeerId] = set()
+        self._lock = asyncio.Lock()
+
+    def __repr__(self) -> str:
+        return f"<Leader, term {self._coordinator.election.term}>"
+
+    @property
+    def leads(self) -> bool:
+        """True if this peer is currently the leader."""
+        return self._coordinator.election.leads
+
+    def wake(self) -> None:
+        """Schedule a reconciliation because the members, runs or map may have changed."""
+        self._dirty = True
+        self._changes.notify()
+
+    async def run(self) -> None:
+        """Reconcile the cluster whenever this peer is the leader, until cancelled."""
+        while True:
+            await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
+            self._dirty = False
+            if not self.leads:
+                self.last_view = None
+                self._coordinator.records.report("the leader", {})
+                continue
+            try:
+                await self._reconcile()
+                self._last_error = ""
+            except (Fenced, BadVersion) as error:
+                log.debug("leader write was not applied: %s", error)
+            except InvalidDocument as error:
+                log.debug("skipping reconciliation: %s", error)  # StoredMap has reported it
+            except ParamserverError as error:
+                if str(error) != self._last_error:
+                    self._last_error = str(error)
+                    log.warning("the leader cannot write to the coordinator: %s", error)
+
+    async def _reconcile(self) -> None:
+        async with self._lock:
+            members = self._coordinator.members
+            if members.own_info is None or members.own_info.name not in members.current:
+                return  # the member list is not loaded yet
+            view, version = await self._read_view()
+            self.last_view = view
+            if await self._step_down_if_partitioned(view) or await self._yield_to_shards(view):
+                return
+            await self._withdraw_orphaned_runs(view)
+            decision = decide(view)
+            for run, outcome in decision.outcomes.items():
+                log.warning("run %s ended: %s", run, outcome.get("error", outcome["status"]))
+                await self._coordinator.records.put_outcome(run, outcome)
+            if decision.map is not None:
+                if view.map_lost:
+                    log.warning("the coordinator lost the cluster map: restoring it from this peer")
+                await self._write_decision(view, decision.map, version)
+            for run in decision.expired_outcomes:  # last, so that a failure blocks nothing
+                await self._coordinator.records.delete_outcome(run, as_leader=True)
+
+    async def _step_down_if_partitioned(self, view: LeaderView) -> bool:
+        """Step down, once per peer, if this leader cannot reach the last replica of a chain.
+
+        The workers and the next leader may be able to reach it, in which case the run is healthy.
+        """
+        lost = (unreachable_replicas(view) & self._detector.silent) - self._stepped_down_for
+        if not lost or not await self._coordinator.election.step_down():
+            return False
+        self._stepped_down_for |= lost
+        names = ", ".join(sorted(peer.name for peer in lost))
+        log.warning("stepping down as leader: cannot reach %s", names)
+        return True
+
+    async def _yield_to_shards(self, view: LeaderView) -> bool:
+        """Step down if this peer has no shard role and a shard cannot connect to it, as behind NAT."""
+        own = self._coordinator.members.own_info
+        if own is None or "shard" in own.roles:
+            return False
+        shards = {one.member.id for one in view.present.values() if "shard" in one.roles}
+        replies = self._detector.replies.items()
+        names = sorted(
+            p.name for p, r in replies if p in shards and own.address in r.health.unreachable
+        )
+        if not names or not await self._coordinator.election.step_down():
+            return False
+        log.info("stepping down as leader: %s cannot reach this peer", ", ".join(names))
+        return True
+
+    async def _write_decision(
+        self, view: LeaderView, cluster_map: ClusterMap, version: int
+    ) -> None:
+        """Write a map. If it is too large, fail the runs that made it grow, so that none hangs."""
+        try:
+            await self._write(cluster_map, version)
+        except ValueTooLarge as error:
+            started = [run for name, run in cluster_map.runs.items() if name not in view.map.runs]
+            if not cluster_map.runs or cluster_map.chains == view.map.chains:  # no run is to blame
+                raise
+            text = (
+                f"the run does not fit in the cluster map ({error}): shorten its learning rate "
+                "schedule, or drop tables with `paramserver tables drop NAME`"
+            )
+            for run in started or cluster_map.runs.values():
+                log.warning("run %s cannot start: %s", run.name, text)
+                outcome = {"status": "failed", "error": text, "attempt": run.attempt}
+                await self._coordinator.records.put_outcome(run.name, outcome)
+
+    async def _withdraw_orphaned_runs(self, view: LeaderView) -> None:
+        """Withdraw each run whose driver has been gone for too long; see `RecoveryTimer`."""
+        for spec in view.runs.values():
+            if spec.driver is None or not view.quiesced:
+                continue
+            if not is_registered(view, spec.driver) and spec.driver not in view.awaited:
+                log.warning("withdrawing run %s: its driver %s is gone", spec.name, spec.driver[0])
+                await self._coordinator.records.delete_config(spec.name, as_leader=True)
+
+    async def create_table(
+        self, name: str, spec: TableSpec, *, creation: int, exist_ok: bool
+    ) -> int:
+        """Add a table to the cluster map. See `add_table` for the arguments.
+
+        Returns:
+            The revision of a map that contains the table.
+
+        Raises:
+            NotReady: This peer is not the leader, or the cluster has no shard.
+            TableExists: A conflicting table with this name exists.
+            Rejected: The map would exceed its size limit.
+        """
+
+        def create(view: LeaderView) -> ClusterMap:
+            added = add_table(
+                view, name, spec, MAX_TABLES_BYTES, creation=creation, exist_ok=exist_ok
+            )
+            return with_durable_table(view, added, name, time.time())
+
+        return await self.update_map(create)
+
+    async def drop_table(self, name: str, attempt: int) -> int:
+        """Remove one attempt of a table from the cluster map, if it is still there.
+
+        Returns:
+            The revision of a map without the table.
+
+        Raises:
+            NotReady: This peer is not the leader.
+            Rejected: An active run needs the table.
+        """
+        return await self.update_map(lambda view: drop_table(view, name, attempt))
+
+    async def finish_catch_up(
+        self, sender: PeerId, successor: PeerId, chain_version: int, owners: Collection[ChainOwner]
+    ) -> None:
+        """Record that a replica has caught up; see `failover.finish_catch_up`.
+
+        Raises:
+            NotReady: This peer is not the leader.
+        """
+        await self.update_map(
+            lambda view: finish_catch_up(view.map, sender, successor, chain_version, owners)
+        )
+
+    async def remove_unreachable(
+        self,
+        sender: PeerId,
+        successor: PeerId,
+        revision: int,
+        owners: Collection[ChainOwner],
+        *,
+        snapshots: bool,
+    ) -> None:
+        """Replace a replica that its predecessor cannot replicate to.
+
+        See `paramserver.cluster.leader.failover.remove_unreachable`. ``snapshots`` is True if only
+        snapshot transfers fail.
+
+        Raises:
+            NotReady: This peer is not the leader.
+        """
+        if snapshots:
+            current = self._members_by_id()
+            self.snapshot_rejects = {e for e in self.snapshot_rejects if e[0] in current}
+            self.snapshot_rejects |= {(successor, owner) for owner in owners}
+        else:
+            self._broken_links.record(sender, successor, self._clock())
+        await self.update_map(
+            lambda view: remove_unreachable(
+                view,
+                sender,
+                successor,
+                revision,
+                owners,
+                rejected=self.snapshot_rejects if snapshots else None,
+            )
+        )
+
+    async def read_view(self) -> LeaderView:
+        """Return the state of the cluster as the coordinator has it now.
+
+        Raises:
+            NotReady: The coordinator is unreachable.
+        """
+        async with self._lock:
+            try:
+                return (await self._read_view())[0]
+            except StoreError as error:
+                raise NotReady(f"the leader cannot read the cluster map: {error}") from error
+
+    async def update_map(self, change: Callable[[LeaderView], ClusterMap]) -> int:
+        """Write the map that ``change`` returns, if it is new, and return its revision."""
+        if not self.leads:
+            raise NotReady("this peer is not the cluster leader: retry the request")
+        async with self._lock:
+            try:
+                view, version = await self._read_view()
+                if view.map_lost and view.lost_runs:
+                    raise NotReady(
+                        "the coordinator was wiped, and the driver has not resubmitted the "
+                        "active run yet: retry shortly"
+                    )
+                cluster_map = change(view)
+                if cluster_map.revision > view.map.revision:
+                    await self._write(cluster_map, version)
+            except (Fenced, StoreError) as error:
+                raise NotReady(f"the leader cannot write the cluster map: {error}") from error
+            return cluster_map.revision
+
+    async def _read_view(self) -> tuple[LeaderView, int]:
+        """Read the leader's view of the cluster, and the store version of the map node.
+
+        Raises:
+            InvalidDocument: The stored map is invalid.
+        """
+        await self._fetch_newer_maps()
+        document = await self._coordinator.records.map_document()
+        cluster_map = self._stored.read(document)
+        if cluster_map.revision < self._last_stored.revision:
+            self._adopt(self._last_stored)
+        else:
+            self._last_stored = cluster_map
+        known = self._view.map
+        if document is None and not known.revision:
+            cluster_map = initial_map(time.time())
+        map_lost = cluster_map.revision < known.revision
+        current = known if map_lost else cluster_map
+        runs = self._specs.parse(await self._coordinator.records.config_documents())
+        for name, run in current.runs.items():
+            if (map_lost or run.config_lost) and name in runs and run.supersedes(runs[name]):
+                del runs[name]  # from a backup: the current configuration is lost
+        ended, stale_outcomes = await self._outcomes({**current.runs, **runs})
+        present = {
+            info.name: Registration(
+                Member(name=info.name, incarnation=info.incarnation, address=info.address),
+                tuple(info.roles),
+                info.leaving,
+                WorkerScope(info.task, info.run),
+                info.declined,
+                info.memory,
+                storage=info.storage,
+                placement_group=info.placement_group,
+            )
+            for info in self._coordinator.members.current.values()
+        }
+        view = LeaderView(
+            present,
+            current,
+            runs,
+            ended,
+            replicas=self._replicas,
+            stale_outcomes=stale_outcomes,
+            invalid_runs={
+                name: reason for name, reason in self._specs.invalid_runs.items() if is_name(name)
+            },
+            map_lost=map_lost,
+            map_conflict=self._has_conflict(cluster_map.revision),
+            quiesced=self._coordinator.quiesced,
+            removed=self._coordinator.removals.removed,
+            suspects=self._coordinator.removals.suspects,
+            unreachable=self._detector.unreachable,
+            unconfirmed=self._detector.unconfirmed,
+            max_map_bytes=MAX_TABLES_BYTES,
+            broken_links=self._broken_links.current(self._members_by_id(), self._clock()),
+        )
+        now = self._clock()
+        awaited = self._timer.awaited_peers(view, now)
+        pausing = {spec.driver: spec for spec in runs.values() if spec.pause_timeout is not None}
+        for peer in sorted(awaited - self._awaited):
+            if (spec := pausing.get(peer)) is not None:
+                text = "run %s is paused: its driver %s is gone; keeping its state for %g s"
+                log.warning(text, spec.name, peer[0], spec.pause_timeout)
+            else:
+                log.warning(
+                    "%s is unresponsive: waiting for up to cluster.recovery_timeout", peer[0]
+                )
+        self._awaited = awaited
+        view = replace(view, awaited=awaited, abandoned=self._timer.abandoned_runs(view, now))
+        preemptible = [run for run in view.map.runs if self._may_preempt(view, run)]
+        finished = [run for run in preemptible if await self._has_finished(view.map, run)]
+        view = self.surveyor.observe(replace(view, finished=frozenset(finished)))
+        return view, document.version if document is not None else ABSENT
+
+    async def _fetch_newer_maps(self) -> None:
+        """Adopt the maps of members that are ahead of the coordinator, because it rolled back.
+
+        A new leader first waits for one round of probes. Otherwise it could write a different map
+        under a revision that some members already follow.
+        """
+        detector, term = self._detector, self._coordinator.election.term
+        if term != self._probed_term:
+            await detector.changes.until(lambda: detector.has_probed_all, PROBE_INTERVAL)
+            self._probed_term = term
+        reported = {peer: reply.map_revision for peer, reply in detector.replies.items()}
+        known = max(self._view.map.revision, self._last_stored.revision)
+        if (newest := max(reported.values(), default=0)) <= known:
+            return
+        if self._stored.read(await self._coordinator.records.map_document()).revision < newest:
+            members = self._members_by_id().items()
+            await self._fetch_maps(m for peer, m in members if reported.get(peer) == newest)
+
+    def _has_conflict(self, revision: int) -> bool:
+        """Return True if some peer follows a map with this revision that is not the stored one."""
+        maps = [(r.map_revision, r.map_conflict) for r in self._detector.replies.values()]
+        return (revision, True) in (*maps, (self._view.map.revision, self._view.conflict))
+
+    async def _outcomes(
+        self, runs: Mapping[str, RunSpec | RunEntry]
+    ) -> tuple[frozenset[str], frozenset[str]]:
+        """Return the runs that have ended, and the runs whose outcome is from an earlier attempt.
+
+        Also reports invalid outcome and configuration documents.
+        """
+        records = self._coordinator.records
+        outcomes = await records.outcomes()
+        unreadable = {
+            name: str(v) for name, v in outcomes.items() if isinstance(v, InvalidDocument)
+        }
+        problems = {f"outcomes/{name}": f"ignored: {reason}" for name, reason in unreadable.items()}
+        problems |= {
+            f"config/{name}": f"invalid run configuration: {reason}"
+            for name, reason in self._specs.invalid_runs.items()
+        }
+        records.report("the leader", problems)
+        stale_outcomes = frozenset(
+            name
+            for name, spec in runs.items()
+            if isinstance(outcome := outcomes.get(name), dict)
+            and outcome.get("attempt", spec.attempt) != spec.attempt
+        )
+        return frozenset(outcomes.keys() - unreadable.keys() - stale_outcomes), stale_outcomes
+
+    def _may_preempt(self, view: LeaderView, run: str) -> bool:
+        """Return True if another run is waiting and the driver of the active ``run`` is gone."""
+        scheduler, spec = view.map.scheduler(run), view.runs.get(run)
+        if scheduler is None or scheduler.id in view.unreachable:
+            return False
+        return view.has_backlog and spec is not None and not is_registered(view, spec.driver)
+
+    async def _has_finished(self, cluster_map: ClusterMap, run: str) -> bool:
+        """Query an active run's scheduler for whether the run has finished."""
+        scheduler = cluster_map.scheduler(run)
+        assert scheduler is not None
+        try:
+            return await self._is_finished(scheduler.address, run)
+        except ParamserverError as error:
+            log.debug("cannot query the phase of run %s: %s", run, error)
+            return False
+
+    async def _write(self, cluster_map: ClusterMap, version: int) -> None:
+        if version == ABSENT and not self._view.map.revision:
+            await self._check_no_map_exists()
+        await self._coordinator.records.put_map(cluster_map.dump(), version)
+        self._last_stored = cluster_map
+        self.wake()
+
+    async def _check_no_map_exists(self) -> None:
+        """Query the other members for an existing map before writing the initial one.
+
+        A peer that just joined may be leading a cluster whose coordinator was wiped.
+
+        Raises:
+            BadVersion: A member had a map, which this peer has now adopted; or a peer with a map
+                may still rejoin.
+        """
+        members = self._coordinator.members
+        await self._fetch_maps([m for m in members.current.values() if m != members.own_info])
+        if self._view.map.revision:
+            self.wake()
+            raise BadVersion("the coordinator lost the cluster map; recovered it from other peers")
+        if self._clock() < self._rejoin_deadline:
+            raise BadVersion("waiting for peers that may rejoin with an earlier cluster map")
+
+    async def recover_map(self) -> None:
+        """Fetch newer maps from joining members, until cancelled. Runs on the coordinator's host.
+
+        The embedded coordinator loses the map when it restarts, while a run may continue. If no
+        member supplies a map within the rejoin grace period, this peer creates an initial one,
+        which tells clients of an earlier cluster that it is gone. Fetching continues afterward: the
+        initial revision is a timestamp, and if a reboot set the clock back, members would ignore this
+        peer's maps.
+        """
+        while True:
+            known = self._view.map.revision
+            current, members = self._members_by_id(), self._coordinator.members
+            others = {
+                peer: member for peer, member in current.items() if member != members.own_info
+            }
+            new = [member for peer, member in others.items() if peer not in self._queried]
+            responded = await self._fetch_maps(new)
+            self._queried = self._queried & current.keys() | responded
+            if self._view.map.revision != known:
+                self.wake()
+            elif (
+                not known and len(responded) == len(new) and self._clock() >= self._rejoin_deadline
+            ):
+                with contextlib.suppress(StoreError):
+                    await self._coordinator.records.create_map(initial_map(time.time()).dump())
+            await asyncio.sleep(POLL_INTERVAL)
+
+    def _members_by_id(self) -> dict[PeerId, MemberInfo]:
+        members = self._coordinator.members.current.values()
+        return {member.id: member for member in members}
+
+    async def _fetch_maps(self, members: Iterable[MemberInfo]) -> set[PeerId]:
+        """Adopt the newest map that these members know, and return the members that responded."""
+        responded = set()
+
+        async def fetch(member: MemberInfo) -> None:
+            try:
+                reply = await self._pool.request(
+                    member.address, GetMap(0, 0.0), timeout=PROBE_TIMEOUT
+                )
+                if reply.document is not None:
+                    self._adopt(parse_map(reply.document))
+                responded.add(member.id)
+            except ParamserverError as error:
+                log.debug("cannot fetch the cluster map from %s: %s", member.name, error)
+
+        await asyncio.gather(*map(fetch, members))
+        return responded

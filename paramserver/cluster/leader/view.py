@@ -1,0 +1,129 @@
+"""The cluster state on which the leader bases its decisions. No I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from paramserver.base.identity import PeerId
+from paramserver.cluster.map import ClusterMap, Member, RunEntry
+from paramserver.config.spec.run import RunSpec, WorkerScope
+
+
+@dataclass(frozen=True, slots=True)
+class Registration:
+    """A peer's registration in the coordinator. Its fields are those of `MemberInfo`."""
+
+    member: Member
+    roles: tuple[str, ...]
+    leaving: bool = False
+    scope: WorkerScope = field(default_factory=WorkerScope)
+    declined: tuple[tuple[str, int], ...] = ()
+    memory: int | None = None
+    storage: bool = False
+    placement_group: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderView:
+    """A snapshot of the membership, the cluster map and the submitted runs.
+
+    Attributes:
+        present: The registered peers by name.
+        map: The cluster map; the last known one if ``map_lost`` is set.
+        runs: The submitted runs with a valid configuration, by name.
+        outcomes: Names of the runs that have ended.
+        replicas: Replication factor of new tables.
+        invalid_runs: The validation error of each run with an invalid configuration.
+        stale_outcomes: Names of the runs whose stored outcome is from an earlier attempt.
+        map_lost: True if the coordinator's map is missing or older than the last known one.
+        map_conflict: True if a member follows a different map with the revision of ``map``.
+        abandoned: Names of the `lost_runs` that their drivers did not resubmit in time.
+        finished: Names of the active runs whose scheduler reports that they have finished.
+        quiesced: False while peers may still be registering again after a coordinator outage.
+        removed: Peers confirmed dead, regardless of ``quiesced``.
+        suspects: Peers removed moments ago, which will register again if they are alive.
+        awaited: Missing peers that are still within their run's recovery timeout.
+        unreachable: Peers that the leader's failure detector cannot reach.
+        unconfirmed: Peers that have not responded to this leader's latest probe, or were not probed
+            yet.
+        broken_links: Pairs of live peers between which replication has failed recently.
+        max_map_bytes: The size of the map, serialized as JSON, beyond which no move starts.
+        avoided_hosts: Hosts outside the well-connected group; see `paramserver.cluster.topology`.
+        measuring_links: True while ``avoided_hosts`` may be about to change.
+        awaits_links: True for the first seconds of ``measuring_links``, in which no run starts.
+    """
+
+    present: Mapping[str, Registration]
+    map: ClusterMap
+    runs: Mapping[str, RunSpec]
+    outcomes: frozenset[str] = frozenset()
+    replicas: int = 1
+    invalid_runs: Mapping[str, str] = field(default_factory=dict)
+    stale_outcomes: frozenset[str] = frozenset()
+    map_lost: bool = False
+    map_conflict: bool = False
+    abandoned: frozenset[str] = frozenset()
+    finished: frozenset[str] = frozenset()
+    quiesced: bool = True
+    removed: frozenset[tuple[str, int]] = frozenset()
+    suspects: frozenset[tuple[str, int]] = frozenset()
+    awaited: frozenset[tuple[str, int]] = frozenset()
+    unreachable: frozenset[PeerId] = frozenset()
+    unconfirmed: frozenset[PeerId] = frozenset()
+    broken_links: frozenset[tuple[PeerId, PeerId]] = frozenset()
+    max_map_bytes: float = math.inf
+    avoided_hosts: frozenset[str] = frozenset()
+    measuring_links: bool = False
+    awaits_links: bool = False
+
+    @property
+    def lost_runs(self) -> list[str]:
+        """The active runs that the coordinator lost, and that are neither resubmitted nor over."""
+        known = {*self.runs, *self.invalid_runs, *self.outcomes}
+        return [name for name in self.runs_in_doubt if name not in known]
+
+    @property
+    def runs_in_doubt(self) -> list[str]:
+        """The active runs for which a missing configuration does not prove a withdrawal."""
+        return [name for name, run in self.map.runs.items() if self.map_lost or run.config_lost]
+
+    @property
+    def queued_runs(self) -> list[str]:
+        """The submitted runs that have neither started nor ended: the map's queue, then new ones."""
+        waiting = self.runs.keys() - self.outcomes - self.map.runs.keys()
+        listed = [run.name for run in self.map.queue if run.name in waiting]
+        return [*dict.fromkeys([*listed, *sorted(waiting)])]
+
+    @property
+    def has_backlog(self) -> bool:
+        """True if a run waits for memory or workers that active runs have."""
+        waiting = (run.behind_others for run in self.map.queue)
+        return any(waiting) or any(run.starved for run in self.map.runs.values())
+
+
+def available_shards(view: LeaderView) -> list[Member]:
+    """Return the reachable, non-draining shards, sorted by name."""
+    members = [p.member for p in view.present.values() if "shard" in p.roles and not p.leaving]
+    return sorted(
+        (m for m in members if m.id not in view.unreachable), key=lambda member: member.name
+    )
+
+
+def workers_for(view: LeaderView, run: RunSpec | RunEntry) -> list[str]:
+    """Return the sorted names of the non-draining workers that can compute for a run."""
+    return sorted(
+        name
+        for name, peer in view.present.items()
+        if "worker" in peer.roles
+        and not peer.leaving
+        and peer.scope.covers(run.name, run.task)
+        and (run.name, run.attempt) not in peer.declined
+    )
+
+
+def is_registered(view: LeaderView, peer: tuple[str, int] | None) -> bool:
+    """Return True if exactly this incarnation of a peer is registered."""
+    entry = view.present.get(peer[0]) if peer is not None else None
+    return entry is not None and peer is not None and entry.member.incarnation == peer[1]

@@ -1,0 +1,157 @@
+"""Messages that any peer serves: cluster map, table management, probes, draining. Kinds 128 to 159."""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from paramserver.cluster.health import PeerHealth
+from paramserver.config.spec.table import FOLDER_PATTERN
+from paramserver.rpc.wire.registry import Count, RequestMessage, Seconds, message
+
+Folder = Annotated[str, Field(pattern=FOLDER_PATTERN)]
+"""One component of a path in the storage."""
+
+
+@message(129)
+class GetMapReply:
+    """Reply to `GetMap`: a serialized `ClusterMap`, or None if there is no newer map."""
+
+    document: dict[str, object] | None
+
+
+@message(128)
+class GetMap(RequestMessage[GetMapReply]):
+    """Long-poll for a cluster map with a revision above ``after``, for up to ``wait`` seconds."""
+
+    after: int
+    wait: float
+
+
+@message(139)
+class OfferMapReply:
+    """Reply to `OfferMap`, once the peer has that map or a newer one."""
+
+
+@message(138)
+class OfferMap(RequestMessage[OfferMapReply]):
+    """Give a shard a serialized `ClusterMap` that the coordinator may no longer deliver."""
+
+    document: dict[str, object]
+
+
+@message(131)
+class TablesChanged:
+    """Reply to `CreateTable` and `DropTable`: the revision of a map that includes the change."""
+
+    revision: int
+
+
+@message(130)
+class CreateTable(RequestMessage[TablesChanged]):
+    """Create a table. Any peer forwards this request to the leader.
+
+    Attributes:
+        name: The table name.
+        spec: A serialized `TableSpec`.
+        exist_ok: Accept an existing table with the same spec.
+        creation: A random idempotency token, by which the leader recognizes retries.
+    """
+
+    name: str
+    spec: dict[str, object]
+    exist_ok: bool = True
+    creation: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
+
+
+@message(133)
+class ProbeReply:
+    """Reply to `Probe`: the responding peer's identity, cluster map and health.
+
+    Attributes:
+        name: The peer's name.
+        incarnation: The peer's incarnation.
+        map_revision: The revision of its cached map.
+        map_conflict: True if the coordinator has a different map with the same revision.
+        health: What it knows about the cluster's health.
+    """
+
+    name: str
+    incarnation: int
+    map_revision: int
+    map_conflict: bool
+    health: PeerHealth
+
+
+@message(132)
+class Probe(RequestMessage[ProbeReply]):
+    """Check that a peer is alive."""
+
+
+@message(134)
+class DropTable(RequestMessage[TablesChanged]):
+    """Drop a table. Any peer forwards this request to the leader.
+
+    ``attempt`` must match the table's map entry, so a retry never drops a recreated table.
+    """
+
+    name: str
+    attempt: int
+
+
+@message(137)
+class DrainStatus:
+    """Reply to `DrainPeer`: what the peer still has.
+
+    Attributes:
+        slices: The number of slices of which it is a replica.
+        schedulers: The number of schedulers of which it is a replica.
+        working: True until its worker has left the run.
+        receivers: The addresses of the shards that are catching up to replace it.
+        hosts_coordinator: True if the cluster needs the peer even once it is empty.
+    """
+
+    slices: int
+    schedulers: int
+    working: bool
+    receivers: list[str]
+    hosts_coordinator: bool
+
+
+@message(136)
+class DrainPeer(RequestMessage[DrainStatus]):
+    """Ask the receiving peer, which must be this incarnation, to give up its slices and its work.
+
+    Idempotent: the sender repeats it to follow the progress.
+    """
+
+    name: str
+    incarnation: int
+
+
+class StoredTable(NamedTuple):
+    """A table that can be restored.
+
+    Attributes:
+        name: The table's name.
+        folder: Its folder in the storage.
+        epoch: The highest epoch that it is known to have had.
+        manifest: The name of its newest manifest.
+        time: When that checkpoint was taken, in Unix seconds.
+        shards: The number of shards that held the table then.
+        spec: A serialized `TableSpec`.
+    """
+
+    name: str
+    folder: Folder
+    epoch: Count
+    manifest: str
+    time: Seconds
+    shards: Count
+    spec: dict[str, object]
+
+
+@message(236)
+class AwaitRestore(RequestMessage[TablesChanged]):
+    """Ask any peer for the revision of a map that lists all stored tables; `NotReady` until then."""

@@ -1,0 +1,346 @@
+"""The specification of a training run, and the phases of a run.
+
+A `RunSpec` is published as JSON under ``/config/<run>``. It holds everything that the scheduler and
+the shards need (sizes, consistency model, optimizer), and the workers' recipe as an opaque mapping.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import Annotated, Literal, NamedTuple, Self
+
+from pydantic import AfterValidator, Field, model_validator
+
+from paramserver.base.timing import HEARTBEATS_PER_TIMEOUT, MIN_TIMEOUT
+from paramserver.config.spec.models import FrozenModel
+from paramserver.config.spec.rates import MAX_SAFE_INTEGER
+from paramserver.config.spec.table import RUN_TABLE_SUFFIX, Optimizer, TableSpec
+
+Mode = Literal["gradient", "delta", "average", "downpour", "diloco"]
+
+MAX_EXAMPLES = 1 << 31
+MAX_LOCAL_STEPS = 10_000
+MAX_STEPS_PER_CALL = 16
+"""In DiLoCo, the most local steps in one call of `Compute.train_locally`."""
+MAX_ATTEMPTS = 1 << 30
+MAX_EPOCHS = 1_000_000
+
+OVERFLOW_LOSS = 1e300
+"""The loss that a worker reports when the loss at a solver's trial point is not finite."""
+
+Count = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
+Attempt = Annotated[int, Field(ge=0, le=MAX_ATTEMPTS)]
+"""The attempt number of a run. Frame headers store it in 32 bits; the limit leaves room for retries."""
+
+RECIPE_TASK = "recipe"
+"""The kind of task that ``paramserver train`` submits and ``paramserver worker`` computes."""
+SCRIPT_TASK = "script"
+"""The kind of task that ``paramserver run`` submits, and that only copies of its script compute."""
+TaskKind = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_-]{0,39}$")]
+
+
+class WorkerScope(NamedTuple):
+    """The runs that a worker can compute for.
+
+    Attributes:
+        task: The `RunSpec.task` that its backend implements.
+        run: The name of the only run that it works for; None for any run of that task.
+    """
+
+    task: str = RECIPE_TASK
+    run: str | None = None
+
+    def covers(self, run: str, task: str) -> bool:
+        """Return True if the worker can compute for the run with this name and kind of task."""
+        return self.task == task and self.run in (None, run)
+
+
+MAX_METRICS = 16
+MetricName = Annotated[str, Field(max_length=40, pattern=r"^[A-Za-z][A-Za-z0-9_./-]*$")]
+METRIC_MODES = {"loss": "min", "accuracy": "max"}
+"""The metrics for which early stopping knows whether lower or higher values are better."""
+
+
+def _require_loss(sums: Mapping[str, float]) -> Mapping[str, float]:
+    if "loss" not in sums:
+        raise ValueError('the metrics must include "loss"')
+    return sums
+
+
+Sums = Annotated[
+    dict[MetricName, float], Field(max_length=MAX_METRICS), AfterValidator(_require_loss)
+]
+"""Metrics summed over examples, by name: "loss" and up to 15 others, named in 40 characters."""
+
+
+class EarlyStoppingSpec(FrozenModel):
+    """The conditions under which training stops before the last epoch.
+
+    Attributes:
+        patience: Stop after this many epochs without improvement of ``metric``; None means never.
+        min_delta: The amount by which ``metric`` must improve to count.
+        metric: The validation metric to monitor.
+        mode: Whether lower ("min") or higher ("max") values are better. Required unless the metric is
+            in `METRIC_MODES`.
+        max_seconds: Stop after this much training time; None means never.
+    """
+
+    patience: Count | None = None
+    min_delta: Annotated[float, Field(ge=0)] = 0.0
+    metric: MetricName = "loss"
+    mode: Literal["min", "max"] | None = None
+    max_seconds: Annotated[float, Field(gt=0)] | None = None
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        check_metric_mode(self.metric, self.mode)
+        return self
+
+    @property
+    def maximizes(self) -> bool:
+        """True if higher values of the metric are better."""
+        return (self.mode or METRIC_MODES[self.metric]) == "max"
+
+
+def check_metric_mode(metric: str, mode: str | None) -> None:
+    """Raise ValueError if early stopping cannot tell whether `metric` should rise or fall."""
+    if mode is None and metric not in METRIC_MODES:
+        raise ValueError(
+            f'metric {metric!r} is not "loss" or "accuracy": set early_stopping.mode to "min" or "max"'
+        )
+
+
+class PretrainedLayer(FrozenModel):
+    """A layer that is pretrained on its own (greedy layer-wise pretraining).
+
+    Attributes:
+        name: The label shown in progress output.
+        epochs: The number of pretraining epochs. Their loss is a reconstruction error.
+    """
+
+    name: Annotated[str, Field(max_length=200)]
+    epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)]
+
+
+class DilocoSpec(FrozenModel):
+    """How the workers of a DiLoCo run synchronize (Douillard et al. 2023, 2025).
+
+    Attributes:
+        fragments: The number of parts of the model that synchronize in turn; at most one per slice.
+        overlap: True to train on while a fragment synchronizes.
+        quorum: The fraction of the workers whose pushes let a round close.
+        grace: Seconds for which a round then waits for the others.
+    """
+
+    fragments: Annotated[int, Field(gt=0, le=4096)] = 4
+    overlap: bool = True
+    quorum: Annotated[float, Field(gt=0, le=1)] = 0.5
+    grace: Annotated[float, Field(ge=0, le=3600)] = 2.0
+
+
+class RunSpec(FrozenModel):
+    """The specification of one training run, shared by its driver, scheduler, shards and workers.
+
+    Attributes:
+        name: Identifies the run in the cluster.
+        attempt: Increases each time the run is resumed or restarted.
+        task: The kind of task, such as "recipe" or "script". Only workers of that kind join the run.
+        seed: Seeds the initial weights, the shuffling and all other random numbers.
+        table: The table that holds the weights.
+        staleness: In SSP, the number of steps that a worker may be ahead of the slowest worker.
+        batch_size: Examples per global minibatch in BSP, and per worker minibatch in SSP and ASP.
+        elastic_microbatches: True if a BSP step may get more microbatches than the table specifies
+            when workers join. Only for models whose gradient does not depend on the split.
+        local_steps: The number of minibatches that one step or push covers.
+        local_optimizer: The optimizer that workers apply between pushes; None if they push gradients.
+        pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only
+            every ``pull_every`` minibatches, updating their own weights in between (Downpour SGD,
+            Dean et al. 2012).
+        diloco: If set (ASP only), ``local_optimizer`` or a script's own optimizer keeps its state, and
+            the table's optimizer applies the workers' mean change after every ``local_steps`` steps
+            of the fastest worker.
+        epochs: The total number of epochs, including pretraining.
+        max_steps: If set (BSP or DiLoCo), training ends after this many steps, even within an epoch,
+            which is then reported and validated like a whole one. In BSP, a resumed run may change it.
+            In DiLoCo it counts the local steps of all workers, and must reach into the last epoch.
+        pretraining: The layers that are pretrained, in order, during the first epochs.
+        examples: The size of the training set.
+        test_examples: The size of the test set.
+        validation_examples: The size of the validation set.
+        early_stopping: When to stop before the last epoch.
+        untrained_loss: The loss of an untrained model. A training loss far above it means divergence.
+        data_fingerprint: A hash of the data set, to check that all workers loaded the same data.
+        workers: The number of workers that could compute for the run when it was submitted.
+        min_workers: The number of workers required to start.
+        max_workers: The most workers that the run gets; None for no limit.
+        min_shards: The number of shards required to start.
+        timeout: ``cluster.timeout``, in seconds.
+        recovery_timeout: ``cluster.recovery_timeout``, in seconds.
+        driver: The (name, incarnation) of the peer that collects the result.
+        term: Increases each time another driver takes the run over; 0 for the one that submitted it.
+        pause_timeout: If set, the run pauses while its driver is gone, and is kept for this many
+            seconds. Otherwise it trains on, and is withdrawn after ``recovery_timeout``.
+        resumed: True if the driver uploads the initial weights and state, as from a checkpoint.
+        recipe: The workers' configuration; the scheduler and the shards do not read it.
+    """
+
+    name: Annotated[str, Field(max_length=128, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]*$")]
+    attempt: Attempt = 1
+    task: TaskKind = RECIPE_TASK
+    seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
+    table: TableSpec
+    staleness: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 4
+    batch_size: Count = 128
+    elastic_microbatches: bool = False
+    local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
+    local_optimizer: Optimizer | None = None
+    pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
+    diloco: DilocoSpec | None = None
+    epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
+    max_steps: Count | None = None
+    pretraining: Annotated[tuple[PretrainedLayer, ...], Field(max_length=64)] = ()
+    examples: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
+    test_examples: Annotated[int, Field(ge=0, le=MAX_EXAMPLES)] = 0
+    validation_examples: Annotated[int, Field(ge=0, le=MAX_EXAMPLES)] = 0
+    early_stopping: EarlyStoppingSpec = EarlyStoppingSpec()
+    untrained_loss: Annotated[float, Field(ge=0)] | None = None
+    data_fingerprint: str = ""
+    workers: Count = 1
+    min_workers: Count = 1
+    max_workers: Count | None = None
+    min_shards: Count = 1
+    timeout: Annotated[float, Field(ge=MIN_TIMEOUT)] = 10.0
+    recovery_timeout: Annotated[float, Field(gt=0)] = 60.0
+    driver: tuple[str, int] | None = None
+    term: Attempt = 0
+    pause_timeout: Annotated[float, Field(gt=0)] | None = None
+    resumed: bool = False
+    recipe: dict[str, object] = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def _check_worker_limits(self) -> Self:
+        if self.max_workers is not None and self.max_workers < self.min_workers:
+            raise ValueError(f"max_workers must be at least min_workers ({self.min_workers})")
+        return self
+
+    @model_validator(mode="after")
+    def _check_step_limit(self) -> Self:
+        counts_steps = self.table.consistency == "bsp" or self.diloco is not None
+        if self.max_steps is not None and (
+            not counts_steps or self.uses_solver or self.pretraining
+        ):
+            raise ValueError("max_steps requires BSP or DiLoCo, without a solver or pretraining")
+        if self.examples_in(self.epochs - 1) <= 0:
+            raise ValueError("in DiLoCo, max_steps must reach into the last epoch")
+        return self
+
+    @model_validator(mode="after")
+    def _check_rows(self) -> Self:
+        if self.table.rows and (self.mode != "gradient" or self.pretraining or not self.table.size):
+            raise ValueError(
+                'row tables require mode "gradient", a dense weight, and no pretraining'
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_diloco(self) -> Self:
+        has_optimizer = self.local_optimizer is not None or self.runs_script
+        if self.diloco is not None and (
+            self.table.consistency != "asp" or not has_optimizer or self.pretraining
+        ):
+            raise ValueError("diloco requires ASP and a local optimizer, without pretraining")
+        return self
+
+    def examples_in(self, epoch: int) -> int:
+        """Return the examples to lease in an epoch (from 0); ``max_steps`` may cut the last short."""
+        if self.max_steps is None or self.diloco is None:
+            return self.examples
+        steps = self.max_steps - epoch * -(-self.examples // self.batch_size)
+        return min(steps * self.batch_size, self.examples)
+
+    @property
+    def approximation(self) -> str | None:
+        """The guarantee that compression or DiLoCo gives up, for the run's summary; else None."""
+        if self.diloco is not None:
+            return (
+                "DiLoCo is not bit-identical: its rounds depend on timing, and a lost worker takes "
+                "its optimizer state with it"
+            )
+        if self.table.compression is not None:
+            return (
+                "compression is not bit-identical across clusters and failures: each worker keeps "
+                "its own residual"
+            )
+        return None
+
+    @property
+    def runs_script(self) -> bool:
+        """True if the workers are copies of a user's script, which owns the optimizer and the data."""
+        return self.task == SCRIPT_TASK
+
+    @property
+    def mode(self) -> Mode:
+        """What workers push.
+
+        This is a gradient ("gradient") or the result of local steps: the change of the weights
+        ("delta", "diloco"), the weights ("average"), or the sum of the gradients ("downpour").
+        """
+        if self.diloco is not None:
+            return "diloco"
+        if self.pull_every is not None:
+            return "downpour"
+        if self.local_optimizer is None:
+            return "gradient"
+        return "average" if self.table.combine == "mean" else "delta"
+
+    @property
+    def optimizer(self) -> Optimizer:
+        """The optimizer that the recipe configures: the workers' if they have one, else the table's."""
+        return self.local_optimizer if self.local_optimizer is not None else self.table.optimizer
+
+    def shard_rate(self, fixed_rate: float | None) -> float | None:
+        """Return the learning rate that a push asks for, given the one that an operator has set.
+
+        The result of a local optimizer already includes the rate.
+        """
+        return fixed_rate if self.local_optimizer is None else None
+
+    @property
+    def pretraining_epochs(self) -> int:
+        """The number of epochs before the whole model is trained."""
+        return sum(layer.epochs for layer in self.pretraining)
+
+    def pretraining_layer_at(self, epoch: int) -> PretrainedLayer | None:
+        """Return the layer that is pretrained in ``epoch`` (from 0), or None after pretraining."""
+        for layer in self.pretraining:
+            if epoch < layer.epochs:
+                return layer
+            epoch -= layer.epochs
+        return None
+
+    @property
+    def uses_solver(self) -> bool:
+        """True if a solver such as L-BFGS computes the weights from each step's summed gradient."""
+        return self.table.combine == "solver"
+
+    @property
+    def heartbeat_interval(self) -> float:
+        """Seconds between two heartbeats of a worker."""
+        return self.timeout / HEARTBEATS_PER_TIMEOUT
+
+    @property
+    def table_name(self) -> str:
+        """The name of the run's table of weights."""
+        return f"{self.name}{RUN_TABLE_SUFFIX}"
+
+
+class Phase(Enum):
+    """The phase of a run. In `SOLVE`, the driver's solver computes the weights for the next step."""
+
+    INITIALIZE = "initialize"
+    TRAIN = "train"
+    SOLVE = "solve"
+    VALIDATE = "validate"
+    EVALUATE = "evaluate"
+    FINISHED = "finished"

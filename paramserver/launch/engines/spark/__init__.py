@@ -1,5 +1,0 @@
-"""Runs peers as ordinary Spark tasks."""
-
-from paramserver.launch.engines.spark.launcher import SparkLauncher
-
-__all__ = ["SparkLauncher"]

@@ -1,0 +1,1 @@
+"""What operators see: status, health, progress, diagnostics and the cost model."""

@@ -1,0 +1,53 @@
+"""Reports the versions of Python, this package and its dependencies."""
+
+from __future__ import annotations
+
+import platform
+import sys
+from importlib.metadata import PackageNotFoundError, version
+
+from paramserver import __version__
+from paramserver.monitor.doctor.findings import Findings
+from paramserver_kernels.device.target_cpu import host_isa_level
+
+PYTHON = (3, 11)
+"""Minimum supported Python version."""
+
+REQUIRED = ("numpy", "pyopencl", "aiohttp", "aiozk", "msgpack", "pydantic")
+OPTIONAL = {
+    "uvloop": "using the slower default asyncio event loop",
+    "pocl-binary-distribution": "PoCL (OpenCL for CPUs) is not installed from pip",
+}
+
+
+def installed(name: str) -> str | None:
+    """Return the version of an installed distribution, or None."""
+    try:
+        return version(name)
+    except PackageNotFoundError:
+        return None
+
+
+def machine() -> str:
+    """Return the operating system, CPU architecture and x86-64 microarchitecture level."""
+    level = host_isa_level()
+    return f"{platform.system()} {platform.machine()}{f', {level}' if level else ''}"
+
+
+def check_versions(findings: Findings) -> None:
+    """Report all versions, and any that are missing or too old."""
+    rows = [["Python", platform.python_version(), machine()], ["paramserver", __version__, ""]]
+    rows += [[name, installed(name) or "-", ""] for name in REQUIRED]
+    rows += [
+        [name, installed(name) or "-", "" if installed(name) else without]
+        for name, without in OPTIONAL.items()
+    ]
+    findings.table(rows, "<<<")
+    missing = [name for name in REQUIRED if installed(name) is None]
+    if missing:
+        findings.problem(f"not installed: {', '.join(missing)}", f"pip install {' '.join(missing)}")
+    if sys.version_info < PYTHON:
+        expected = ".".join(map(str, PYTHON))
+        findings.problem(
+            f"Python {platform.python_version()} is too old: {expected} or later is required"
+        )

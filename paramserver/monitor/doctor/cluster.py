@@ -1,0 +1,190 @@
+"""Tests the connections between this machine and a running cluster, in both directions."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from paramserver.base.identity import new_identity
+from paramserver.base.timing import DIAL_BACK_TIMEOUT, PROBE_TIMEOUT
+from paramserver.base.wording import escape_controls, pluralize
+from paramserver.cluster.coordination.connecting import connect_observer
+from paramserver.cluster.coordination.members import MemberInfo
+from paramserver.cluster.health import DialBack, DialBackReply, GetHealth
+from paramserver.cluster.joining import announced_address
+from paramserver.config.address import is_loopback, split_address
+from paramserver.config.sections import ClusterConfig
+from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
+from paramserver.monitor.doctor.findings import Findings
+from paramserver.rpc.network import Listener, Network
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.network import TcpNetwork
+from paramserver.rpc.tcp.sockets import is_local
+from paramserver.rpc.wire.handshake import Identity
+
+MAX_CONCURRENT_TESTS = 32
+
+
+class _Result(NamedTuple):
+    """The test of one member: why it cannot be reached, or else its attempt to connect back."""
+
+    member: MemberInfo
+    error: str | None = None
+    back: DialBackReply | None = None
+    refusal: str | None = None
+
+    @property
+    def same_host(self) -> bool:
+        return self.back is not None and is_local(self.back.address)
+
+
+async def check_cluster(
+    cluster: ClusterConfig, join: str | None, secret: bytes, output: Callable[[str], None]
+) -> int:
+    """Connect to every peer, have each connect back, and print the findings and the cluster's health.
+
+    Args:
+        cluster: The cluster's configuration. Peers connect back to its ``host`` and ``port``; a
+            loopback host is replaced by all interfaces if the cluster is on other machines.
+        join: The address of the embedded coordinator; if None, the configured ZooKeeper is used.
+        secret: The cluster's secret.
+        output: Called with each line of the report.
+
+    Returns:
+        The exit code: 0 if no problem was found, otherwise 3.
+    """
+    findings = Findings(lambda line: output(escape_controls(line)))
+    identity = Identity(cluster.name, *new_identity(None), "client")
+    network = TcpNetwork(identity, secret, cluster.tls)
+    output("Coordinator")
+    try:
+        async with connect_observer(cluster, join, network) as coordinator:
+            members = sorted(await coordinator.members.read(), key=lambda member: member.name)
+            findings.ok(f"{coordinator.host} lists {pluralize(len(members), 'peer')}")
+    except NotReady as error:
+        findings.problem(str(error))
+        return findings.end()
+    if not members:
+        findings.problem(f"cluster {cluster.name} has no peers", "Run `paramserver serve`.")
+        return findings.end()
+    findings.heading("Connections")
+    async with contextlib.AsyncExitStack() as stack:
+        pool = ConnectionPool(network)
+        stack.push_async_callback(pool.close)
+        address, listener = await _listen(findings, network, cluster, members)
+        stack.push_async_callback(listener.close, PROBE_TIMEOUT)
+        name, port = split_address(address)
+        request, limit = DialBack(port, name), asyncio.Semaphore(MAX_CONCURRENT_TESTS)
+        results = await asyncio.gather(*(_test(pool, one, request, limit) for one in members))
+        _report_connections(findings, results, port)
+        _report_name(findings, results, name, chosen=not is_loopback(cluster.host))
+        findings.heading("Health")
+        await _report_health(findings, pool, [one.member for one in results if one.error is None])
+    return findings.end()
+
+
+async def _listen(
+    findings: Findings, network: Network, cluster: ClusterConfig, members: Sequence[MemberInfo]
+) -> tuple[str, Listener]:
+    """Listen where a peer on this machine would; return the address that it would advertise."""
+
+    def refuse(request: Request[object]) -> Response:
+        raise Unsupported("this is `paramserver doctor`, which serves no requests")
+
+    host, remote = cluster.host, [one.address for one in members if not is_local(one.address)]
+    if is_loopback(host) and remote:
+        host = "::" if remote[0].startswith("[") else "0.0.0.0"
+    try:
+        bound, listener = await network.listen(host, cluster.port, refuse, ReceiveBudget())
+    except AddressInUse:
+        findings.note(f"port {cluster.port} is in use: testing another one")
+        bound, listener = await network.listen(host, 0, refuse, ReceiveBudget())
+    return announced_address(bound, host, cluster.advertise), listener
+
+
+async def _test(
+    pool: ConnectionPool, member: MemberInfo, request: DialBack, limit: asyncio.Semaphore
+) -> _Result:
+    async with limit:
+        try:
+            remote = (await pool.connection(member.address, DIAL_BACK_TIMEOUT)).remote
+        except ParamserverError as error:
+            return _Result(member, str(error))
+        if (remote.name, remote.incarnation) != member.id:
+            return _Result(member, f"{member.address} leads to another peer, {remote.name}")
+        try:
+            back = await pool.request(member.address, request, timeout=3 * DIAL_BACK_TIMEOUT)
+        except ParamserverError as error:
+            return _Result(member, refusal=str(error))
+        return _Result(member, back=back)
+
+
+def _report_connections(findings: Findings, results: Sequence[_Result], port: int) -> None:
+    rows = [["peer", "address", "from this machine", f"to this machine, port {port}"]]
+    blocked = []
+    for result in results:
+        back = "not tested"
+        if result.back is not None:
+            back = "ok" if result.back.connected else "same host" if result.same_host else "FAILED"
+        if back == "FAILED":
+            blocked.append(result)
+        forth = "ok" if result.error is None else "FAILED"
+        rows.append([result.member.name, result.member.address, forth, back])
+    findings.table(rows, "<<<<")
+    for member, error, _, refusal in results:
+        if refusal is not None:
+            findings.problem(f"{member.name} could not be asked to connect back: {refusal}")
+        elif error is not None and "shard" in member.roles:
+            findings.problem(
+                f"this machine cannot connect to shard {member.name}: {error}",
+                f"Open {member.address} to this machine, or correct the shard's --listen or "
+                "cluster.advertise.",
+            )
+        elif error is not None:
+            findings.note(f"{member.name} holds no slices, so this machine need not reach it")
+    if blocked:
+        assert blocked[0].back is not None
+        findings.problem(
+            f"{', '.join(one.member.name for one in blocked)} cannot connect to this machine at "
+            f"{blocked[0].back.address}, so it can run workers and drivers, but no shard",
+            "Open a port in the firewall, and test it with --listen 0.0.0.0:PORT.",
+        )
+
+
+def _report_name(
+    findings: Findings, results: Sequence[_Result], name: str, *, chosen: bool
+) -> None:
+    """Report the peers for which ``name`` does not lead here; a problem if the user has chosen it."""
+    lookups = {r.member.name: r.back.resolves for r in results if r.back and not r.same_host}
+    if unknown := [peer for peer, found in lookups.items() if found == "nothing"]:
+        text = f"{', '.join(unknown)} cannot resolve {name}, which a shard here would advertise"
+        if chosen:
+            findings.problem(text, "Listen on an IP address, or set cluster.advertise.")
+        else:
+            findings.note(f"{text}: let it listen on an IP address, or set cluster.advertise")
+    if elsewhere := [peer for peer, found in lookups.items() if found == "other"]:
+        findings.note(
+            f"for {', '.join(elsewhere)}, the name {name} that a shard here would advertise is not "
+            "the address that was tested"
+        )
+
+
+async def _report_health(
+    findings: Findings, pool: ConnectionPool, reachable: Sequence[MemberInfo]
+) -> None:
+    if not reachable:
+        findings.problem("no peer can be asked about the cluster's health")
+        return
+    try:
+        reply = await pool.request(reachable[0].address, GetHealth(), timeout=DIAL_BACK_TIMEOUT)
+    except ParamserverError as error:
+        findings.problem(f"cannot ask {reachable[0].name} about the cluster's health: {error}")
+        return
+    for problem in reply.problems:
+        findings.problem(problem["message"])
+    if not reply.problems:
+        findings.ok("the cluster reports no problems")

@@ -1,0 +1,206 @@
+"""A peer's operator log: membership changes, coordinator outages, and the events of its runs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import cast
+
+from paramserver.base.clock import Clock
+from paramserver.base.timing import POLL_INTERVAL, REJOIN_GRACE
+from paramserver.base.wording import pluralize
+from paramserver.cluster.coordination.members import MemberInfo
+from paramserver.monitor.events.progress import EventLines
+from paramserver.scheduler.run_document import RunDocument
+from paramserver.training.context import PeerContext
+from paramserver.training.events import EventStream
+
+log = logging.getLogger(__name__)
+
+DEBOUNCE = 1.5
+"""Seconds that a condition must last to be logged, so that a quick reconnect logs nothing."""
+EPOCH_LOG_INTERVAL = 5.0
+"""Minimum average seconds between two epoch lines."""
+MAX_POLL_RATE = 10
+"""Status requests per second that all peers of a cluster together send to the scheduler."""
+MAX_LISTED_PEERS = 4
+"""A line about more peers than this gives their number instead of their names."""
+
+
+async def log_cluster_events(peer: PeerContext) -> None:
+    """Log membership, coordinator and run events as `peer` observes them, until cancelled."""
+    coordinator, runs, view = peer.coordinator, peer.runs, peer.view
+    membership = MembershipLog(peer.me.name, coordinator.host, peer.config.cluster.session_timeout)
+    run_logs: dict[str, RunLog] = {}
+    loop, next_poll, cluster_map = asyncio.get_running_loop(), 0.0, view.map
+
+    def map_changed() -> bool:
+        return view.map is not cluster_map
+
+    def write(run: str, line: str) -> None:
+        ambiguous = len(run_logs) > 1 and not line.startswith(f"run {run} ")
+        log.info("%s", f"run {run}: {line}" if ambiguous else line)
+
+    while True:
+        cluster_map = view.map
+        documents = {name: runs.document(name) for name in cluster_map.runs}
+        remote = [name for name in documents if not runs.is_primary(name)]
+        if remote and loop.time() >= next_poll:
+            summaries = await asyncio.gather(*map(runs.fetch_summary, remote))
+            documents |= {name: one for name, one in zip(remote, summaries, strict=True) if one}
+            peers = len(coordinator.members.current)
+            next_poll = loop.time() + max(EPOCH_LOG_INTERVAL, peers / MAX_POLL_RATE)
+        connected = coordinator.state == "connected"
+        for line in membership.update(coordinator.members.current, connected, loop.time()):
+            log.info("%s", line)
+        for name in [name for name in run_logs if name not in documents]:
+            run_logs[name].update(None, runs.last_document())
+            del run_logs[name]
+        for name, document in documents.items():
+            if name not in run_logs:
+                run_logs[name] = RunLog(partial(write, name))
+            run_logs[name].update((name, cluster_map.runs[name].attempt), document)
+        await view.changes.until(map_changed, POLL_INTERVAL)  # a run may be shorter than one poll
+
+
+class MembershipLog:
+    """Produces log lines about the coordinator's availability and the cluster's members.
+
+    Args:
+        me: Name of this peer.
+        coordinator: Host of the coordinator.
+        session_timeout: Seconds that members have to reconnect after a coordinator outage.
+            Membership changes are not logged during that time.
+    """
+
+    def __init__(self, me: str, coordinator: str, session_timeout: float) -> None:
+        self._me = me
+        self._coordinator = f"the coordinator at {coordinator}"
+        self._grace = session_timeout + REJOIN_GRACE
+        self._muted_until = 0.0
+        self._outage = _Debouncer()
+        self._members: Mapping[str, MemberInfo] | None = None
+
+    def update(
+        self, members: Mapping[str, MemberInfo], connected: bool, now: float
+    ) -> Iterator[str]:
+        """Yield the lines for the current `members` and coordinator state at time `now` (seconds)."""
+        if self._outage.changed(not connected, now):
+            state = "reachable again" if connected else "unreachable: waiting for it"
+            yield f"{self._coordinator} is {state}"
+        current = {name: member for name, member in members.items() if not member.driver}
+        if not connected:
+            self._muted_until = now + self._grace
+        if now < self._muted_until or self._me not in current:
+            return
+        previous, self._members = self._members, current
+        total = f"({pluralize(len(current), 'peer')})"
+        if previous is None:
+            if others := [member for name, member in current.items() if name != self._me]:
+                yield f"in the cluster with {_format_members(others)} {total}"
+            return
+        changes = {
+            "disconnected": [member for name, member in previous.items() if name not in current],
+            "joined": [member for name, member in current.items() if name not in previous],
+            "restarted": [
+                member
+                for name, member in current.items()
+                if previous.get(name, member).incarnation != member.incarnation
+            ],
+        }
+        yield from (
+            f"{_format_members(who)} {verb} {total}" for verb, who in changes.items() if who
+        )
+
+
+class RunLog:
+    """Writes the start, the events and the outcome of each attempt of a run.
+
+    Args:
+        write: Called with each line.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(self, write: Callable[[str], None], clock: Clock = time.monotonic) -> None:
+        self._write = write
+        self._clock = clock
+        self._select(None)
+
+    def _select(self, attempt: tuple[str, int] | None) -> None:
+        self._attempt, self._ended = attempt, attempt is None
+        self._lines = EventLines(self._write, EPOCH_LOG_INTERVAL, self._clock)
+        self._stream = EventStream(self._lines)
+        self._no_workers = _Debouncer()
+
+    def update(
+        self, attempt: tuple[str, int] | None, document: Mapping[str, object] | None
+    ) -> None:
+        """Write the lines that are due.
+
+        Args:
+            attempt: Name and attempt number of the run in the cluster map, or None.
+            document: Status of that run or of the previous run, if known. A peer that does not
+                host the scheduler may know only the run's name.
+        """
+        if attempt != self._attempt:
+            self._follow(document, removed=True)
+            self._select(attempt)
+            if attempt is not None:
+                self._write(f"run {attempt[0]} {'started' if attempt[1] == 1 else 'resumed'}")
+        self._follow(document, removed=False)
+
+    def _follow(self, document: Mapping[str, object] | None, *, removed: bool) -> None:
+        """Log the selected run's new events, and its outcome if it finished or was `removed`."""
+        if self._attempt is None or self._ended:
+            return
+        name, outcome = self._attempt[0], "ended"
+        if document is not None and (document["run"], document.get("attempt")) == self._attempt:
+            run = cast(RunDocument, document)
+            self._stream(run)
+            removed, outcome = removed or run["phase"] == "finished", _format_outcome(run)
+            idle = not run["workers"] and not removed
+            if self._no_workers.changed(idle, self._clock()) and idle:
+                self._write(f"run {name} has no workers: waiting for one")
+        if removed:
+            self._ended = True
+            self._lines.flush()
+            self._write(f"run {name} {outcome}")
+
+
+class _Debouncer:
+    """A flag that is set once a condition has held for `DEBOUNCE` seconds, until it stops."""
+
+    def __init__(self) -> None:
+        self._since: float | None = None
+        self._set = False
+
+    def changed(self, condition: bool, now: float) -> bool:
+        """Update the flag from `condition`; return True if the flag changed."""
+        self._since = None if not condition else now if self._since is None else self._since
+        before, self._set = self._set, self._since is not None and now - self._since >= DEBOUNCE
+        return before != self._set
+
+
+def _format_outcome(run: RunDocument) -> str:
+    after = f"after {pluralize(run['epochs'], 'epoch')}"
+    if run["status"] == "done":
+        return f"finished {after}" + (
+            f", loss {run['loss']:.4f}" if run["loss"] is not None else ""
+        )
+    if run["status"] == "failed":
+        return f"failed {after}: {run['error']}"
+    return f"was stopped {after}: {run['stopped_because'] or 'its driver cancelled it'}"
+
+
+def _format_members(members: Sequence[MemberInfo]) -> str:
+    """Return the members' names, each after its role unless the name contains the role."""
+    if len(members) > MAX_LISTED_PEERS:
+        return pluralize(len(members), "peer")
+    names = []
+    for member in members:
+        role = {0: "spare", 1: "".join(member.roles)}.get(len(member.roles), "peer")
+        names.append(member.name if role in member.name else f"{role} {member.name}")
+    return ", ".join(names)

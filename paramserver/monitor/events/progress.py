@@ -1,0 +1,150 @@
+"""The base class of progress displays, and the text formatting that they share."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable
+
+from paramserver.base.clock import Clock
+from paramserver.base.wording import pluralize
+from paramserver.scheduler.run_document import EpochEnd, RunDocument
+from paramserver.training.events import Event, with_validation
+
+LINE_WIDTH = 80
+"""Optional fields are omitted from a line that would be wider than this many columns."""
+
+
+class Progress:
+    """An event sink that displays a run; this base class displays nothing.
+
+    Keep it open as a context manager while the run is displayed.
+    """
+
+    def __enter__(self) -> Progress:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __call__(self, event: Event) -> None:
+        """Display an event."""
+
+    def show_activity(self, activity: str) -> None:
+        """Name what the driver does once the run has finished, such as "finishing the script"."""
+
+    def close(self) -> None:
+        """Restore the terminal. Safe to call while the context is still open."""
+
+
+class EventLines:
+    """An event sink that writes one line per epoch and per change in the workers or their shares.
+
+    An epoch's line waits for its validation. Epoch lines are rate-limited: older epochs are
+    skipped, but the final epoch is always written.
+
+    Args:
+        write: Called with each line.
+        interval: Minimum average seconds between two epoch lines.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(
+        self, write: Callable[[str], None], interval: float = 0.5, clock: Clock = time.monotonic
+    ) -> None:
+        self._write = write
+        self._interval = interval
+        self._clock = clock
+        self._pending: list[EpochEnd] = []
+        self._written_at: float | None = None
+
+    def __call__(self, event: Event) -> None:
+        """Write the lines that `event` makes due."""
+        pending = self._pending
+        match event["kind"]:
+            case "epoch":
+                pending.append(event)
+            case "validation":
+                pending[-1:] = [with_validation(epoch, event) for epoch in pending[-1:]]
+            case "preparing" | "left" | "evicted" | "straggling" | "recovered" | "microbatches":
+                self._write(event["message"])
+            case "disabled" | "enabled" | "learning_rate":
+                self._write(event["message"])
+            case "progress" if pending:
+                validating = event["run"]["phase"] == "validate"
+                self._write_epochs(
+                    keep=int(validating and "val_loss" not in pending[-1]["metrics"])
+                )
+            case "phase" | "end":
+                self.flush()
+
+    def flush(self) -> None:
+        """Write the most recent pending epoch, even if that exceeds the rate limit."""
+        self._write_epochs(at_least=1)
+
+    def _write_epochs(self, *, keep: int = 0, at_least: int = 0) -> None:
+        """Write as many pending epochs as the rate limit allows, except for the last `keep`."""
+        now, ready = self._clock(), len(self._pending) - keep
+        budget = 1 if self._written_at is None else int((now - self._written_at) / self._interval)
+        if count := min(max(budget, at_least), ready):
+            for epoch in self._pending[ready - count : ready]:
+                self._write(format_epoch_end(epoch))
+            self._pending, self._written_at = self._pending[ready:], now
+
+
+def in_foreground() -> bool:
+    """Return True unless this process is a background job of its terminal."""
+    try:
+        return os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
+    except (OSError, ValueError):
+        return True  # stderr is not the controlling terminal, so job control does not apply
+
+
+def in_terminal() -> bool:
+    """Return True if stdout and stderr are terminals and this process is in the foreground."""
+    streams = (sys.stdout, sys.stderr)
+    return all(stream is not None and stream.isatty() for stream in streams) and in_foreground()
+
+
+def is_training(run: RunDocument) -> bool:
+    """Return True if the run is training, or validating between two epochs."""
+    return run["phase"] in ("train", "validate")
+
+
+def format_activity(run: RunDocument) -> str | None:
+    """Return what a run is doing before or after training; None while it trains or if it failed."""
+    activities = {
+        "initialize": f"{'initializing' if run['attempt'] == 1 else 'restoring'} the weights",
+        "evaluate": "evaluating on the test data",
+        "finished": "saving the model" if run["status"] != "failed" else None,
+    }
+    return activities.get(run["phase"])
+
+
+def format_workers(run: RunDocument) -> str:
+    """Return the number of active workers, as in "2 workers"."""
+    return pluralize(len(run["workers"]), "worker")
+
+
+def format_epoch(run: RunDocument) -> str:
+    """Return the current epoch, as in "epoch 3/30", and the layer being pretrained if any."""
+    total, layer = run["total_epochs"], run["pretraining"]
+    text = f"epoch {min(run['epochs'] + 1, total)}/{total}"
+    return text if layer is None else f"{text}, pretraining {layer}"
+
+
+def format_metrics(source: RunDocument | EpochEnd) -> list[str]:
+    """Return each training metric of a run or an epoch as "name value", the loss first."""
+    labels = {"loss": "reconstruction error"} if source["pretraining"] is not None else {}
+    return [f"{labels.get(name, name)} {value:.4f}" for name, value in source["metrics"].items()]
+
+
+def format_epoch_end(end: EpochEnd) -> str:
+    """Return the summary line of a finished epoch."""
+    head, tail = f"epoch {end['epoch']}/{end['total_epochs']}", f"{end['seconds']:,.1f} s"
+    metrics = format_metrics(end)
+    if end["pretraining"] is not None:
+        return f"{head}  pretraining {end['pretraining']}: {', '.join(metrics)}  {tail}"
+    line = "  ".join([head, f"step {end['step']:,}", *metrics, tail])
+    return line if len(line) <= LINE_WIDTH else "  ".join([head, *metrics, tail])

@@ -1,0 +1,266 @@
+"""A progress bar at the bottom of the terminal; epoch lines and messages scroll above it."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterator
+
+from rich.console import Console, ConsoleOptions, ConsoleRenderable, RenderResult
+from rich.control import Control
+from rich.file_proxy import FileProxy
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.segment import ControlType, Segment
+from rich.table import Table
+from rich.text import Text
+
+from paramserver.base.wording import echo, redirect_echo
+from paramserver.monitor.events.progress import (
+    EventLines,
+    Progress,
+    format_activity,
+    format_epoch,
+    format_metrics,
+    format_workers,
+    in_foreground,
+    is_training,
+)
+from paramserver.scheduler.run_document import RunDocument
+from paramserver.training.events import Event
+from paramserver.training.result import Result
+
+REFRESH_RATE = 5
+"""Redraws per second."""
+
+INDENT = "  "
+RIGHT_MARGIN = 3
+"""Columns left free on the right, for the ^C that a terminal echoes."""
+
+ERASE_ROW = (
+    ControlType.CARRIAGE_RETURN,
+    (ControlType.ERASE_IN_LINE, 2),
+    (ControlType.CURSOR_UP, 1),
+)
+
+COLORS = {"done": "green", "stopped": "yellow", "failed": "red"}
+
+
+def can_draw() -> bool:
+    """Return True if stderr is an interactive terminal that no other live display is using."""
+    console = _Terminal()
+    return console.is_terminal and console.is_interactive and not isinstance(sys.stderr, FileProxy)
+
+
+class TerminalProgress(Progress):
+    """Draws a run's progress bar, metrics, throughput, staleness and workers on stderr."""
+
+    def __init__(self) -> None:
+        self._console = _Terminal()
+        self._content = _Content()
+        self._display = _Display(self._content, self._console)
+        self._lines = EventLines(echo)
+        self._redirect = redirect_echo(self._print)
+
+    def __enter__(self) -> TerminalProgress:
+        with contextlib.suppress(OSError):
+            self._display.start(refresh=True)
+        self._redirect.__enter__()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._redirect.__exit__(None, None, None)
+        self.close()
+
+    def close(self) -> None:
+        """Leave the final frame on the screen, with the cursor on a new line."""
+        with contextlib.suppress(OSError):
+            self._display.stop()
+
+    def __call__(self, event: Event) -> None:
+        """Print the lines for `event`, and store the status for the next redraw."""
+        self._lines(event)
+        if event["kind"] == "progress":
+            self._content.run = event["run"]
+        elif event["kind"] == "end":
+            self._content.result = event["result"]
+
+    def show_activity(self, activity: str) -> None:
+        """Make ``activity`` the bar's title."""
+        self._content.activity = activity
+
+    def _print(self, text: str) -> None:
+        self._display.print(Text(text))
+
+
+class _Terminal(Console):
+    """A stderr console that never hides the cursor, so a killed process leaves it visible."""
+
+    def __init__(self) -> None:
+        super().__init__(stderr=True, force_jupyter=False, highlight=False)
+
+    def show_cursor(self, show: bool = True) -> bool:
+        return False
+
+
+class _Display(Live):
+    """A live display that tolerates the terminal being narrowed or closed."""
+
+    def __init__(self, content: _Content, console: Console) -> None:
+        super().__init__(
+            content,
+            console=console,
+            refresh_per_second=REFRESH_RATE,
+            redirect_stdout=sys.stdout is not None and sys.stdout.isatty(),
+            vertical_overflow="crop",
+        )
+        self._content = content
+
+    def print(self, text: Text) -> None:
+        """Print a line above the display, soft-wrapped so that it can be copied as one line."""
+        with self._lock:
+            self.console.print(text, soft_wrap=True)
+
+    def refresh(self) -> None:
+        # Background jobs do not draw. A closed terminal is handled through SIGHUP.
+        if in_foreground() or not self._started:
+            with contextlib.suppress(OSError):
+                super().refresh()
+
+    def process_renderables(self, renderables: list[ConsoleRenderable]) -> list[ConsoleRenderable]:
+        with self._lock:
+            extra_rows = self._content.rows(self.console.size.width) - self._content.rows(None)
+            erase = Control(*(ERASE_ROW * extra_rows))
+            return [erase, *super().process_renderables(renderables)]
+
+
+class _Content:
+    """The renderable contents of the display. Remembers the line widths of the previous frame."""
+
+    def __init__(self) -> None:
+        self.run: RunDocument | None = None
+        self.result: Result | None = None
+        self.activity: str | None = None
+        self._widths: list[int] = []
+
+    def rows(self, columns: int | None) -> int:
+        """Return the rows that the previous frame occupies at a width of `columns`.
+
+        None means the width at which the frame was drawn.
+        """
+        if not columns:
+            return len(self._widths)
+        return sum(max(-(-width // columns), 1) for width in self._widths)
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        inner = options.update_width(max(options.max_width - RIGHT_MARGIN, 1)).update(height=None)
+        lines = [
+            line
+            for part in self._renderables(inner.max_width)
+            for line in console.render_lines(part, inner, pad=False)
+        ]
+        self._widths = [Segment.get_line_length(line) for line in lines]
+        for line in lines:
+            yield from line
+            yield Segment.line()
+
+    def _renderables(self, width: int) -> Iterator[ConsoleRenderable]:
+        yield self._bar(width)
+        if self.run is not None and self.run["steps"]:
+            yield from self._metric_lines(self.run, width)
+
+    def _bar(self, width: int) -> Table:
+        """Return the first line: the current activity, the bar, and the time remaining."""
+        done = self.run["examples"] if self.run is not None else 0
+        bar = ProgressBar(
+            total=max(self.run["total_examples"] if self.run is not None else 0, 1),
+            completed=done,
+            pulse=self.result is None and not done,
+            complete_style="cyan",
+            finished_style="green",
+            pulse_style="cyan",
+        )
+        title = Text(INDENT) + self._title()
+        fields = self._bar_fields() if self.run is not None and done else {}
+        for omitted in ("step", "time", "percent"):
+            if title.cell_len + sum(2 + len(text) for text in fields.values()) + 10 > width:
+                fields.pop(omitted, None)
+        line = Table.grid(padding=(0, 2, 0, 0))
+        line.width = width
+        line.add_column(no_wrap=True, overflow="ellipsis")
+        line.add_column(ratio=1, min_width=4)
+        for _ in fields:
+            line.add_column(no_wrap=True, justify="right", overflow="ellipsis")
+        line.add_row(title, bar, *fields.values())
+        return line
+
+    def _title(self) -> Text:
+        """Return the current activity, or the run's final status."""
+        run, result = self.run, self.result
+        if result is not None:
+            where = f" in {format_epoch(run)}" if run and result.status != "done" else ""
+            return Text(result.status + where, style=f"bold {COLORS.get(result.status, 'red')}")
+        if run is None:
+            return Text("starting", style="bold")
+        return Text(self.activity or format_activity(run) or format_epoch(run), style="bold")
+
+    def _bar_fields(self) -> dict[str, str]:
+        """Return the fields to the right of the bar, in display order."""
+        assert self.run is not None
+        run, total = self.run, self.run["total_examples"]
+        fields = {
+            "percent": f"{min(100 * run['examples'] // max(total, 1), 100):3d}%",
+            "step": f"step {run['steps']:,}",
+        }
+        speed = run["samples_per_second"]
+        if self.result is not None:
+            fields["time"] = _format_duration(self.result.seconds)
+        elif is_training(run) and speed > 0:
+            fields["time"] = f"{_format_duration(max(total - run['examples'], 0) / speed)} left"
+        return fields
+
+    def _metric_lines(self, run: RunDocument, width: int) -> Iterator[Text]:
+        """Yield the metrics and statistics, wrapped to `width` columns."""
+        validated = run["validation"]["last"]
+        staleness = Text(f"staleness {run['staleness']['mean']:.1f}")
+        fields = [
+            *map(Text, format_metrics(run)),
+            *([Text(f"validation loss {validated['metrics']['loss']:.4f}")] if validated else []),
+            Text(f"{run['samples_per_second']:,.0f} examples/s"),
+            *([staleness] if run["consistency"] != "bsp" else []),
+            _workers_text(run),
+        ]
+        rate = Text(f"lr {run['learning_rate']:.4g}")
+        if len(_wrap([*fields, rate], width)) == 1:
+            fields.insert(-1, rate)
+        for row in _wrap(fields, width):
+            line = Text(INDENT, no_wrap=True, overflow="ellipsis")
+            yield line + Text("  ").join(row)
+
+
+def _wrap(fields: list[Text], width: int) -> list[list[Text]]:
+    """Pack `fields` in order into rows of at most `width` columns."""
+    rows: list[list[Text]] = []
+    used = width
+    for field in fields:
+        if used + 2 + field.cell_len > width:
+            rows.append([])
+            used = 0
+        rows[-1].append(field)
+        used += 2 + field.cell_len
+    return rows
+
+
+def _workers_text(run: RunDocument) -> Text:
+    text = Text(format_workers(run))
+    if evicted := [name for name in run["evicted"] if name not in run["left"]]:
+        text.append(", evicted ")
+        text.append(", ".join(evicted), style="yellow")
+    return text
+
+
+def _format_duration(seconds: float) -> str:
+    """Format a duration as 1:02:03, 2:03 or 0:03."""
+    minutes, rest = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}:{minutes:02d}:{rest:02d}" if hours else f"{minutes}:{rest:02d}"

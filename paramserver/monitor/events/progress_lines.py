@@ -1,0 +1,122 @@
+"""Progress as plain lines, and the choice between lines, a progress bar and no output."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from enum import StrEnum
+
+from paramserver.base.clock import Clock
+from paramserver.base.wording import echo
+from paramserver.monitor.events.progress import (
+    LINE_WIDTH,
+    EventLines,
+    Progress,
+    format_epoch,
+    format_metrics,
+    format_workers,
+    in_foreground,
+    is_training,
+)
+from paramserver.scheduler.run_document import RunDocument
+from paramserver.training.events import Event
+
+STATUS_INTERVAL = 5.0
+"""Seconds without output after which a status line is printed."""
+
+
+class ProgressMode(StrEnum):
+    """How to display progress: "auto" is a progress bar in a terminal and lines elsewhere."""
+
+    AUTO = "auto"
+    LINES = "lines"
+    NONE = "none"
+
+
+def open_progress(mode: ProgressMode) -> Progress:
+    """Return the progress display for `mode`, which writes to stderr."""
+    if mode is ProgressMode.NONE:
+        return Progress()
+    if mode is ProgressMode.AUTO and sys.stderr and sys.stderr.isatty() and in_foreground():
+        from paramserver.monitor.events import progress_bar  # rich is slow to import
+
+        if progress_bar.can_draw():
+            return progress_bar.TerminalProgress()
+    return ProgressLines()
+
+
+class ProgressLines(Progress):
+    """Prints a line per epoch, phase and worker event, and a status line during long epochs.
+
+    Args:
+        write: Called with each line.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(self, write: Callable[[str], None] = echo, clock: Clock = time.monotonic) -> None:
+        self._output = write
+        self._clock = clock
+        self._written_at = clock()
+        self._lines = EventLines(self._write, clock=clock)
+        self._peak_workers = 0
+
+    def __call__(self, event: Event) -> None:
+        """Print the lines that `event` makes due."""
+        run = event["run"] if event["kind"] == "progress" else None
+        if run is not None and is_training(run) and run["steps"]:
+            if len(run["workers"]) > self._peak_workers:
+                self._peak_workers = len(run["workers"])
+                self._write(f"training on {format_workers(run)}")
+            self._lines(event)
+            if self._clock() - self._written_at >= STATUS_INTERVAL:
+                self._write(_status_line(run))
+            return
+        self._lines(event)
+        if event["kind"] == "phase" and event["phase"] in ("initialize", "evaluate"):
+            self._write(event["message"])
+
+    def _write(self, line: str) -> None:
+        self._written_at = self._clock()
+        self._output(line)
+
+
+class RowProgress:
+    """Produces a progress line every `STATUS_INTERVAL` seconds for a pass over a dataset.
+
+    Args:
+        rows: Total number of rows.
+        started: Start time of the pass, in seconds.
+    """
+
+    def __init__(self, rows: int, started: float) -> None:
+        self._rows = rows
+        self._started = self._written_at = started
+
+    def update(self, done: int, now: float) -> str | None:
+        """Return the line to print when `done` rows are finished, or None if none is due."""
+        if now - self._written_at < STATUS_INTERVAL or done >= self._rows:
+            return None
+        self._written_at = now
+        left = (now - self._started) * (self._rows - done) / done
+        return f"{done:,} of {self._rows:,} rows done, about {left:,.0f} s left"
+
+
+def _status_line(run: RunDocument) -> str:
+    """Return the progress of the current epoch, omitting fields to fit `LINE_WIDTH`."""
+    metrics = format_metrics(run)
+    fields = {
+        "epoch": format_epoch(run),
+        "step": f"step {run['steps']:,}",
+        "loss": "  ".join(metrics[:1]),
+        "metrics": "  ".join(metrics[1:]),
+        "speed": f"{run['samples_per_second']:,.0f}/s",
+        "stale": f"stale {run['staleness']['mean']:.1f}" if run["consistency"] != "bsp" else "",
+        "workers": format_workers(run),
+    }
+    for omitted in ("", "stale", "step", "metrics", "workers"):
+        fields.pop(omitted, None)
+        line = "  ".join(filter(None, fields.values()))
+        if len(line) <= LINE_WIDTH:
+            break
+    return line

@@ -1,0 +1,119 @@
+"""The driver's status page, which shows the run while it trains and briefly after it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator, Callable
+from typing import Protocol
+
+from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
+from paramserver.base.wording import echo
+from paramserver.config.sections import PeerConfig
+from paramserver.errors import ParamserverError
+from paramserver.monitor.status.server import StatusServer, page_url
+from paramserver.monitor.status.snapshot import VERSION
+from paramserver.scheduler.run_document import RunDocument
+from paramserver.training.context import PeerContext
+from paramserver.training.events import Event
+from paramserver.training.result import Result
+
+
+class PageHost(PeerContext, Protocol):
+    """A peer with a status page: its address, the token that it requires, and its run."""
+
+    status_address: str
+    status_token: str | None
+
+    def show_run(self, document: Callable[[], dict[str, object]]) -> None:
+        """Add the run that this process drives to the status document."""
+
+
+class RunPage:
+    """An event sink that publishes a run on this process's status page.
+
+    Args:
+        result: The run's result; supplies its name, directory and final status.
+
+    Attributes:
+        waits_for: Returns what the driver is waiting for, or None.
+    """
+
+    def __init__(self, result: Result) -> None:
+        self._result = result
+        self._run: RunDocument | None = None
+        self._outcome: dict[str, object] = {}
+        self._config: PeerConfig | None = None
+        self._port = 0
+        self._token: str | None = None
+        self.waits_for: Callable[[], str | None] = lambda: "its peers"
+
+    def __call__(self, event: Event) -> None:
+        """Store the run's status from a progress event; the status includes the journal."""
+        if event["kind"] == "progress":
+            self._run = event["run"]
+
+    @contextlib.asynccontextmanager
+    async def attach(self, peer: PageHost) -> AsyncIterator[None]:
+        """Show the run on the status page of `peer`; an error in the context marks it as ended."""
+        self._config = peer.config
+        self._port = int(peer.status_address.rpartition(":")[2])
+        self._token = peer.status_token
+        peer.show_run(self.document)
+        echo(f"status page: {page_url(peer.status_address, self._token)}")
+        try:
+            yield
+        except asyncio.CancelledError:
+            self._outcome = {"phase": "finished", "status": "stopped"}
+            raise
+        except ParamserverError as error:
+            self._outcome = {"phase": "finished", "status": "failed", "error": str(error)}
+            raise
+
+    def document(self) -> dict[str, object]:
+        """Return the ``run`` section of the status document."""
+        run = {
+            "run": self._result.run,
+            **(self._run or {}),
+            **self._outcome,
+            "output": self._result.output,
+        }
+        if run.get("phase") != "finished" and (waits_for := self.waits_for()) is not None:
+            run["waits_for"] = waits_for
+        return run
+
+    def linger(self, seconds: float) -> None:
+        """Serve the final status on the same port for `seconds`, or until a signal or Enter."""
+        if self._config is None:
+            return
+        result = self._result
+        self._outcome = {"phase": "finished", "status": result.status, "error": result.error}
+        try:
+            run_loop(self._serve(self._config, seconds))
+        except ParamserverError as error:
+            echo(f"the status page is no longer available: {error}")
+
+    async def _serve(self, config: PeerConfig, seconds: float) -> None:
+        cluster = config.cluster
+        document = {"version": VERSION, "cluster": cluster.name, "run": self.document()}
+        server = StatusServer(lambda: document, lambda: ("ok", "ok"))
+        address = await server.start(config.status.host, self._port, cluster.advertise, self._token)
+        dismissed = asyncio.Event()
+        loop = asyncio.get_running_loop()
+        for signal_number in TERMINATION_SIGNALS:
+            loop.add_signal_handler(signal_number, dismissed.set)
+        echo(
+            f"status page open for {seconds:g} s more: {page_url(address, self._token)} "
+            "(Enter or Ctrl-C closes it)"
+        )
+        interactive = os.isatty(0)
+        if interactive:  # the input is not consumed: it may be the user's next shell command
+            loop.add_reader(0, dismissed.set)
+        try:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(dismissed.wait(), seconds)
+        finally:
+            if interactive:
+                loop.remove_reader(0)
+            await server.close()

@@ -1,0 +1,282 @@
+"""A peer's part in monitoring the cluster's health.
+
+Each peer reports what only it knows in its replies to the leader's probes. The leader assesses the
+cluster (see `paramserver.monitor.health.assessment`) and writes the result to the coordinator when it
+changes. It also holds the sizes of row tables, which change all the time, and so are written less
+often. Every peer watches that document, so even one that nobody can connect to learns of its problem.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import time
+from collections.abc import Callable
+
+from paramserver.base.clock import Clock
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import (
+    NEW_LEADER_HEALTH_DELAY,
+    POLL_INTERVAL,
+    PROBLEM_GRACE,
+    ROW_REPORT_INTERVAL,
+)
+from paramserver.cluster.coordination.coordinator import Coordinator
+from paramserver.cluster.failure_detector import FailureDetector
+from paramserver.cluster.health import (
+    GetHealth,
+    GetHealthReply,
+    PeerHealth,
+    PrimaryRows,
+    Problem,
+    ProblemKind,
+    RunCheckpoint,
+    ShardRows,
+)
+from paramserver.cluster.leader.service import Leader
+from paramserver.cluster.map_view import MapView
+from paramserver.cluster.row_usage import have_same_slices, limit_reports
+from paramserver.cluster.topology.survey import Verdict
+from paramserver.config.untrusted import parse_strict
+from paramserver.errors import InvalidDocument, ParamserverError
+from paramserver.monitor.health.assessment import (
+    Evidence,
+    HealthReport,
+    HealthTracker,
+    merge_problems,
+)
+from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.scheduler.host import SchedulerHost
+from paramserver.scheduler.run_document import checkpoint_age
+from paramserver.shard.store import SliceStore
+
+log = logging.getLogger(__name__)
+
+LOGGED_ELSEWHERE = ("coordinator_disconnected", "invalid_document")
+
+
+class HealthMonitor:
+    """Knows the cluster's problems, and logs when each begins and ends.
+
+    Args:
+        me: This peer.
+        view: The cluster map.
+        store: This peer's slices.
+        runs: The schedulers that this peer serves.
+        unreachable: Returns the addresses that this peer keeps failing to connect to.
+        clock: Returns monotonic seconds.
+        owns_cluster: True for a driver that hosts the coordinator.
+
+    Attributes:
+        sources: Each returns the current problems of another of this peer's components.
+        own: This peer's report to the leader, refreshed every `POLL_INTERVAL` seconds.
+    """
+
+    def __init__(
+        self,
+        me: PeerId,
+        view: MapView,
+        store: SliceStore,
+        runs: SchedulerHost,
+        unreachable: Callable[[], list[str]],
+        clock: Clock,
+        *,
+        owns_cluster: bool,
+    ) -> None:
+        self._me = me
+        self._view = view
+        self._store = store
+        self._runs = runs
+        self._unreachable = unreachable
+        self._clock = clock
+        self._coordinator: Coordinator | None = None
+        self._published = HealthReport()
+        self._checkpoints: dict[tuple[str, int, int], RunCheckpoint] = {}
+        self._leaderless_since: float | None = None
+        self._logged: list[Problem] = []
+        self.sources: list[Callable[[], list[Problem]]] = []
+        self.own = PeerHealth([], [], {}, owns_cluster)
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """This service's request handlers by message type."""
+        return collect_handlers(self)
+
+    @handles(GetHealth)
+    def _get_health(self, request: Request[GetHealth]) -> Response:
+        return Response(GetHealthReply(self.problems(), self.rows(), self.verdict().avoided))
+
+    def verdict(self) -> Verdict:
+        """Return the hosts that chains avoid, as the leader last published them."""
+        return self._published.verdict
+
+    def rows(self) -> dict[str, ShardRows]:
+        """Return what each shard with row tables held when the leader last published it, by name."""
+        return self._published.rows
+
+    def problems(self) -> list[Problem]:
+        """Return the problems that this peer sees or the leader published, the most serious first."""
+        local = [*self._coordination_problems(), *self._stopped_tables(), *self.own.problems]
+        return merge_problems(local, self._published.problems)
+
+    def checkpoints(self) -> dict[str, RunCheckpoint]:
+        """Return the checkpoint of each active run whose scheduler has reported one, by name."""
+        known = self._published.checkpoints | self.own.checkpoints
+        return {name: known[name] for name in self._view.map.runs if name in known}
+
+    def _coordination_problems(self) -> list[Problem]:
+        coordinator = self._coordinator
+        if coordinator is None:
+            return []
+        if coordinator.state != "connected":
+            text = f"the coordinator is {coordinator.state}: using the last known cluster map"
+            return [_problem("coordinator_disconnected", text)]
+        faults = coordinator.faults
+        problems = [
+            _problem("invalid_document", f"{path}: {faults[path]}")
+            for path in sorted(faults, key=lambda path: not path.endswith("/map"))
+        ]
+        since = self._leaderless_since
+        if since is not None and self._clock() - since >= PROBLEM_GRACE:
+            text = "the cluster has no leader: failures are not repaired, and no run can start"
+            problems.append(_problem("no_leader", text))
+        return problems
+
+    def _stopped_tables(self) -> list[Problem]:
+        tables = self._store.tables.values()
+        return [_problem("table_stopped", str(t.stopped)) for t in tables if t.stopped is not None]
+
+    async def run(self, coordinator: Coordinator) -> None:
+        """Follow the leader's report, refresh this peer's own, and log changes, until cancelled."""
+        self._coordinator = coordinator
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._follow(coordinator))
+            while True:
+                await asyncio.sleep(POLL_INTERVAL)
+                self._refresh(coordinator)
+                me = coordinator.members.own_info
+                self._log_changes(driver=me is not None and me.driver)
+
+    async def _follow(self, coordinator: Coordinator) -> None:
+        async for document in coordinator.records.watch_health():
+            try:
+                self._published = parse_strict(HealthReport, document.value if document else {})
+            except InvalidDocument as error:
+                log.debug("ignoring the health report: %s", error)
+                self._published = HealthReport()
+
+    def _refresh(self, coordinator: Coordinator) -> None:
+        problems, previous, self._checkpoints = self._stopped_tables(), self._checkpoints, {}
+        problems += [problem for source in self.sources for problem in source()]
+        for run in self._runs.served_documents():
+            directory, error = run["checkpoint"]["directory"], run["checkpoint"]["error"]
+            # Computed once per checkpoint, so that the report changes only when there is news.
+            key = run["run"], run["attempt"], run["checkpoint"]["number"]
+            self._checkpoints[key] = previous.get(key) or RunCheckpoint(
+                time=time.time() - checkpoint_age(run), saved=directory is not None
+            )
+            if error is not None:
+                text = f"run {run['run']}: its last checkpoint failed: {error}"
+                problems.append(_problem("checkpoint_failed", text))
+        checkpoints = {key[0]: checkpoint for key, checkpoint in self._checkpoints.items()}
+        self.own = PeerHealth(
+            self._unreachable(),
+            merge_problems(problems),
+            checkpoints,
+            self.own.owns_cluster,
+            self._own_rows(),
+        )
+        has_candidate = any(not member.driver for member in coordinator.members.current.values())
+        if (
+            coordinator.leader() is not None
+            or not has_candidate
+            or coordinator.state != "connected"
+        ):
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = self._clock()
+
+    def _own_rows(self) -> ShardRows | None:
+        memory, cluster_map = self._store.memory, self._view.map
+        if not any(
+            member.id == self._me
+            for name, entry in cluster_map.tables.items()
+            if entry.spec.rows
+            for chain in cluster_map.chains_of(name)
+            for member in chain.all_members
+        ):
+            return None
+        tables = {}
+        for name, table in self._store.tables.items():
+            if held := [one.rows for one in table.slices.values() if one.rows is not None]:
+                tables[name] = PrimaryRows(
+                    slices=len(held),
+                    rows=[*map(sum, zip(*(one.counts for one in held), strict=True))],
+                    bytes=[*map(sum, zip(*(one.table_bytes for one in held), strict=True))],
+                )
+        return ShardRows(used=memory.used, limit=int(memory.limit), tables=tables)
+
+    def _log_changes(self, *, driver: bool) -> None:
+        """Log new problems and resolved ones. A driver's terminal shows only those due to a peer."""
+        shown = {problem["kind"] for problem in self._logged}
+        problems = [
+            problem
+            for problem in self.problems()
+            if problem["kind"] not in LOGGED_ELSEWHERE
+            and (not driver or problem["peers"] or problem["kind"] in shown)
+        ]
+        for problem in problems:
+            if problem not in self._logged:
+                log.warning("%s", problem["message"])
+        # A problem whose cause or extent has changed is not resolved.
+        remaining = {problem["kind"] for problem in problems}
+        for problem in self._logged:
+            if problem["kind"] not in remaining:
+                log.info("resolved: %s", re.split(", because |; ", problem["message"])[0])
+        self._logged = problems
+
+    async def publish(
+        self, coordinator: Coordinator, leader: Leader, detector: FailureDetector
+    ) -> None:
+        """Keep the coordinator's report up to date while this peer leads, until cancelled."""
+        tracker, elected = HealthTracker(), self._clock()
+        rows_due = elected
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            view, now = leader.last_view, self._clock()
+            if view is None or not leader.leads:
+                tracker, elected = HealthTracker(), now
+                continue
+            reports = {peer.name: reply.health for peer, reply in detector.replies.items()}
+            reports[self._me.name] = self.own
+            evidence = Evidence(
+                view, self._me.name, reports, detector.unresponsive, leader.snapshot_rejects
+            )
+            problems = tracker.assess(evidence, now)
+            if not problems and now - elected < NEW_LEADER_HEALTH_DELAY:
+                problems = self._published.problems  # too early to tell that they are resolved
+            known = dict(self._published.checkpoints)
+            for report in evidence.reports.values():
+                known |= report.checkpoints
+            checkpoints = {name: known[name] for name in view.map.runs if name in known}
+            rows = limit_reports({name: one.rows for name, one in reports.items() if one.rows})
+            if now < rows_due and have_same_slices(rows, self._published.rows):
+                rows = self._published.rows
+            elif rows != self._published.rows:
+                rows_due = now + ROW_REPORT_INTERVAL
+            assessed = HealthReport(
+                problems=problems,
+                checkpoints=checkpoints,
+                rows=rows,
+                verdict=leader.surveyor.verdict,
+            )
+            try:
+                if assessed != self._published:
+                    await coordinator.records.put_health(assessed.model_dump())
+            except ParamserverError as error:
+                log.debug("cannot write the health report, will retry: %s", error)
+
+
+def _problem(kind: ProblemKind, message: str) -> Problem:
+    return Problem(kind=kind, message=message, peers=[])

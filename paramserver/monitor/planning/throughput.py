@@ -1,0 +1,316 @@
+"""Predicts a run's throughput on equal machines, and names its bottleneck.
+
+Each mode repeats an `Exchange`. Its duration is the largest of a few bounds: the chain of things that
+wait for each other, and the load of the busiest link, shard or scheduler. `docs/concepts/scaling.md`
+explains them.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.slicing import ITEMSIZE
+from paramserver.monitor.planning.timings import CodecTimings, Link, Timings
+from paramserver.monitor.planning.traffic import Cluster, Exchange, exchange_of, total, traffic
+
+REQUEST_SECONDS = 0.0003
+"""The CPU time of a request and its reply, at each end."""
+BYTE_SECONDS = 1e-9
+"""The CPU time to send or to receive a byte over TLS."""
+REPORT_SECONDS = 0.0005
+"""The scheduler's CPU time for a report, with its replication."""
+BURST_EFFICIENCY, RESTART_TRIPS = 0.92, 1
+"""Transfers that start and stop reach this part of a link's rate, and a BSP step loses this many
+round trips until TCP is up to speed again. Fitted to `scripts/bench slowlink`."""
+NEGLIGIBLE_COMPUTE = 0.1
+"""Below this ratio of a microbatch to its transfers, noise makes equal workers seem unequal."""
+OUTER_STEP_PASSES = 6
+"""DiLoCo's outer step and its checksum take about as long as this many additions."""
+
+Bottleneck = Literal[
+    "compute",
+    "codec",
+    "requests",
+    "worker link",
+    "shard link",
+    "latency",
+    "replication",
+    "shard CPU",
+    "scheduler",
+]
+
+
+class _Time(dict[Bottleneck, float]):
+    """Seconds that follow one another, by cause."""
+
+    def __add__(self, other: _Time) -> _Time:
+        return _Time({cause: self.get(cause, 0) + other.get(cause, 0) for cause in self | other})
+
+    def __mul__(self, factor: float) -> _Time:
+        return _Time({cause: factor * seconds for cause, seconds in self.items()})
+
+    @property
+    def seconds(self) -> float:
+        return sum(self.values())
+
+
+def _longest(*times: _Time) -> _Time:
+    return max(times, key=lambda time: time.seconds)
+
+
+def _queued(transfers: _Time, delays: _Time, load: _Time, count: int) -> _Time:
+    """Return the period of ``count`` cycles of ``transfers`` and ``delays`` that share links.
+
+    ``load`` is what they all put on the busiest link. The transfers wait for each other also before
+    that link is full (approximate mean value analysis: Schweitzer 1979).
+    """
+    sending, away = transfers.seconds, delays.seconds
+    if not sending or not load.seconds:
+        return transfers + delays
+    half = (sending + load.seconds * (count - 1) / count - away) / 2
+    waiting = half + math.sqrt(half**2 + sending * away) - sending
+    return _longest(transfers + delays + load * (waiting / load.seconds), load)
+
+
+@dataclass(frozen=True, slots=True)
+class Prediction:
+    """The expected speed of a run.
+
+    Attributes:
+        examples_per_second: In the steady state, between validations.
+        compute_share: The fraction of their time for which the workers compute.
+        bytes_per_step: Between all machines, per minibatch of the run's batch size.
+        bottleneck: What takes the most time.
+        seconds: Of all epochs, with the transfers at the start and around each validation. Starting
+            the peers, loading the data and computing the validation are not included.
+    """
+
+    examples_per_second: float
+    compute_share: float
+    bytes_per_step: float
+    bottleneck: Bottleneck
+    seconds: float
+
+
+class _Pace(NamedTuple):
+    """The ``time`` of an ``exchange``, in which all workers together ``compute`` ``examples``."""
+
+    exchange: Exchange
+    time: _Time
+    compute: float
+    examples: float
+
+
+def predict(spec: RunSpec, cluster: Cluster, link: Link, timings: Timings) -> Prediction:
+    """Predict the speed of a run without failures.
+
+    Args:
+        spec: The run, for which `is_predictable` must be True.
+        cluster: Its machines.
+        link: The link of each machine.
+        timings: The speed of each machine.
+    """
+    if spec.diloco is not None:
+        pace = _Costs(spec, cluster, cluster.workers, link, timings).diloco()
+    elif spec.table.consistency == "bsp":
+        workers = min(cluster.workers, spec.table.microbatches)
+        # The scheduler leaves out workers that would delay the step, first those without a primary.
+        local = min(workers, cluster.shards, spec.table.slices) if cluster.colocated else workers
+        sizes = {workers, local}
+        if _Costs(spec, cluster, workers, link, timings).has_negligible_compute():
+            sizes |= {1 << power for power in range(workers.bit_length())}
+        paces = [_Costs(spec, cluster, n, link, timings).bsp() for n in sorted(sizes, reverse=True)]
+        pace = min(paces, key=lambda pace: pace.time.seconds)
+    else:
+        pace = _Costs(spec, cluster, cluster.workers, link, timings).asynchronous()
+    seconds, exchange = pace.time.seconds, pace.exchange
+    sent = total(traffic(exchange, seconds, link.round_trip)).bytes if cluster.machines > 1 else 0
+    rate = pace.examples / seconds
+    pauses = _Costs(spec, cluster, exchange.workers, link, timings).pauses()
+    return Prediction(
+        examples_per_second=rate,
+        compute_share=min(pace.compute / (cluster.workers * seconds), 1.0),
+        bytes_per_step=sent * spec.batch_size / pace.examples,
+        bottleneck=max(pace.time, key=pace.time.__getitem__),
+        seconds=spec.epochs * spec.examples / rate + pauses,
+    )
+
+
+def is_predictable(spec: RunSpec) -> bool:
+    """Return True unless a run has row tables, a solver, or local steps in SSP or ASP but DiLoCo's."""
+    local = spec.mode not in ("gradient", "diloco") and spec.table.consistency != "bsp"
+    return not (local or spec.table.rows or spec.uses_solver)
+
+
+class _Costs:
+    """The parts of an exchange in which ``workers`` take part, and each mode's order of them."""
+
+    def __init__(
+        self, spec: RunSpec, cluster: Cluster, workers: int, link: Link, timings: Timings
+    ) -> None:
+        link = link._replace(rate=BURST_EFFICIENCY * link.rate)
+        self._spec, self._timings, self._link, self._workers = spec, timings, link, workers
+        table = spec.table
+        exchange = exchange_of(table, cluster, workers, rounds=spec.diloco is not None)
+        self._exchange, self._colocated = exchange, cluster.colocated
+        self._codec = (
+            timings.codecs[table.compression.codec] if table.compression else CodecTimings()
+        )
+        self._array = exchange.pulled / link.rate
+        # The parts of an array that cross the busiest worker's link, and the busiest shard's.
+        on_primary = exchange.local_workers == workers
+        self._worker_arrays = 1 - 1 / exchange.primaries if on_primary else 1.0
+        remote = workers - (exchange.local_workers == exchange.primaries)
+        self._shard_arrays = exchange.share * remote
+        self._trip = _Time(latency=link.round_trip if self._worker_arrays else 0.0)
+        # Backups that are no primary forward the later hops.
+        self._hops = exchange.replicas - 1
+        forwarded = max(self._hops * exchange.primaries / cluster.shards, min(self._hops, 1))
+        self._hop = exchange.share * exchange.replicated / link.rate
+        self._replication = forwarded * self._hop
+
+    def has_negligible_compute(self) -> bool:
+        """Return True if a BSP microbatch takes far less time than a worker's push and pull."""
+        return self._microbatch() < NEGLIGIBLE_COMPUTE * 2 * self._transfer().seconds
+
+    def _microbatch(self) -> float:
+        spec, timings = self._spec, self._timings
+        examples = spec.batch_size / self._exchange.microbatches
+        if spec.local_optimizer is None:
+            return timings.gradient(examples)
+        return spec.local_steps * timings.local_step(examples)
+
+    def bsp(self) -> _Pace:
+        """A step computes, pushes, updates and pulls in turn; its replication overlaps the next."""
+        spec, timings, exchange = self._spec, self._timings, self._exchange
+        count, pushes = exchange.microbatches, exchange.pushes / self._workers
+        microbatch = self._microbatch()
+        own = math.ceil(count / self._workers)
+        compute = own * microbatch + (own - pushes) * timings.add
+        trips = 1 + (spec.table.compression is not None)
+        trips += spec.table.optimizer.clip_norm is not None and exchange.primaries > 1
+        update = exchange.share * (timings.update + (exchange.pushes - 1) * timings.add)
+        decoded = exchange.share * min(exchange.pushes, 2) * self._codec.decode
+        coding = (pushes + exchange.share) * self._codec.encode + self._codec.decode + decoded
+        shard = self._shard_work(trips * self._workers, exchange.pushes - 1, views=0)
+        transfer = _longest(self._transfer() * (pushes + 1), shard)
+        # The replies share the shard's link with the start of the replication.
+        flows = max(exchange.links / exchange.primaries, 1) / max(self._workers - 1, 1)
+        shared = min(self._replication, flows * self._shard_arrays * self._array)
+        path = (
+            _Time(
+                compute=compute,
+                requests=self._overhead(trips, pushes),
+                codec=coding,
+                replication=shared,
+            )
+            + _Time({"shard CPU": update})
+            + transfer
+            + self._trip * (trips + RESTART_TRIPS)
+        )
+        replication = self._shard_link(pushes) + self._chain(1) + self._trip * RESTART_TRIPS
+        examples = spec.examples / math.ceil(spec.examples / (spec.batch_size * spec.local_steps))
+        return _Pace(exchange, _longest(path, replication), count * microbatch, examples)
+
+    def asynchronous(self) -> _Pace:
+        """A worker pushes one minibatch and pulls for another while it computes a third."""
+        spec, timings, exchange, workers = self._spec, self._timings, self._exchange, self._workers
+        gradient = timings.gradient(spec.batch_size)
+        shard = self._shard_work(2 * workers, workers, views=workers)
+        shard += _Time({"shard CPU": exchange.share * workers * timings.update})
+        busy = _Time(compute=gradient, requests=self._overhead(3, 1), codec=self._codec.encode)
+        busy += self._background(shard)
+        array = _Time({"worker link": self._worker_arrays * self._array})
+        # A push is acknowledged once it is replicated, and so is its report.
+        sent = array + _Time(replication=self._hops * self._hop / min(workers, 2))
+        trips = self._trip * 2 + _Time(latency=2 * self._hops * self._link.round_trip)
+        push = _queued(sent, trips, self._shard_link(1), workers)
+        overlaps = spec.table.consistency == "asp" or spec.staleness > 0
+        cycle = (busy + push + array) * (0.5 if overlaps else 1.0)
+        time = _longest(busy, push, cycle, shard, _Time(scheduler=workers * REPORT_SECONDS))
+        minibatches = float(workers)
+        alone = exchange.local_workers == exchange.primaries == exchange.replicas == 1
+        if alone and spec.table.consistency == "asp":  # that worker never waits for the network
+            minibatches += time.seconds / busy.seconds - 1
+        return _Pace(exchange, time, minibatches * gradient, minibatches * spec.batch_size)
+
+    def diloco(self) -> _Pace:
+        """A fragment has a whole round for its exchange, unless the workers wait for it."""
+        spec, timings, exchange, workers = self._spec, self._timings, self._exchange, self._workers
+        assert spec.diloco is not None
+        compute = spec.local_steps * timings.local_step(spec.batch_size)
+        fragments = min(spec.diloco.fragments, exchange.slices)
+        shard = self._shard_work(2 * workers * fragments, workers, views=1)
+        passes = exchange.replicas * (OUTER_STEP_PASSES + 2 * workers)  # backups repeat the step
+        shard += _Time({"shard CPU": exchange.share * passes * timings.add})
+        own = 4 * timings.add + self._overhead(2 * fragments, 1)
+        busy = _Time(compute=compute, requests=own, codec=self._codec.encode) + self._background(
+            shard
+        )
+        # A fragment is a run of adjacent slices, so only some of the primaries serve it.
+        part = min(1 / (fragments * exchange.share), 1.0)
+        worker = _Time({"worker link": min(self._worker_arrays * fragments, 1) / fragments})
+        links = _longest(worker, _Time({"shard link": part * self._shard_arrays})) * self._array
+        sent = links * 2 + _Time(replication=self._hops * part * self._hop)
+        delays = self._trip * 2 + _Time(latency=self._hops * self._link.round_trip) + shard * part
+        if spec.diloco.overlap:
+            path = _longest(busy, _queued(sent, delays, self._shard_link(1), fragments))
+        else:
+            path = busy + (sent + delays) * fragments
+        time = _longest(path, shard)
+        examples = workers * spec.local_steps * spec.batch_size
+        return _Pace(exchange, time, workers * compute, examples)
+
+    def pauses(self) -> float:
+        """Return the seconds in which a run waits for exact weights: at its start, and to validate."""
+        spec, exchange = self._spec, self._exchange
+        pull = self._transfer() * (spec.table.size * ITEMSIZE / exchange.pulled) + self._trip
+        pause = pull + self._trip * 2 * exchange.replicas + self._chain(0)
+        if spec.diloco is not None:  # the last pushes of an epoch do not overlap its steps
+            pause += self._shard_link(1) + self._transfer() + self._trip * 2
+        return pull.seconds + (spec.epochs if spec.validation_examples else 1) * pause.seconds
+
+    def _transfer(self) -> _Time:
+        """Return the time in which all workers push, or pull, one array each."""
+        worker, shard = self._worker_arrays * self._array, self._shard_arrays * self._array
+        return _Time({"shard link": shard} if shard > 1.01 * worker else {"worker link": worker})
+
+    def _shard_link(self, pushes: float) -> _Time:
+        """Return the load of the busiest shard's link, if each worker pushes this many arrays."""
+        own = (1 - self._exchange.share) * self._array if self._exchange.local_workers else 0.0
+        served = self._shard_arrays * self._array
+        outgoing = _Time({"shard link": served + pushes * own}, replication=self._replication)
+        backs_up = self._exchange.primaries == self._exchange.cluster.shards
+        incoming = _Time(
+            {"shard link": pushes * served + own}, replication=backs_up * self._replication
+        )
+        worker = _Time({"worker link": pushes * self._worker_arrays * self._array})
+        return _longest(worker, outgoing, incoming)
+
+    def _chain(self, done: int) -> _Time:
+        """Return the time to pass an update down a chain and acknowledge it, but for ``done`` hops."""
+        hops = max(self._hops - done, 0)
+        return _Time(replication=hops * self._hop, latency=self._hops * self._link.round_trip)
+
+    def _shard_work(self, requests: int, pushes: int, *, views: int) -> _Time:
+        """Return a shard's CPU time for requests, for decoding pushes and for encoding ``views``."""
+        exchange, codec = self._exchange, self._codec
+        moved = self._shard_arrays * exchange.pulled * (1 + pushes / self._workers)
+        moved += 2 * self._replication * self._link.rate
+        return _Time(
+            {"shard CPU": requests * REQUEST_SECONDS + moved * BYTE_SECONDS},
+            codec=exchange.share * (pushes * codec.decode + views * codec.encode),
+        )
+
+    def _overhead(self, requests: int, pushes: float) -> float:
+        """Return a worker's CPU time for ``requests`` to each primary."""
+        moved = self._worker_arrays * self._exchange.pulled * (pushes + 1)
+        return requests * self._exchange.primaries * REQUEST_SECONDS + moved * BYTE_SECONDS
+
+    def _background(self, shard: _Time) -> _Time:
+        """Return what a worker loses to work that runs beside its computation."""
+        work = _Time(codec=self._codec.decode) + shard * float(self._colocated)
+        return work * self._timings.contention

@@ -1,0 +1,175 @@
+"""The frames and bytes that a run sends; `docs/concepts/scaling.md` derives the formulas."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import NamedTuple
+
+from paramserver.base.spans import Span
+from paramserver.base.timing import (
+    HEARTBEATS_PER_TIMEOUT,
+    LIVENESS_CHECKS_PER_TIMEOUT,
+    report_interval,
+)
+from paramserver.cluster.leader.placement import BACKUP_FANOUT
+from paramserver.config.sections import DEFAULT_TIMEOUT
+from paramserver.config.spec.reduction import subtrees
+from paramserver.config.spec.slicing import ITEMSIZE
+from paramserver.config.spec.table import TableSpec
+from paramserver.shard.compression.slices import SliceCodec
+from paramserver.shard.compression.views import MAX_VIEWS
+from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES
+from paramserver_kernels.engine.optimizer import state_count
+
+
+class Cost(NamedTuple):
+    """A number of frames and their bytes."""
+
+    frames: float
+    bytes: float
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """Equal machines, each with one peer.
+
+    Attributes:
+        workers: The number of workers.
+        shards: The number of shards.
+        replicas: The configured replicas per slice.
+        colocated: True if the shards are on the workers' machines, as far as their numbers allow.
+    """
+
+    workers: int
+    shards: int
+    replicas: int
+    colocated: bool = False
+
+    @property
+    def machines(self) -> int:
+        """The number of machines."""
+        return max(self.workers, self.shards) if self.colocated else self.workers + self.shards
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """A BSP step, a DiLoCo round, or in SSP and ASP one push and one pull by every worker.
+
+    Attributes:
+        cluster: The machines.
+        workers: The workers that take part.
+        slices: The table's slices.
+        microbatches: The results that the workers report.
+        pushes: The arrays that all workers push together.
+        pushed: The bytes of one such array.
+        pulled: The bytes of one pull.
+        replicated: The bytes that each replica sends to the next.
+    """
+
+    cluster: Cluster
+    workers: int
+    slices: int
+    microbatches: int
+    pushes: int
+    pushed: float
+    pulled: float
+    replicated: float
+
+    @property
+    def primaries(self) -> int:
+        """The shards that are the primary of a slice."""
+        return min(self.cluster.shards, self.slices)
+
+    @property
+    def replicas(self) -> int:
+        """The length of a chain."""
+        return min(self.cluster.replicas, self.cluster.shards)
+
+    @property
+    def share(self) -> float:
+        """The fraction of the table on the largest primary."""
+        return math.ceil(self.slices / self.primaries) / self.slices
+
+    @property
+    def local_workers(self) -> int:
+        """The workers that are on a primary's machine, and reach its slices without the network."""
+        return min(self.workers, self.primaries) if self.cluster.colocated else 0
+
+    @property
+    def links(self) -> int:
+        """The replication links; see `paramserver.cluster.leader.placement.place`."""
+        links, branches = 0, self.primaries
+        for hop in range(1, self.replicas):
+            branches *= min(BACKUP_FANOUT, self.cluster.shards - hop)
+            links += min(branches, self.slices)
+        return links
+
+
+def exchange_of(table: TableSpec, cluster: Cluster, workers: int, *, rounds: bool) -> Exchange:
+    """Return the exchange of ``workers`` with a table, in DiLoCo ``rounds`` or else in steps."""
+    size = table.size * ITEMSIZE
+    pushed = pulled = size if table.compression is None else sum(SliceCodec(table).sizes)
+    replicated = (1 + state_count(table.optimizer.name)) * size
+    microbatches = pushes = workers
+    if table.consistency == "bsp":
+        microbatches = pushes = table.microbatches
+        if table.combine != "mean":
+            pushes = _count_subtrees(microbatches, workers)
+    elif rounds:  # backups repeat a round from its pushes, or from their sum
+        replicated = min(workers * pushed, size) if workers <= MAX_ENCODED_PUSHES else size
+    else:
+        replicated *= min(workers, 2)  # pushes that arrive during a batch share the next one
+        pulled = pulled if workers <= MAX_VIEWS else size
+    return Exchange(
+        cluster, workers, table.slices, microbatches, pushes, pushed, pulled, replicated
+    )
+
+
+@lru_cache(maxsize=1024)
+def _count_subtrees(microbatches: int, workers: int) -> int:
+    return sum(len(subtrees(own, microbatches)) for own in Span(0, microbatches).split(workers))
+
+
+def traffic(exchange: Exchange, seconds: float, round_trip: float) -> dict[str, Cost]:
+    """Return the traffic between all machines in one exchange, by term of the cost model.
+
+    Args:
+        exchange: What is sent.
+        seconds: How long it takes, including the computation.
+        round_trip: The network's, in seconds.
+    """
+    workers, primaries, slices = exchange.workers, exchange.primaries, exchange.slices
+    backups, peers = exchange.replicas - 1, exchange.cluster.machines + 1
+    remote = 1 - exchange.local_workers / (workers * primaries)
+    reports = workers / report_interval(workers)
+    timers = (workers * HEARTBEATS_PER_TIMEOUT + LIVENESS_CHECKS_PER_TIMEOUT) / DEFAULT_TIMEOUT
+    commands, polls = reports + timers, min(1 / seconds, 10)
+    reported = 220 * reports + 38 * exchange.microbatches / seconds
+    arrays = exchange.pushes * exchange.pushed + workers * exchange.pulled
+    per_second = {
+        "Reports": (2 * reports, reported),
+        "Heartbeats": (1.6 * workers, 85 * workers),
+        "Scheduler replication": (
+            2 * backups * commands / (1 + backups * commands * round_trip),
+            backups * reported,
+        ),
+        "Driver": (2 * polls, polls * (1600 + 300 * workers)),
+        "Membership": (6.3 * peers + 2.2 * min(peers, 64), peers * (650 + 22 * min(peers, 64))),
+    }
+    return {
+        "Gradients and weights": Cost(
+            2 * workers * primaries * remote,
+            (arrays + workers * (140 * primaries + 23 * slices)) * remote,
+        ),
+        "Slice replication": Cost(
+            2 * exchange.links, backups * (exchange.replicated + 25 * slices) + 100 * exchange.links
+        ),
+        **{term: Cost(a * seconds, b * seconds) for term, (a, b) in per_second.items()},
+    }
+
+
+def total(costs: dict[str, Cost]) -> Cost:
+    """Return the sum of all terms."""
+    return Cost(*map(sum, zip(*costs.values(), strict=True)))

@@ -1,0 +1,150 @@
+"""The routes of a peer's status server."""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable, Collection
+from functools import cache
+from importlib import resources
+from typing import Any
+
+from aiohttp import web
+
+from paramserver.base.json_documents import encode_json
+from paramserver.monitor.status.host_check import is_allowed_host
+from paramserver.monitor.status.metrics import scrape
+from paramserver.monitor.status.sse import StatusBroadcaster
+from paramserver.monitor.status.summary import summarize
+
+METHODS = ("GET", "HEAD")
+PROBES = ("/livez", "/readyz")
+TEXT = "text/plain; charset=utf-8"
+HEADERS = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+        "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "Server": "paramserver",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+}
+"""Headers added to every response."""
+STATIC_FILES = {
+    "/": ("page.html", "text/html; charset=utf-8"),
+    **{
+        f"/static/{name}.js": (f"{name}.js", "text/javascript; charset=utf-8")
+        for name in ("page", "rows", "run", "health", "cluster", "curves", "time", "dom", "text")
+    },
+    "/static/page.css": ("page.css", "text/css; charset=utf-8"),
+    "/static/icon.svg": ("icon.svg", "image/svg+xml; charset=utf-8"),
+}
+
+
+class StatusRoutes:
+    """Maps status requests to responses.
+
+    Args:
+        status: Returns the status document.
+        ready: Returns the readiness state and its reason.
+        names: Host names accepted in the Host header, in addition to IP addresses and localhost.
+        token: If not None, all paths but the probes and the page's static files require it.
+    """
+
+    def __init__(
+        self,
+        status: Callable[[], dict[str, object]],
+        ready: Callable[[], tuple[str, str]],
+        names: Collection[str],
+        token: str | None,
+    ) -> None:
+        self._status = status
+        self._ready = ready
+        self._names = names
+        self._token = token
+        self.events = StatusBroadcaster(self._document)
+
+    def respond(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Return the response to `request`; a bare `web.StreamResponse` starts an event stream."""
+        hosts = request.headers.getall("Host", [])
+        if len(hosts) != 1 or not is_allowed_host(hosts[0], self._names):
+            return error_response(
+                403,
+                "host not allowed: use an IP address or the name in cluster.advertise",
+            )
+        methods = METHODS if request.path != "/events" else ("GET",)
+        if request.method not in methods:
+            text = f"method not allowed: use {' or '.join(methods)}"
+            return error_response(405, text, Allow=",".join(methods))
+        authorized = self._is_authorized(request)
+        if not authorized and request.path not in PROBES:
+            text = (
+                "a token is required: add ?token=TOKEN to the URL, or send the header "
+                "`Authorization: Bearer TOKEN`; `paramserver status --token` prints it"
+            )
+            return error_response(401, text, **{"WWW-Authenticate": "Bearer"})
+        match request.path:
+            case "/status":
+                return _response(self._document(), "application/json")
+            case "/events":
+                extra_headers = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
+                return web.StreamResponse(headers=HEADERS | extra_headers)
+            case "/metrics":
+                accept = ",".join(request.headers.getall("Accept", []))
+                return _response(*scrape(self._status, self._ready, accept))
+            case "/livez":
+                return _response(b"ok\n")
+            case "/readyz":
+                return self._readiness(details=authorized)
+            case path if path in STATIC_FILES:
+                name, content_type = STATIC_FILES[path]
+                return _response(_static_file(name), content_type)
+        return error_response(404, "not found: the status page is at /")
+
+    def _is_authorized(self, request: web.BaseRequest) -> bool:
+        """Check the bearer token (RFC 6750). A browser's EventSource can send it only in the URL."""
+        if self._token is None or request.path.startswith("/static/"):
+            return True
+        scheme, _, given = request.headers.get("Authorization", "").partition(" ")
+        if scheme.lower() != "bearer":
+            given = request.query.get("token", "")
+        return given.isascii() and hmac.compare_digest(given.strip(), self._token)
+
+    def _document(self) -> bytes:
+        """Return the current status document as JSON."""
+        return encode_json(self._status())
+
+    def _readiness(self, *, details: bool) -> web.Response:
+        """Return the state and, as ``details``, the other problems, the runs and the checkpoints.
+
+        A degraded peer is ready. Problems concern the whole cluster, so failing the probe would make
+        every pod unready at once, and halt the rollout that may be the remedy.
+        """
+        state, reason = self._ready()
+        lines = [state if state == "ok" else f"{state}: {reason}"]
+        document: dict[str, Any] = self._status() if details else {}
+        problems = (document.get("health") or {}).get("problems") or []
+        lines += [f"also: {problem['message']}" for problem in problems[1:]]
+        lines += summarize(document)
+        text = "".join(f"{' '.join(line.split())}\n" for line in lines)
+        return _response(text.encode(errors="replace"), status=503 if state == "not ready" else 200)
+
+
+def error_response(status: int, text: str, **extra_headers: str) -> web.Response:
+    """Return a one-line plain-text error response with the given HTTP status."""
+    return _response(f"{text}\n".encode(), status=status, **extra_headers)
+
+
+def _response(
+    body: bytes, content_type: str = TEXT, *, status: int = 200, **extra_headers: str
+) -> web.Response:
+    headers = HEADERS | {"Content-Type": content_type} | extra_headers
+    return web.Response(status=status, body=body, headers=headers)
+
+
+@cache
+def _static_file(name: str) -> bytes:
+    """Return the contents of a file in ``static/``; each is read once."""
+    return (resources.files(__package__) / "static" / name).read_bytes()

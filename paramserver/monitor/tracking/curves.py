@@ -1,0 +1,65 @@
+"""Turns a run's events into the points of named curves. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from paramserver.monitor.events.event_log import PROGRESS_INTERVAL
+from paramserver.training.events import Event
+
+
+class Points(NamedTuple):
+    """The values of some curves at one step.
+
+    Attributes:
+        step: Updates applied since the start of the run, over all attempts.
+        time: Unix seconds.
+        values: By the name of the curve.
+        rewinds: The run went back to a checkpoint, so earlier points from this step on are obsolete.
+    """
+
+    step: int
+    time: float
+    values: dict[str, float]
+    rewinds: bool = False
+
+
+class Curves:
+    """Selects the points among the events of one run, in the order of the stream."""
+
+    def __init__(self) -> None:
+        self._epoch = 0
+        self._progress_step = 0
+        self._progress_time = 0.0
+
+    def points(self, event: Event, now: float) -> Points | None:
+        """Return the points of an event that arrived at the Unix time ``now``, if it has any."""
+        if event["kind"] == "epoch":
+            rewinds, self._epoch = event["epoch"] <= self._epoch, event["epoch"]
+            values = _named(_section("train", event["pretraining"]), event["metrics"])
+            values |= {"epoch": event["epoch"], "learning_rate": event["learning_rate"]}
+            return Points(event["step"], now, values, rewinds)
+        if event["kind"] == "validation":
+            return Points(event["step"], now, _named("validation", event["metrics"]))
+        if event["kind"] == "end" and (tested := event["result"].test_metrics):
+            return Points(event["result"].steps, now, _named("test", tested))
+        if event["kind"] == "progress":
+            run = event["run"]
+            recent = 0 <= now - self._progress_time < PROGRESS_INTERVAL  # the clock may jump back
+            moved = run["steps"] != self._progress_step
+            if run["phase"] == "train" and run["metrics"] and moved and not recent:
+                self._progress_step, self._progress_time = run["steps"], now
+                values = _named(_section("recent", run["pretraining"]), run["metrics"])
+                values["samples_per_second"] = run["samples_per_second"]
+                return Points(run["steps"], now, values | {"workers": len(run["workers"])})
+        return None
+
+
+def _section(name: str, pretraining: str | None) -> str:
+    """Keep a layer's reconstruction error out of the curve of the training loss."""
+    return name if pretraining is None else f"pretraining/{pretraining}/{name}"
+
+
+def _named(section: str, metrics: Mapping[str, float]) -> dict[str, float]:
+    return {f"{section}/{name}": value for name, value in metrics.items()}

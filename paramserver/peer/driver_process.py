@@ -1,0 +1,84 @@
+"""Runs a stored run's driver as a child of a shard, so that no recipe can take the shard down."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import tempfile
+from pathlib import Path
+
+from paramserver.base.identity import new_identity
+from paramserver.config.sections import PeerConfig
+from paramserver.config.spec.models import FrozenModel
+from paramserver.peer.launch.bootstrap import BootstrapInfo
+from paramserver.peer.launch.children import POLL_INTERVAL, Child, stop_children
+from paramserver.peer.launch.launcher import Command
+from paramserver.peer.peer import Peer
+from paramserver.training.detached.stored import RunState
+
+log = logging.getLogger(__name__)
+
+TRACEBACK = "Traceback (most recent call last):"
+DRIVER_MODULE = "nodes.builtin.driver.detached"
+MIN_START_TIMEOUT = 120.0
+"""Seconds that a driver may take to join the cluster, however short the cluster's timeouts are."""
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+
+
+class DriverJob(FrozenModel):
+    """What a shard tells its driver. Nothing in ``config`` comes from the run's submitter.
+
+    Attributes:
+        name: The name of the driver's peer.
+        config: The shard's configuration, with free ports.
+        state: The run, and the term that the shard has claimed.
+        log: The file that receives the driver's output.
+    """
+
+    name: str
+    config: PeerConfig
+    state: RunState
+    log: Path
+
+
+async def run_driver_process(peer: Peer, secret: bytes, state: RunState) -> str | None:
+    """Run the driver of a term until it exits; cancellation kills it. See `StartDriver`."""
+    config, name = peer.config, new_identity(None, "driver").name
+    ports = {
+        key: getattr(config, key).model_copy(update={"port": 0}) for key in ("cluster", "status")
+    }
+    uses_zookeeper = config.cluster.zookeeper.address is not None
+    try:
+        with tempfile.TemporaryDirectory(prefix="paramserver-driver-") as directory:
+            path, output = Path(directory) / "job.json", Path(directory) / "driver.log"
+            job = DriverJob(
+                name=name, config=config.model_copy(update=ports), state=state, log=output
+            )
+            path.write_text(job.model_dump_json())
+            child = Child(Command(DRIVER_MODULE, (str(path),), ONE_THREAD), output)
+            try:
+                join = peer.join or ("" if uses_zookeeper else peer.address)
+                child.send_bootstrap(BootstrapInfo(secret.hex(), join))
+                return await _watch(peer, child, name)
+            finally:
+                stop_children([child], grace=0.0)
+    except OSError as error:
+        return f"cannot start a driver on {peer.me.name}: {error.strerror}"
+
+
+async def _watch(peer: Peer, child: Child, name: str) -> str | None:
+    """Wait until a driver exits, or has been out of the cluster for too long; say what went wrong."""
+    coordinator, patience = peer.coordinator, peer.config.cluster.recovery_timeout
+    left = max(patience, MIN_START_TIMEOUT)
+    while (code := child.process.poll()) is None:
+        await asyncio.sleep(POLL_INTERVAL)
+        if name in coordinator.members.current:
+            left = patience
+        elif coordinator.state == "connected" and (left := left - POLL_INTERVAL) < 0:
+            return "it stopped responding"
+    if code < 0:
+        return f"it was killed by signal {-code}"
+    output = child.tail().strip()
+    if code and (start := output.rfind(TRACEBACK)) >= 0:  # the driver could not store it any more
+        log.warning("%s crashed: %s", name, output[start:])
+    return (output.rpartition("\n")[2].strip() or f"exit code {code}") if code else None

@@ -1,0 +1,68 @@
+"""What a launcher tells a peer: the cluster's secret and address.
+
+Arguments and environment variables would expose the secret to other processes and to the engine's
+logs. It therefore travels through a pipe (`paramserver.peer.launch.lifeline`) or a private file.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from paramserver import __version__
+from paramserver.config.secrets import read_private_file
+from paramserver.errors import NotReady, VersionMismatch
+
+
+@dataclass(frozen=True, slots=True)
+class BootstrapInfo:
+    """What a peer needs to join its driver.
+
+    Attributes:
+        secret: The cluster's secret, in hex.
+        join: The driver's ``host:port``.
+        remote: True on an engine. The peer then listens on the interface that reaches the driver,
+            and exits when the driver is gone.
+        version: The driver's version of this package.
+    """
+
+    secret: str = field(repr=False)
+    join: str
+    remote: bool = False
+    version: str = __version__
+
+    def encode(self) -> bytes:
+        """Encode as one JSON line."""
+        return json.dumps(asdict(self)).encode() + b"\n"
+
+    @classmethod
+    def decode(cls, line: bytes, source: str) -> BootstrapInfo:
+        """Decode the output of `encode`; ``source`` says where it is from, for error messages.
+
+        Raises:
+            VersionMismatch: The driver has another version.
+            NotReady: The line is something else.
+        """
+        try:
+            values = json.loads(line)
+            if (version := values["version"]) != __version__:
+                raise VersionMismatch(
+                    f"this machine has paramserver {__version__} and the driver has {version}: "
+                    "install the same version on every machine"
+                )
+            return cls(**values)
+        except (ValueError, TypeError, KeyError) as error:
+            raise NotReady(f"invalid data {source} is internal to `paramserver train`") from error
+
+    def write(self, path: Path) -> None:
+        """Create a file that only its owner can read, for a peer's option ``--bootstrap``."""
+        path.unlink(missing_ok=True)
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(self.encode())
+
+    @classmethod
+    def read(cls, path: Path) -> BootstrapInfo:
+        """Read a file that `write` created; see `decode` and `read_private_file` for the errors."""
+        return cls.decode(read_private_file(path, "--bootstrap"), f"in {path}: --bootstrap")

@@ -1,0 +1,164 @@
+"""The interface between a run and the engine that places, starts and stops its peers."""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal, Protocol
+
+from paramserver.config.launch import LaunchConfig
+from paramserver.peer.launch.bootstrap import BootstrapInfo
+
+MAX_LOG_BYTES = 64 << 10
+"""Maximum size of the output that `Launcher.logs` returns."""
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A peer's command: ``python -m module arguments``, and an option that names its bootstrap.
+
+    That option is ``--lifeline FD`` (see `paramserver.peer.launch.lifeline`) or ``--bootstrap FILE``
+    (see `paramserver.peer.launch.bootstrap`).
+
+    Attributes:
+        module: The module to run.
+        arguments: Its arguments. They never contain the secret.
+        environment: Variables to add to the environment.
+        cores: The cores to pin a local process to; empty for no pinning.
+        gpus: The GPUs to reserve for it, from 0 to 1.
+    """
+
+    module: str
+    arguments: tuple[str, ...]
+    environment: Mapping[str, str] = field(default_factory=dict)
+    cores: frozenset[int] = frozenset()
+    gpus: float = 0.0
+
+    def with_options(self, *options: str) -> list[str]:
+        """Return the arguments with further options; those after ``--`` belong to a script."""
+        at = self.arguments.index("--") if "--" in self.arguments else len(self.arguments)
+        return [*self.arguments[:at], *options, *self.arguments[at:]]
+
+    def encode(self) -> str:
+        """Encode what another machine needs as JSON, which every version can parse."""
+        return json.dumps([self.module, self.arguments, dict(self.environment)])
+
+    @classmethod
+    def decode(cls, text: str) -> Command:
+        """Return the command that `encode` wrote."""
+        module, arguments, environment = json.loads(text)
+        return cls(module, tuple(arguments), environment)
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The peers of one run.
+
+    Attributes:
+        name: The run's name: letters, digits and ``._-``, at most 90 characters.
+        commands: Each peer's command, by the peer's name, such as ``peer-0`` or ``shard-1``.
+        min_peers: The number of peers without which the run cannot start.
+        config: The engine's settings, and the resources per peer.
+        directory: The run's directory on this machine, which exists.
+        advertise: This machine's address as the peers see it, if the user set ``cluster.advertise``.
+    """
+
+    name: str
+    commands: Mapping[str, Command]
+    min_peers: int
+    config: LaunchConfig
+    directory: Path
+    advertise: str | None = None
+
+    @property
+    def cpus(self) -> int:
+        """The CPU cores to reserve for each peer."""
+        return self.config.cpus or 1
+
+
+@dataclass(frozen=True, slots=True)
+class PeerStatus:
+    """What an engine knows about one peer.
+
+    Attributes:
+        state: "pending" until its process exists, also while the engine restarts it by itself.
+            "exited" means that only `Launcher.start` brings it back.
+        detail: Why it is pending ("Resources"), or why it ended without an exit code ("its node
+            died"); may be empty.
+        exit_code: The exit code, or minus the signal's number; None if there is none.
+        host: The machine that runs or ran it, if known.
+        blocked: True if it stays pending until the user acts; ``detail`` says how.
+    """
+
+    state: Literal["pending", "running", "exited"]
+    detail: str = ""
+    exit_code: int | None = None
+    host: str | None = None
+    blocked: bool = False
+
+    def describe_exit(self) -> str:
+        """Describe how the peer ended, as a phrase to follow its name."""
+        where = f"on {self.host} " if self.host else ""
+        if self.exit_code is None:
+            return f"{where}was lost" + (f" ({self.detail})" if self.detail else "")
+        if self.exit_code == -signal.SIGTERM:  # the peer drained, and then exited by the signal
+            return f"{where}was terminated (SIGTERM)"
+        return where + describe_exit(self.exit_code)
+
+
+def describe_exit(code: int) -> str:
+    """Describe a process's return code, as a phrase to follow its name."""
+    return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+
+
+class Launcher(Protocol):
+    """Runs the peers of one `Job` on an engine. Its constructor takes the job, and does no I/O.
+
+    The methods block for a bounded time, and are never called concurrently. A process may have
+    several launchers at once; a connection or local engine that they share lives until it exits.
+    No peer may outlive this process for long, even after SIGKILL. A launched peer exits by itself
+    when its driver is gone, so only what is still queued needs care.
+
+    Attributes:
+        poll_interval: Seconds between calls of `poll`.
+    """
+
+    poll_interval: float
+
+    def connect(self) -> str:
+        """Connect to the engine, and check that it can ever run ``min_peers`` peers at once.
+
+        Called first, before the data is loaded. Reserves nothing on a shared cluster.
+
+        Returns:
+            This machine's IP address or host name as the peers see it; the driver listens there.
+
+        Raises:
+            NotReady: The engine is unreachable or too small. The message says what to do.
+            UserError: The settings are invalid.
+        """
+
+    def start(self, names: Sequence[str], bootstrap: BootstrapInfo) -> None:
+        """Request peers, on different hosts where possible, without waiting for them.
+
+        Called with all peers first, and later with those that exited.
+
+        Raises:
+            ParamserverError: The engine refused.
+        """
+
+    def poll(self) -> Mapping[str, PeerStatus]:
+        """Return the status of the latest request for each peer that was started.
+
+        Raises:
+            ParamserverError: The engine did not respond; the caller tries again.
+        """
+
+    def logs(self, name: str) -> str:
+        """Return the last `MAX_LOG_BYTES` of output of a peer's latest process; empty if unknown."""
+
+    def stop(self) -> None:
+        """Stop all peers and release all resources. Idempotent, and valid before `connect`."""

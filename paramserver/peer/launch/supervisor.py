@@ -1,0 +1,292 @@
+"""Follows a run's peers through their launcher: restarts them, and reports queues and errors."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from typing import Literal
+
+from paramserver.base.loop import TERMINATION_SIGNALS
+from paramserver.base.waiting import cancel_and_wait
+from paramserver.base.wording import echo, pluralize
+from paramserver.errors import NotReady, ParamserverError, TryAgain
+from paramserver.peer.launch.bootstrap import BootstrapInfo
+from paramserver.peer.launch.launcher import Job, Launcher, PeerStatus
+from paramserver.peer.launch.logs import failure_reason, peer_error, startup_progress
+
+log = logging.getLogger(__name__)
+
+MIN_UPTIME = 12.0
+"""Seconds a peer must run for its count of consecutive crashes to reset."""
+MAX_CRASHES = 5
+"""Consecutive crashes after which a peer is no longer restarted."""
+FIRST_NOTICE_AFTER = 2.0
+NOTICE_INTERVAL = 30.0
+"""Seconds between notices about peers in the engine's queue."""
+
+Verdict = Literal["healthy", "crashed", "final"]
+"""About a peer that has exited: it had done useful work, it had not, or it must not be restarted."""
+
+
+class Supervisor:
+    """Keeps the peers of a job running.
+
+    The first restart is immediate. Consecutive crashes back off by 1 s, 2 s and so on, up to
+    `MAX_CRASHES`. After SIGTERM a local peer stays down, because its user stopped it. A peer on an
+    engine is requested again, because it was preempted.
+
+    Args:
+        launcher: Starts the peers; already connected.
+        job: The launcher's job.
+        workers: The names of the peers of which the run needs at least one.
+        bootstrap: What the peers need to join.
+        report: Called with each message for the user.
+        recovery_timeout: Seconds for which a new leader waits for missing replicas before it
+            declares them lost. After an engine starts a replacement, the run waits that much longer.
+        review: Judges a peer that has exited, instead of its uptime; None leaves that peer to the
+            uptime. The caller then also decides whether the run can go on without ``workers``.
+
+    Attributes:
+        gone: The peers that will not be restarted, each with the error that ended it.
+        replaced: The total number of restarts.
+        run_started: Set this when the run has started. Until then, a peer's error fails the run.
+        needed: The workers and the shards without which the run cannot start or go on. While fewer
+            are running, the wait for the queue lasts up to ``launch.queue_timeout``.
+        waits_for: Describes the queue while too few peers run; otherwise None.
+    """
+
+    def __init__(
+        self,
+        launcher: Launcher,
+        job: Job,
+        workers: Collection[str],
+        bootstrap: BootstrapInfo,
+        report: Callable[[str], None] = echo,
+        recovery_timeout: float = 0.0,
+        review: Callable[[str], Verdict | None] | None = None,
+    ) -> None:
+        self._launcher, self._job, self._bootstrap = launcher, job, bootstrap
+        self._workers = frozenset(workers)
+        self._report, self._recovery_timeout = report, recovery_timeout
+        self._review = review
+        self._recovering_until = -math.inf
+        self.gone: dict[str, ParamserverError] = {}
+        self.replaced = 0
+        self.run_started = False
+        self._shards = frozenset(job.commands.keys() - self._workers)
+        least = job.min_peers - len(self._shards)
+        self.needed = least, len(self._shards) or least
+        self.waits_for: str | None = None
+        self._running_since: dict[str, float] = {}
+        self._crashes: Counter[str] = Counter()
+        self._restart_at: dict[str, float] = {}
+        self._shown: set[tuple[str, str]] = set()
+        self._queued_since: float | None = None
+        self._notice_at = math.inf
+        self._statuses: Mapping[str, PeerStatus] = {}
+        self._responding = True
+        self._progressed = False
+        self._error: BaseException | None = None
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[Supervisor]:
+        """Start the peers, supervise them inside the context, and then stop them.
+
+        Raises:
+            ParamserverError: The engine refused the job.
+        """
+        loop = asyncio.get_running_loop()
+        # One thread: calls never overlap, and it outlives the child processes that it starts.
+        thread = ThreadPoolExecutor(1, "launcher")
+        context = copy_context()  # says where `echo` writes
+
+        def call(work: Callable[[], None]) -> asyncio.Future[None]:
+            return loop.run_in_executor(thread, context.run, work)
+
+        async def watch() -> None:
+            try:
+                while True:
+                    await call(lambda: self.poll(time.monotonic()))
+                    await asyncio.sleep(self._launcher.poll_interval)
+            except Exception as error:
+                self._error = error
+
+        try:
+            names = list(self._job.commands)
+            await call(lambda: self._launcher.start(names, self._bootstrap))
+            task = asyncio.create_task(watch())
+            try:
+                yield self
+            finally:
+                await cancel_and_wait(task)
+        finally:
+            stopped = call(self._stop)
+            thread.shutdown(wait=False)
+            await asyncio.shield(stopped)
+
+    def check(self) -> bool:
+        """Return True if the run should keep waiting: peers are queued, or are starting slowly.
+
+        Raises:
+            ParamserverError: A peer failed before the run started, no worker can be restarted, or
+                the queue timed out. The leader reports lost shards, because it knows their slices.
+        """
+        if self._error is not None:
+            raise self._error
+        progressed, self._progressed = self._progressed, False
+        return progressed or self.waits_for is not None
+
+    def is_running(self, name: str) -> bool:
+        """Return True if ``name`` is one of the job's peers, and was running at the latest poll."""
+        return name in self._running_since
+
+    def poll(self, now: float) -> None:
+        """Poll the engine, and restart the peers whose backoff has expired at ``now``. Blocks.
+
+        Raises:
+            ParamserverError: See `check`.
+        """
+        try:
+            statuses = self._launcher.poll()
+        except ParamserverError as error:  # the peers train on without their engine
+            if self._responding:
+                self._report(f"{error}; peers cannot be restarted until it responds")
+            self._responding = False
+            self._watch_queue(self._statuses, now)
+            return
+        self._responding, self._statuses = True, statuses
+        for name, status in statuses.items():
+            if status.state == "running":
+                if (
+                    name not in self._running_since
+                    and self._crashes[name]
+                    and self._bootstrap.remote
+                ):
+                    self._recovering_until = now + self._recovery_timeout
+                self._running_since.setdefault(name, now)
+                if not self.run_started:
+                    self._show_progress(name)
+            elif status.state == "exited" and name not in self.gone:
+                if name not in self._restart_at:
+                    self._handle_exit(name, status, now)
+                if self._restart_at.get(name, math.inf) <= now:
+                    self._restart(name, now)
+        if now < self._recovering_until:
+            self._progressed = True
+        if self._review is None and self._workers <= self.gone.keys():
+            raise [*self.gone.values()][-1]
+        self._watch_queue(statuses, now)
+
+    def _show_progress(self, name: str) -> None:
+        for text in startup_progress(self._launcher.logs(name)):
+            if (name, text) not in self._shown:
+                self._shown.add((name, text))
+                self._report(f"{name}: {text}")
+                self._progressed = True
+
+    def _handle_exit(self, name: str, status: PeerStatus, now: float) -> None:
+        output, code = self._save_logs(name), status.exit_code
+        error = peer_error(name, status, output, str(self._job.directory / f"{name}.log"))
+        local = not self._bootstrap.remote
+        verdict = self._review(name) if self._review is not None else None
+        if verdict == "final":
+            self._running_since.pop(name, None)
+            self.gone = {**self.gone, name: error}
+            return
+        fatal = local or (code and not isinstance(error, TryAgain))
+        if fatal and not self.run_started and verdict is None:
+            raise error
+        if local and code is not None and (code == 0 or -code in TERMINATION_SIGNALS):
+            self._give_up(name, error)
+            return
+        reason = failure_reason(output) if code is not None and code > 0 else None
+        what = f"{name} {status.describe_exit()}" + (f" ({reason})" if reason else "")
+        # A peer that cannot reach its driver takes long to fail, but has never worked.
+        lasted = now - self._running_since.pop(name, now) >= MIN_UPTIME
+        if verdict == "healthy" or (verdict is None and lasted and code != NotReady.exit_code):
+            self._crashes[name] = 0
+        self._schedule_restart(name, what, error, now)
+
+    def _schedule_restart(self, name: str, what: str, error: ParamserverError, now: float) -> None:
+        self._crashes[name] += 1
+        if (crashes := self._crashes[name]) >= MAX_CRASHES:
+            file = self._job.directory / f"{name}.log"
+            self._report(f"{what}, {crashes} times in a row: giving up; see {file}")
+            self._give_up(name, error)
+            return
+        backoff = float(crashes - 1)
+        self._restart_at[name] = now + backoff
+        self._report(f"{what}: restarting it" + (f" in {backoff:g} s" if backoff else ""))
+
+    def _give_up(self, name: str, error: ParamserverError) -> None:
+        self.gone = {**self.gone, name: error}  # a copy, because the event loop reads it
+        if not self.run_started and len(self._job.commands) - len(self.gone) < self._job.min_peers:
+            raise error
+
+    def _restart(self, name: str, now: float) -> None:
+        del self._restart_at[name]
+        try:
+            self._launcher.start([name], self._bootstrap)
+        except ParamserverError as error:
+            self._schedule_restart(name, str(error), error, now)
+        else:
+            self.replaced += 1
+
+    def _watch_queue(self, statuses: Mapping[str, PeerStatus], now: float) -> None:
+        """Show and bound the wait for the peers that the run needs to start, or to go on."""
+        pending = [status for status in statuses.values() if status.state == "pending"]
+        running = {name for name, status in statuses.items() if status.state == "running"}
+        roles = zip((self._workers, self._shards or self._workers), self.needed, strict=True)
+        if not pending or all(len(running & names) >= count for names, count in roles):
+            self.waits_for, self._queued_since = None, None
+            return
+        blocked = [status.detail for status in pending if status.blocked]
+        possible = len(self._job.commands) - len(self.gone) - len(blocked)
+        if blocked and not self.run_started and possible < self._job.min_peers:
+            raise NotReady(f"{self._job.config.on} cannot start the peers: {blocked[0]}")
+        if self._queued_since is None:
+            self._queued_since, self._notice_at = now, now + FIRST_NOTICE_AFTER
+        config, waited = self._job.config, now - self._queued_since
+        reasons = "; ".join(sorted({status.detail for status in pending if status.detail}))
+        self.waits_for = f"{config.on} to start {pluralize(len(pending), 'peer')}" + (
+            f" ({reasons})" if reasons else ""
+        )
+        if waited > config.queue_timeout:
+            raise NotReady(
+                f"waited {waited:.0f} s (launch.queue_timeout) for {self.waits_for}: ask for "
+                "fewer peers or resources, or raise the timeout"
+            )
+        if now >= self._notice_at:
+            self._notice_at = now + NOTICE_INTERVAL
+            least = self._job.min_peers
+            elastic = not self.run_started and least < len(self._job.commands)
+            self._report(
+                f"waiting for {self.waits_for}; {len(running)} running after {waited:.0f} s"
+                + (f", and the run starts with {least}" if elastic else "")
+            )
+
+    def _save_logs(self, name: str) -> str:
+        """Return a peer's output, and append that of a remote peer to its log file here."""
+        output = self._launcher.logs(name)
+        if output and self._bootstrap.remote:
+            try:
+                with (self._job.directory / f"{name}.log").open("a", encoding="utf-8") as file:
+                    file.write(output)
+            except OSError as error:
+                log.warning("cannot save the log of %s: %s", name, error.strerror)
+        return output
+
+    def _stop(self) -> None:
+        try:
+            if self._bootstrap.remote and self._responding:
+                for name in self._running_since:
+                    self._save_logs(name)
+        finally:
+            self._launcher.stop()

@@ -1,0 +1,80 @@
+"""Tracks the addresses that a process keeps failing to connect to."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from paramserver.base.clock import Clock
+from paramserver.base.timing import FORGET_FAILED_DIAL_AFTER, REPORT_UNREACHABLE_AFTER
+from paramserver.rpc.network import Channel, Listener, Network, Traffic
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Handler
+
+
+@dataclass(slots=True)
+class _Dials:
+    """Consecutive attempts to connect to one address, of which none has succeeded."""
+
+    first_started: float
+    last_ended: float
+    pending: int = 0
+
+
+class DialMonitor:
+    """A `Network` that records the outcome of every attempt to connect.
+
+    Attempts in progress count as failing, because a firewall that drops packets makes each one last
+    for its whole timeout.
+
+    Args:
+        network: Does the work.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(self, network: Network, clock: Clock) -> None:
+        self._network = network
+        self._clock = clock
+        self._dials: dict[str, _Dials] = {}
+
+    @property
+    def traffic(self) -> Traffic:
+        """See `Network.traffic`."""
+        return self._network.traffic
+
+    async def listen(
+        self, host: str, port: int, handler: Handler, budget: ReceiveBudget
+    ) -> tuple[str, Listener]:
+        """See `Network.listen`."""
+        return await self._network.listen(host, port, handler, budget)
+
+    async def connect(self, address: str, timeout: float) -> Channel:
+        """See `Network.connect`."""
+        now = self._clock()
+        self._forget_abandoned(now)
+        dials = self._dials.setdefault(address, _Dials(now, now))
+        dials.pending += 1
+        try:
+            channel = await self._network.connect(address, timeout)
+        finally:
+            dials.pending -= 1
+            dials.last_ended = self._clock()
+        self._dials.pop(address, None)
+        return channel
+
+    def unreachable(self) -> list[str]:
+        """Return the addresses that have accepted no connection for `REPORT_UNREACHABLE_AFTER` s."""
+        now = self._clock()
+        self._forget_abandoned(now)
+        return sorted(
+            address
+            for address, dials in self._dials.items()
+            if (now if dials.pending else dials.last_ended) - dials.first_started
+            >= REPORT_UNREACHABLE_AFTER
+        )
+
+    def _forget_abandoned(self, now: float) -> None:
+        self._dials = {
+            address: dials
+            for address, dials in self._dials.items()
+            if dials.pending or now - dials.last_ended < FORGET_FAILED_DIAL_AFTER
+        }

@@ -1,0 +1,125 @@
+"""Dispatches the incoming requests of one connection to a handler."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+
+from paramserver.errors import OutOfMemory, ParamserverError
+from paramserver.rpc.requests import Handler, Request, Response, to_failure
+from paramserver.rpc.wire.receiver import Frame
+from paramserver.rpc.wire.registry import decode
+
+log = logging.getLogger(__name__)
+
+
+class IncomingRequests:
+    """The requests that one connection is serving; each asynchronous response runs in a task.
+
+    Args:
+        loop: The event loop for those tasks.
+        handler: Produces the response to a request.
+        respond: Sends a response, given the request's number.
+        on_done: Called whenever a handler's task has finished.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        handler: Handler,
+        respond: Callable[[int, Response], None],
+        on_done: Callable[[], None],
+    ) -> None:
+        self._loop = loop
+        self._handler = handler
+        self._respond = respond
+        self._on_done = on_done
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._closed = False
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def receive(self, request: Request[object], frame: Frame) -> None:
+        """Decode a request's message from ``frame``, and dispatch the request."""
+        try:
+            request.message = decode(frame.header.kind, frame.meta)
+        except (Exception, asyncio.CancelledError) as error:
+            self._respond_error(request, error)
+            request.finish()
+        else:
+            self.dispatch(request)
+
+    def dispatch(self, request: Request[object]) -> None:
+        """Call the handler, and send its response now or when it is ready."""
+        later = False
+        try:
+            response = self._handler(request)
+            if isinstance(response, Response):
+                self._respond(request.number, response)
+            else:
+                self._spawn(request, response)
+                later = True
+        except (Exception, asyncio.CancelledError) as error:
+            self._respond_error(request, error)
+        finally:
+            if not later:
+                request.finish()
+
+    def _spawn(self, request: Request[object], response: Awaitable[Response]) -> None:
+        """Await an asynchronous response in a task; `_on_task_done` cleans up."""
+        task = self._loop.create_task(self._await_response(request, response))
+        try:
+            task.add_done_callback(lambda task: self._on_task_done(task, request, response))
+            self._tasks.add(task)
+        except BaseException:
+            task.cancel()
+            raise
+
+    async def _await_response(
+        self, request: Request[object], response: Awaitable[Response]
+    ) -> None:
+        """Await a handler's response and send it."""
+        self._respond(request.number, await response)
+
+    def _on_task_done(
+        self, task: asyncio.Task[None], request: Request[object], response: Awaitable[Response]
+    ) -> None:
+        """Finish a request whose task is done, even if the task was canceled before it started."""
+        self._tasks.discard(task)
+        try:
+            if asyncio.iscoroutine(response):
+                response.close()
+            if not task.cancelled():
+                error = task.exception()
+                if error is not None:
+                    self._respond_error(request, error)
+            elif not self._closed:
+                # The cancellation came from within the handler.
+                self._respond_error(request, asyncio.CancelledError())
+        finally:
+            request.finish()
+            self._on_done()
+
+    def _respond_error(self, request: Request[object], error: BaseException) -> None:
+        """Send an error reply; log exceptions that are not a `ParamserverError`."""
+        name = type(request.message).__name__
+        if isinstance(error, MemoryError):
+            log.warning("out of memory while serving %s", request)
+            error = OutOfMemory(f"out of memory while serving {name}: free memory on that peer")
+        elif not isinstance(error, ParamserverError):
+            log.error("error while serving %s", request, exc_info=error)
+            error = ParamserverError(f"internal error while serving {name}: see that peer's log")
+        self._respond(request.number, Response(to_failure(error)))
+
+    def cancel(self) -> None:
+        """Cancel all running handlers because the connection has closed."""
+        self._closed = True
+        for task in self._tasks:
+            task.cancel()
+
+    async def ended(self) -> None:
+        """Wait until all running handlers have finished, except the calling one."""
+        tasks = self._tasks - {asyncio.current_task()}
+        await asyncio.gather(*tasks, return_exceptions=True)

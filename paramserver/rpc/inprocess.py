@@ -1,0 +1,224 @@
+"""Requests from a peer to itself: no socket, no serialization, and at most one copy of a body."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from paramserver.base.waiting import Notifier
+from paramserver.errors import BadMessage, ConnectionLost, DeadlineExceeded
+from paramserver.rpc.incoming import IncomingRequests
+from paramserver.rpc.receive_budget import (
+    ReceiveBudget,
+    ReceiveBuffer,
+    RequestBody,
+    UnpooledBody,
+)
+from paramserver.rpc.requests import (
+    Buffer,
+    Handler,
+    Request,
+    Response,
+    byte_view,
+    from_failure,
+)
+from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc.wire.messages import Failure, Progress
+from paramserver.rpc.wire.registry import RequestMessage
+
+A = TypeVar("A")
+
+
+@dataclass(slots=True)
+class _Pending:
+    future: asyncio.Future[Any]
+    into: Sequence[memoryview]
+    on_progress: Callable[[int], None] | None
+    timeout: float
+    limit: asyncio.Timeout | None = None
+
+
+class LoopbackChannel:
+    """A `paramserver.rpc.network.Channel` to a handler in the same process.
+
+    Request bodies are copied into buffers from ``budget``, because the handler may retain them after
+    the request has ended; but see `RequestMessage.lends_body`. A synchronous response takes no
+    event loop iteration.
+    """
+
+    def __init__(self, me: Identity, handler: Handler, budget: ReceiveBudget) -> None:
+        self.remote = me
+        self._incoming = IncomingRequests(
+            asyncio.get_running_loop(), handler, self._respond, lambda: None
+        )
+        self._memory_freed = Notifier()
+        self._quota = budget.quota(self._memory_freed.notify)
+        self._pending: dict[int, _Pending] = {}
+        self._number = 0
+        self._changes = Notifier()
+        self.closed = False
+
+    def __repr__(self) -> str:
+        return f"<LoopbackChannel of {self.remote.name}, {len(self._pending)} pending>"
+
+    async def request(
+        self,
+        message: RequestMessage[A],
+        body: Sequence[Buffer] = (),
+        *,
+        timeout: float,
+        into: Sequence[memoryview] | None = None,
+        attempt: int = 0,
+        on_progress: Callable[[int], None] | None = None,
+    ) -> A:
+        """Call the handler; see `paramserver.rpc.network.Channel.request`."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        buffer: RequestBody | None = None
+        if body:
+            # Let requests to other peers go out first, so that they overlap with the work here.
+            await asyncio.sleep(0)
+            if message.lends_body and len(body) == 1:
+                buffer = UnpooledBody(byte_view(body[0]))
+            else:
+                buffer = await self._copy(body, timeout)
+        if self.closed:
+            if buffer is not None:
+                buffer.release()
+            raise self._connection_error()
+        self._number = number = self._number + 1
+        future: asyncio.Future[A] = loop.create_future()
+        views = [*map(byte_view, into or ())]
+        self._pending[number] = _Pending(future, views, on_progress, timeout)
+        try:
+            self._incoming.dispatch(Request(self, message, buffer, number, attempt))
+            if not future.done():
+                async with asyncio.timeout_at(deadline) as self._pending[number].limit:
+                    await future
+            return future.result()
+        except TimeoutError:
+            raise self._timeout_error(message, timeout) from None
+        finally:
+            del self._pending[number]
+            del future  # a failed future and this frame would form a reference cycle
+
+    async def _copy(self, body: Sequence[Buffer], timeout: float) -> ReceiveBuffer:
+        """Copy a body into a buffer from the budget, waiting for memory if necessary."""
+        pieces = [byte_view(piece) for piece in body]
+        length = sum(map(len, pieces))
+        acquired = self._quota.acquire(length)
+        if acquired is None:
+            buffers: list[ReceiveBuffer] = []
+
+            def try_acquire() -> bool:
+                if (buffer := self._quota.acquire(length)) is not None:
+                    buffers.append(buffer)
+                return bool(buffers)
+
+            try:
+                await self._memory_freed.until(try_acquire, timeout)
+            finally:
+                if not buffers:
+                    self._quota.cancel_wait()
+                    self._memory_freed.notify()
+            if not buffers:
+                raise DeadlineExceeded(
+                    f"{self.remote.name} had no memory for a local request of {length} bytes within "
+                    f"{timeout:g} s: raise cluster.timeout, or start another shard"
+                )
+            (acquired,) = buffers
+        # The budget tracks one waiter per quota, so wake the others to queue up again.
+        self._memory_freed.notify()
+        start = 0
+        for piece in pieces:
+            acquired.view[start : start + len(piece)] = piece
+            start += len(piece)
+        return acquired
+
+    def _respond(self, number: int, response: Response) -> None:
+        """Deliver the handler's response, and copy its body if the requester is still waiting."""
+        pending = self._pending.get(number)
+        try:
+            if pending is None or pending.future.done():
+                return
+            if isinstance(response.message, Failure):
+                pending.future.set_exception(from_failure(response.message))
+            elif not _fill(pending.into, response.body):
+                name = type(response.message).__name__
+                pending.future.set_exception(BadMessage(f"{name} has a body of the wrong length"))
+            else:
+                pending.future.set_result(response.message)
+        finally:
+            if response.on_sent is not None:
+                response.on_sent()
+
+    @property
+    def address(self) -> str:
+        """Empty, because there is no socket."""
+        return ""
+
+    def send_progress(self, progress: Progress, number: int) -> None:
+        """Report progress to request ``number``."""
+        pending = self._pending.get(number)
+        if pending is None:
+            return
+        if pending.limit is not None and not pending.limit.expired():
+            pending.limit.reschedule(asyncio.get_running_loop().time() + pending.timeout)
+        if pending.on_progress is not None:
+            pending.on_progress(progress.size)
+
+    def add_close_callback(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call ``callback`` when the channel closes; at once if it has closed already.
+
+        Returns:
+            A function that removes the callback.
+        """
+        if self.closed:
+            callback()
+            return lambda: None
+        return self._changes.subscribe(callback)
+
+    async def close(self) -> None:
+        """Close the channel and fail all pending requests."""
+        if not self.closed:
+            self.closed = True
+            for pending in self._pending.values():
+                if not pending.future.done():
+                    pending.future.set_exception(self._connection_error())
+            self._incoming.cancel()
+            self._changes.notify()
+        await self._incoming.ended()
+
+    def _connection_error(self) -> ConnectionLost:
+        return ConnectionLost(
+            f"{self.remote.name} is shutting down and no longer serves local requests"
+        )
+
+    def _timeout_error(self, message: object, timeout: float) -> DeadlineExceeded:
+        return DeadlineExceeded(
+            f"no reply to {type(message).__name__} within {timeout:.1f} s from {self.remote.name} "
+            "(this process): raise cluster.timeout"
+        )
+
+
+def _fill(into: Sequence[memoryview], body: Sequence[Buffer]) -> bool:
+    """Copy ``body`` into the buffers ``into``; return False if their total lengths differ.
+
+    An empty body leaves the buffers unchanged.
+    """
+    pieces = [byte_view(piece) for piece in body]
+    length = sum(map(len, pieces))
+    if length and length != sum(map(len, into)):
+        return False
+    targets = iter(into)
+    target = memoryview(b"")
+    for piece in pieces:
+        while len(piece):
+            while not len(target):
+                target = next(targets)
+            count = min(len(piece), len(target))
+            target[:count] = piece[:count]
+            target, piece = target[count:], piece[count:]
+    return True

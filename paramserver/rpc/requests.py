@@ -1,0 +1,223 @@
+"""Requests and responses as handlers see them, and conversion between errors and messages."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, Protocol, TypeVar
+
+from paramserver.base.arrays import Floats
+from paramserver.base.waiting import Notifier
+from paramserver.errors import NotReady, ParamserverError, ProtocolError, Unreachable, from_wire
+from paramserver.rpc.receive_budget import RequestBody
+from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc.wire.messages import Failure, Progress
+from paramserver.rpc.wire.receiver import BodySink, Discard
+
+Buffer = bytes | bytearray | memoryview
+M = TypeVar("M")
+M_co = TypeVar("M_co", covariant=True)
+S = TypeVar("S")
+R = TypeVar("R", bound="Response | Awaitable[Response]")
+
+MAX_ERROR_TEXT_LENGTH = 16 * 1024
+MAX_DETAIL_LENGTH = 1024
+EMPTY_BODY = memoryview(b"")
+
+
+class Requester(Protocol):
+    """The connection on which a request arrived, as seen by its handler."""
+
+    @property
+    def remote(self) -> Identity:
+        """The identity of the process that sent the request."""
+
+    @property
+    def address(self) -> str:
+        """Where the connection comes from: ``ip:port``, ``unix:…``, or empty without a socket."""
+
+    def send_progress(self, progress: Progress, number: int) -> None:
+        """Report progress to request ``number``."""
+
+    def add_close_callback(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call ``callback`` when the connection closes; at once if it has closed already.
+
+        Returns:
+            A function that removes the callback.
+        """
+
+
+@dataclass(slots=True)
+class Response:
+    """A handler's response.
+
+    Attributes:
+        message: The reply message.
+        body: Buffers to send after the message, without copying.
+        on_sent: Called once the transport no longer needs ``body``.
+    """
+
+    message: object
+    body: Sequence[Buffer] = ()
+    on_sent: Callable[[], None] | None = None
+
+
+class Request(Generic[M_co]):
+    """An incoming request.
+
+    Attributes:
+        connection: The connection on which it arrived.
+        message: The decoded request message.
+        body: The request's body; valid until the response is sent, unless `keep` is called.
+        attempt: The attempt of the run or table that the request belongs to.
+        number: The request's ID on its connection.
+    """
+
+    __slots__ = ("_kept", "_sink", "attempt", "body", "connection", "message", "number")
+
+    def __init__(
+        self,
+        connection: Requester,
+        message: M_co,
+        sink: BodySink | None,
+        number: int,
+        attempt: int,
+    ) -> None:
+        self.connection = connection
+        self.message = message
+        self.attempt = attempt
+        self.body = sink.view if isinstance(sink, RequestBody) else EMPTY_BODY
+        self._sink = sink
+        self.number = number
+        self._kept = False
+
+    def __repr__(self) -> str:
+        name = type(self.message).__name__
+        return f"<Request {name} + {len(self.body)} bytes from {self.connection.remote.name}>"
+
+    async def wait_until(
+        self,
+        predicate: Callable[[], bool],
+        changes: Notifier,
+        timeout: float,
+        transferred: Callable[[], int],
+    ) -> bool:
+        """Wait for a condition that depends on a transfer, and relay its progress to the requester.
+
+        Args:
+            predicate: The condition.
+            changes: Notified when ``predicate`` or ``transferred`` may have changed.
+            timeout: Seconds to wait without progress.
+            transferred: Returns a running count of transferred bytes.
+
+        Returns:
+            True if the condition holds, False on timeout.
+        """
+        seen = transferred()
+
+        def changed() -> bool:
+            return predicate() or transferred() > seen
+
+        while await changes.until(changed, timeout):
+            if predicate():
+                return True
+            self.connection.send_progress(Progress(transferred() - seen), self.number)
+            seen = transferred()
+        return False
+
+    def keep(self) -> BodySink:
+        """Take ownership of the body's buffer; the caller must release the returned sink.
+
+        A handler whose response body refers to the request body must call this, and release the
+        sink in ``on_sent``.
+        """
+        self._kept = True
+        return self._sink if self._sink is not None else Discard(0)
+
+    def retain_floats(self) -> Floats | None:
+        """Return the body as a float32 array that outlives the request, or None if that needs a
+        copy.
+        """
+        if not isinstance(self._sink, RequestBody):
+            return None
+        numbers = self._sink.retain_floats()
+        self._kept = self._kept or numbers is not None
+        return numbers
+
+    def finish(self) -> None:
+        """Release the body's buffer, unless the handler took ownership of it."""
+        if self._sink is not None and not self._kept:
+            self._sink.release()
+
+
+HandlerResult = Response | Awaitable[Response]
+"""What a handler returns: a response, or an awaitable of one."""
+Handler = Callable[[Request[Any]], HandlerResult]
+
+
+async def await_response(result: HandlerResult) -> Response:
+    """Return a handler's response, awaiting it if necessary."""
+    return result if isinstance(result, Response) else await result
+
+
+def handles(
+    message: type[M],
+) -> Callable[[Callable[[S, Request[M]], R]], Callable[[S, Request[M]], R]]:
+    """Mark a method as the handler of a message class; see `collect_handlers`."""
+
+    def mark(method: Callable[[S, Request[M]], R]) -> Callable[[S, Request[M]], R]:
+        method.__dict__[_HANDLES] = message
+        return method
+
+    return mark
+
+
+_HANDLES = "handles"
+
+
+def collect_handlers(service: object) -> dict[type, Handler]:
+    """Return the methods of ``service`` that are marked with `handles`, by message class."""
+    return {
+        method.__dict__[_HANDLES]: getattr(service, name)
+        for name, method in vars(type(service)).items()
+        if _HANDLES in getattr(method, "__dict__", ())
+    }
+
+
+def to_failure(error: ParamserverError) -> Failure:
+    """Convert an error to a `Failure` message, keeping only small scalars of its ``detail``."""
+    detail = {key: value for key, value in error.detail.items() if _is_small_scalar(value)}
+    text = str(error)[:MAX_ERROR_TEXT_LENGTH].encode(errors="backslashreplace").decode()
+    return Failure(code=type(error).__name__, text=text, detail=detail)
+
+
+def from_failure(failure: Failure) -> ParamserverError:
+    """Convert a `Failure` message back to an error."""
+    detail = {key: value for key, value in failure.detail.items() if key not in ("self", "text")}
+    return from_wire(failure.code, failure.text, detail)
+
+
+def handshake_error(failure: Failure) -> ParamserverError:
+    """Convert a `Failure` from an unauthenticated peer to an error that is safe to raise and log.
+
+    Unexpected error classes become `Unreachable`, and the text is reduced to one printable line.
+    """
+    text = "".join(char if char.isprintable() else " " for char in failure.text)
+    error = from_failure(Failure(failure.code, text, failure.detail))
+    if isinstance(error, NotReady | ProtocolError | Unreachable):
+        return error
+    return Unreachable(f"handshake rejected: {error}")
+
+
+def byte_view(piece: Buffer) -> memoryview:
+    """Return a one-dimensional byte view of any contiguous buffer."""
+    view = memoryview(piece)
+    return view if view.format == "B" and view.ndim == 1 else view.cast("B")
+
+
+def _is_small_scalar(value: object) -> bool:
+    if isinstance(value, int):
+        return -(1 << 63) <= value < 1 << 64
+    if isinstance(value, str):
+        return len(value) <= MAX_DETAIL_LENGTH
+    return isinstance(value, float) or value is None

@@ -1,0 +1,499 @@
+"""A connection: multiplexes requests and replies over one stream of frames.
+
+Client and server use the same class. `paramserver.rpc.tcp.pending` tracks outgoing requests,
+`paramserver.rpc.incoming` incoming ones, and `paramserver.rpc.tcp.liveness` detects a
+dead remote end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from paramserver.errors import (
+    AuthenticationFailed,
+    BadFrame,
+    BadMessage,
+    ConnectionLost,
+    DeadlineExceeded,
+    ParamserverError,
+    Unreachable,
+)
+from paramserver.rpc.incoming import IncomingRequests
+from paramserver.rpc.network import Traffic
+from paramserver.rpc.receive_budget import (
+    MAX_SMALL_BODY,
+    BodyProgress,
+    ReceiveBudget,
+    ReceiveQuota,
+    UnpooledBody,
+)
+from paramserver.rpc.requests import (
+    Buffer,
+    Handler,
+    Request,
+    Response,
+    byte_view,
+    from_failure,
+    handshake_error,
+)
+from paramserver.rpc.tcp.frame_stream import FrameStream
+from paramserver.rpc.tcp.liveness import (
+    CLIENT_IDLE_TICKS,
+    SERVER_IDLE_TICKS,
+    idle_timeout_for,
+)
+from paramserver.rpc.tcp.pending import PendingRequest, PendingRequests, RequesterMemory
+from paramserver.rpc.tcp.same_host import is_same_user, peer_pid
+from paramserver.rpc.tcp.shared_memory import (
+    HAS_MEMFD,
+    REPLY_SEGMENT_SIZE,
+    SEGMENT_SIZE,
+    SHM_REF_SIZE,
+    ShmReader,
+    ShmRef,
+    ShmWriter,
+)
+from paramserver.rpc.tcp.sockets import is_unix, unix_socket
+from paramserver.rpc.tcp.tls.credentials import Credentials, describe
+from paramserver.rpc.tcp.tls.session import TlsSession
+from paramserver.rpc.wire.frames import Flags, Header, Limits
+from paramserver.rpc.wire.handshake import (
+    ClientHandshake,
+    Identity,
+    ServerHandshake,
+    channel_binding,
+)
+from paramserver.rpc.wire.messages import (
+    Failure,
+    MemoryOpened,
+    OfferMemory,
+    Ping,
+    Pong,
+    Progress,
+)
+from paramserver.rpc.wire.receiver import BodySink, Frame
+from paramserver.rpc.wire.registry import RequestMessage, decode
+
+A = TypeVar("A")
+
+MAX_UNSENT = 64 << 20
+"""Backpressure: stop reading requests while more bytes of replies than this are unsent."""
+MAX_IN_FLIGHT = 256
+"""Maximum number of incoming requests served concurrently on one connection."""
+HANDSHAKE_TIMEOUT = 5.0
+IDLE_TIMEOUT = idle_timeout_for(10.0)
+FLUSH_TIMEOUT = 0.25
+"""Seconds to wait for the body of a canceled request to be sent before aborting the connection."""
+TRANSPORT_KINDS = 16
+"""Message kinds below this number are transport-level messages."""
+
+_NONE = int(Flags.NONE)
+_REPLY = int(Flags.REPLY)
+_INTERIM = int(Flags.INTERIM)
+_SHARED_BODY = int(Flags.SHARED_BODY)
+
+
+class Connection(FrameStream):
+    """One end of a connection; implements `paramserver.rpc.network.Channel`.
+
+    Args:
+        handshake: The client's or the server's handshake state machine.
+        credentials: Decide whether TLS is required, and provide its certificates.
+        limits: Maximum frame sizes after the handshake.
+        checksum: Whether to checksum bodies; by default only between different hosts, without TLS.
+        handler: Serves incoming requests. Without a handler they are protocol errors.
+        budget: Bounds the memory of incoming request bodies; required with ``handler``.
+        handshake_timeout: Seconds that the remote end has to authenticate.
+        traffic: Counts the frames that are sent.
+    """
+
+    def __init__(
+        self,
+        handshake: ClientHandshake | ServerHandshake,
+        credentials: Credentials,
+        limits: Limits,
+        checksum: bool | None = None,
+        *,
+        handler: Handler | None = None,
+        budget: ReceiveBudget | None = None,
+        handshake_timeout: float = HANDSHAKE_TIMEOUT,
+        traffic: Traffic | None = None,
+    ) -> None:
+        super().__init__(limits, checksum, traffic or Traffic())
+        self._handshake = handshake
+        self._credentials = credentials
+        self._certificate = b""
+        self._unix = False
+        self.is_client = isinstance(handshake, ClientHandshake)
+        self._handshake_timeout = handshake_timeout
+        self._pending = PendingRequests(self._loop, self._timeout_error)
+        self._incoming: IncomingRequests | None = None
+        self._quota: ReceiveQuota | None = None
+        if handler is not None and budget is not None:
+            self._incoming = IncomingRequests(
+                self._loop, handler, self._respond, self._on_handler_done
+            )
+            self._quota = budget.quota(self._wake)
+        self._shm_writer: ShmWriter | None = None
+        self._shm_reader: ShmReader | None = None
+        self._rejection: ParamserverError | None = None
+        self._requests_unread = False
+        self.opened: asyncio.Future[None] = self._loop.create_future()
+        self.remote = Identity("", "", 0, "")
+
+    def __repr__(self) -> str:
+        state = "closed" if self.closed else f"{len(self._pending)} pending"
+        return f"<Connection to {self.remote.name or 'an unknown peer'} at {self.address}, {state}>"
+
+    # The handshake
+
+    def _on_connected(self) -> None:
+        if isinstance(self._handshake, ServerHandshake) and self._is_other_user():
+            self._rejection = AuthenticationFailed("peers of another user connect over TCP")
+        if self._rejection is not None:
+            self.reject(self._rejection)
+        if self.closed:
+            self._close_transport()
+            return
+        self._call_later(self._handshake_timeout, self._on_handshake_timeout)
+        assert self._transport is not None
+        self._unix = is_unix(self._transport)
+        if isinstance(self._handshake, ServerHandshake):
+            self._attach_tls()
+        elif self._credentials.requires_tls(unix=self._unix):
+            tls = self._attach_tls()
+            tls.start(self._credentials.contexts().client)
+            tls.do_handshake()
+        else:
+            self._send(self._handshake.hello, _NONE, 0)
+
+    def _negotiate_tls(self, tls: TlsSession) -> None:
+        if tls.remote_speaks_tls is None:
+            return
+        if not tls.remote_speaks_tls:
+            # If TLS is required, `_handle_handshake` accepts only a reason for closing.
+            self._detach_tls()
+            return
+        if not tls.started:
+            if not self._credentials.requires_tls(unix=False):
+                raise self._credentials.mode_mismatch(self._handshake.me)
+            contexts = self._credentials.contexts()
+            self._certificate = contexts.certificate
+            tls.start(contexts.server)
+        tls.do_handshake()
+        if tls.established:
+            assert self._sender is not None
+            self._sender.checksum = False
+            certificate = tls.remote_certificate if self.is_client else self._certificate
+            self._handshake.binding = channel_binding(certificate, unix=self._unix)
+            if isinstance(self._handshake, ClientHandshake):
+                self._send(self._handshake.hello, _NONE, 0)
+
+    def _tls_error(self, error: ssl.SSLError) -> ParamserverError:
+        if self.opened.done():
+            return BadFrame(f"a TLS record was corrupted in transit: {describe(error)}")
+        rejection = self._credentials.rejection(error, self._handshake.me, self.address)
+        return rejection or ConnectionLost(f"the TLS handshake failed: {describe(error)}")
+
+    def _is_other_user(self) -> bool:
+        """Return True if this is a Unix socket whose remote process belongs to another user."""
+        assert self._transport is not None
+        with unix_socket(self._transport) as raw:
+            return raw is not None and not is_same_user(raw)
+
+    def _handle_handshake(self, frame: Frame) -> None:
+        message = _decode_transport_message(frame)
+        if isinstance(message, Failure):
+            self._begin_close(handshake_error(message))
+            return
+        if self._tls is None and self._credentials.requires_tls(unix=self._unix):
+            if self.is_client:
+                raise AuthenticationFailed(f"the server at {self.address} answered without TLS")
+            raise self._credentials.mode_mismatch(self._handshake.me)
+        reply = self._handshake.receive(message)
+        if reply is not None:
+            self._send(reply, _NONE, 0)
+        if self._handshake.done:
+            assert self._handshake.remote is not None
+            self.remote = self._handshake.remote
+            self._receiver.open(self._limits)
+            if self._tls is not None:
+                self._tls.authenticated = True
+                if self._unix:  # for both ends, as the binding has shown
+                    self._detach_tls()
+            self._start_liveness_checks(
+                self._handshake.idle_timeout,
+                CLIENT_IDLE_TICKS if self._incoming is None else SERVER_IDLE_TICKS,
+            )
+            self.opened.set_result(None)
+            self._offer_shm()
+
+    def _on_handshake_timeout(self) -> None:
+        self.reject(
+            Unreachable(
+                f"{self.address} did not finish the handshake in {self._handshake_timeout:g} s"
+            )
+        )
+
+    def reject(self, reason: ParamserverError) -> None:
+        """Close an unwanted connection, and send ``reason`` to the remote end."""
+        if self._transport is None:
+            self._rejection = reason
+            return
+        self._close_with_error(reason)
+
+    # Shared memory
+
+    def _offer_shm(self) -> None:
+        """Offer shared memory for large bodies if the remote process is on this machine."""
+        assert self._transport is not None
+        if not HAS_MEMFD:
+            return
+        with unix_socket(self._transport) as raw, contextlib.suppress(OSError):
+            if raw is not None:
+                self._shm_writer = ShmWriter(SEGMENT_SIZE if self.is_client else REPLY_SEGMENT_SIZE)
+                self._send(OfferMemory(self._shm_writer.descriptor), _NONE, 0)
+
+    def _open_shm(self, descriptor: int) -> None:
+        assert self._transport is not None
+        with unix_socket(self._transport) as raw:
+            if raw is not None:
+                self._shm_reader = ShmReader.open(peer_pid(raw), descriptor)
+        if self._shm_reader is not None:
+            self._send(MemoryOpened(), _NONE, 0)
+
+    def _enable_shm(self) -> None:
+        if self._sender is not None:
+            self._sender.shm_writer = self._shm_writer
+
+    def _resolve_shared_body(self, frame: Frame) -> Frame:
+        """Return ``frame`` with its shared memory reference replaced by the actual body.
+
+        Raises:
+            BadMessage: The reference is invalid, or the body has an unexpected length.
+        """
+        if self._shm_reader is None or frame.sink is None:
+            raise BadMessage(f"frame refers to shared memory that is not mapped: {frame.header}")
+        body = self._shm_reader.body(frame.sink.views[0], self._limits.body)
+        header = frame.header._replace(body=len(body.view))
+        if not header.flags & _REPLY:
+            return Frame(header, frame.meta, body)
+        sink, start = self._pending.choose_sink(header, self.remote.name), 0
+        if isinstance(sink, RequesterMemory):
+            for view in sink.views:
+                view[:] = body.view[start : start + len(view)]
+                start += len(view)
+        body.release()
+        return Frame(header, frame.meta, sink)
+
+    # Receiving
+
+    def _choose_sink(self, header: Header) -> BodySink | None:
+        if header.flags & _SHARED_BODY:
+            if header.body != SHM_REF_SIZE:
+                raise BadMessage(f"invalid shared memory reference: {header}")
+            return ShmRef()
+        if header.flags & _REPLY:
+            return self._pending.choose_sink(header, self.remote.name)
+        if self._quota is None or header.request == 0:
+            raise BadMessage(f"unexpected frame body: {header}")
+        if header.body <= MAX_SMALL_BODY:
+            return UnpooledBody(memoryview(bytearray(header.body)))
+        return self._quota.acquire(header.body)
+
+    @property
+    def body_progress(self) -> BodyProgress | None:
+        """The progress of the request body being received, or None if there is none."""
+        header = self._receiver.arriving
+        if header is None or not self._reading or header.flags & _REPLY:
+            return None
+        return BodyProgress(header.request, self._receiver.body_left, self.last_received)
+
+    def _report_progress(self, header: Header, size: int) -> None:
+        if header.flags & _REPLY:
+            self._pending.extend_for_download(header.request, size)
+        else:
+            self.send_progress(Progress(size, upload=True), header.request)
+
+    def _wake(self) -> None:
+        """Retry acquiring memory for the stalled body in the next event loop iteration."""
+        self._loop.call_soon(self._process_frames)
+
+    def _receive(self, frame: Frame) -> None:
+        header = frame.header
+        if header.flags & _SHARED_BODY:
+            frame = self._resolve_shared_body(frame)
+        if not self.opened.done():
+            self._handle_handshake(frame)
+        elif header.flags & _REPLY:
+            self._pending.receive(frame, self.remote.name)
+        elif header.request == 0:
+            self._handle_transport_message(_decode_transport_message(frame))
+        elif self._incoming is None:
+            raise BadMessage(f"unexpected request on a client connection: {header}")
+        else:
+            self._incoming.receive(
+                Request(self, None, frame.sink, header.request, header.attempt), frame
+            )
+
+    def _handle_transport_message(self, message: object) -> None:
+        """Handle a transport-level message, which belongs to no request."""
+        if isinstance(message, Ping):
+            self._send_pong()
+        elif isinstance(message, Failure):
+            error = from_failure(message)
+            self._requests_unread = isinstance(error, Unreachable)
+            self._begin_close(error)
+        elif isinstance(message, OfferMemory):
+            self._open_shm(message.descriptor)
+        elif isinstance(message, MemoryOpened):
+            self._enable_shm()
+        elif not isinstance(message, Pong):
+            raise BadMessage(f"unexpected {type(message).__name__} outside a request")
+
+    def _can_read(self) -> bool:
+        """Return False if too many requests are in flight or too many reply bytes are unsent.
+
+        An end without a handler always reads: if both ends waited for the other to read, they would
+        deadlock.
+        """
+        if self.closed or self._incoming is None or self._sender is None:
+            return not self.closed
+        return len(self._incoming) < MAX_IN_FLIGHT and self._sender.buffered <= MAX_UNSENT
+
+    def _has_incoming(self) -> bool:
+        return self._incoming is not None and len(self._incoming) > 0
+
+    def _has_pending(self) -> bool:
+        return len(self._pending) > 0
+
+    # Incoming requests
+
+    def _respond(self, number: int, reply: Response) -> None:
+        self._send(reply.message, _REPLY, number, reply.body, on_sent=reply.on_sent)
+
+    def send_progress(self, progress: Progress, number: int) -> None:
+        """Report progress to request ``number``."""
+        self._send(progress, _REPLY | _INTERIM, number)
+
+    def _on_handler_done(self) -> None:
+        if not self._reading:
+            self._update_reading(self._can_read())
+
+    # Outgoing requests
+
+    async def request(
+        self,
+        message: RequestMessage[A],
+        body: Sequence[Buffer] = (),
+        *,
+        timeout: float,
+        into: Sequence[memoryview] | None = None,
+        attempt: int = 0,
+        on_progress: Callable[[int], None] | None = None,
+    ) -> A:
+        """Send a request; see `paramserver.rpc.network.Channel.request`.
+
+        If the request times out or is canceled while its body is only partly sent, the connection
+        is aborted: the frame can be neither retracted nor finished from the caller's memory. A
+        canceled request first waits up to `FLUSH_TIMEOUT` for the rest to be sent.
+        """
+        if self.closed:
+            raise self._connection_error()
+        if self._idle:
+            self._leave_idle()
+        views = None if into is None else [*map(byte_view, into)]
+        number, future = self._pending.add(type(message), timeout, views, on_progress)
+        unsent: list[Sequence[Buffer]] = []
+        try:
+            if body:
+                unsent.append(body)
+            self._send(message, _NONE, number, body, attempt=attempt, on_sent=unsent.clear)
+            reply = await future
+        except asyncio.CancelledError:
+            if unsent and self._sender is not None and not self.closed:
+                await self._sender.flush(FLUSH_TIMEOUT)
+            raise
+        finally:
+            del future  # a failed future and this frame would form a reference cycle
+            self._pending.remove(number)
+            if into is not None:
+                self._receiver.forget(number)
+            if unsent and self._sender is not None:
+                self._sender.release_sent()
+            if unsent:
+                self.abort(ConnectionLost(f"{type(message).__name__} was only partly sent"))
+        if isinstance(reply, Failure):
+            raise from_failure(reply)
+        result: A = reply  # its kind was validated on receipt
+        return result
+
+    def _timeout_error(self, pending: PendingRequest) -> DeadlineExceeded:
+        silent = self._loop.time() - self.last_received
+        return DeadlineExceeded(
+            f"no reply to {pending.name} from {self.remote.name} at {self.address} after "
+            f"{pending.timeout:.1f} s without progress (last data {silent:.1f} s ago): check that "
+            "peer, or raise cluster.timeout"
+        )
+
+    # Closing
+
+    def add_close_callback(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call ``callback`` when the connection closes; at once if it has closed already.
+
+        Returns:
+            A function that removes the callback.
+        """
+        if self.closed:
+            callback()
+            return lambda: None
+        return self.changes.subscribe(callback)
+
+    async def close(self) -> None:
+        """Close the connection and cancel its running handlers, within a second."""
+        await super().close()
+        if self._incoming is not None:
+            await self._incoming.ended()
+
+    def _fail_all(self) -> None:
+        if not self.opened.done():
+            reason = self._close_reason
+            self.opened.set_exception(
+                reason
+                if isinstance(reason, ParamserverError)
+                else self._connection_error("in the handshake")
+            )
+            self.opened.exception()
+        self._pending.fail(self._connection_error)
+        if self._incoming is not None:
+            self._incoming.cancel()
+        if self._quota is not None:
+            self._quota.cancel_wait()
+        if self._shm_writer is not None:
+            self._shm_writer.close()
+        # Unmap the segments now: the connection itself may not be collected for a long time.
+        self._shm_writer = self._shm_reader = None
+        if self._sender is not None:
+            self._sender.shm_writer = None
+
+    def _connection_error(self, when: str = "before the reply") -> ConnectionLost | Unreachable:
+        reason = (
+            f": {self._close_reason}"
+            if self._close_reason is not None and str(self._close_reason)
+            else ""
+        )
+        return (Unreachable if self._requests_unread else ConnectionLost)(
+            f"the connection to {self.remote.name or 'the peer'} at {self.address} ended "
+            f"{when}{reason}"
+        )
+
+
+def _decode_transport_message(frame: Frame) -> object:
+    """Decode a transport-level message; no other kind is valid outside a request."""
+    if frame.header.kind >= TRANSPORT_KINDS:
+        raise BadMessage(f"unexpected message kind {frame.header.kind} outside a request")
+    return decode(frame.header.kind, frame.meta)

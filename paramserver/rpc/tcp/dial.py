@@ -1,0 +1,107 @@
+"""Opens a client connection, and translates failures into one descriptive error."""
+
+from __future__ import annotations
+
+import asyncio
+
+from paramserver.base.hosts import connect_to
+from paramserver.config.sections import TlsConfig
+from paramserver.errors import ConnectionLost, ProtocolError, Unreachable, VersionMismatch
+from paramserver.rpc.network import Traffic
+from paramserver.rpc.tcp import same_host
+from paramserver.rpc.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
+from paramserver.rpc.tcp.tls.credentials import load_credentials
+from paramserver.rpc.wire.frames import Limits
+from paramserver.rpc.wire.handshake import ClientHandshake, Identity
+
+
+async def connect(
+    address: str,
+    identity: Identity,
+    secret: bytes,
+    *,
+    timeout: float,
+    tls: TlsConfig | None = None,
+    idle_timeout: float = IDLE_TIMEOUT,
+    limits: Limits | None = None,
+    checksum: bool | None = None,
+    traffic: Traffic | None = None,
+) -> Connection:
+    """Connect to a server and complete the handshake.
+
+    Args:
+        address: ``host:port`` or ``unix:/path``.
+        identity: This process's identity.
+        secret: The cluster secret; may be empty.
+        timeout: Seconds allowed for connecting and the handshake together.
+        tls: The site's certificates; by default they are derived from ``secret``.
+        idle_timeout: Seconds without data, while a reply is due, that close the connection.
+        limits: Maximum frame sizes.
+        checksum: Whether to checksum bodies; by default only between different hosts, without TLS.
+        traffic: Counts the frames that are sent.
+
+    Raises:
+        Unreachable: Nothing responded in time, or the server does not speak this protocol.
+        AuthenticationFailed: The server has other credentials or belongs to another cluster.
+        VersionMismatch: The server uses another protocol version.
+    """
+    loop = asyncio.get_running_loop()
+    credentials = load_credentials(secret, tls)
+
+    def create_protocol() -> Connection:
+        return Connection(
+            ClientHandshake(identity, secret, idle_timeout),
+            credentials,
+            limits if limits is not None else Limits(),
+            checksum,
+            handshake_timeout=min(idle_timeout, HANDSHAKE_TIMEOUT),
+            traffic=traffic,
+        )
+
+    connection: Connection | None = None
+    try:
+        async with asyncio.timeout(timeout) as deadline:
+            if address.startswith("unix:"):
+                _, connection = await loop.create_unix_connection(create_protocol, address[5:])
+            elif (unix_sock := same_host.connect(address)) is not None:
+                _, connection = await loop.create_unix_connection(create_protocol, sock=unix_sock)
+            else:
+                host, _, port = address.rpartition(":")
+                if credentials.requires_tls(unix=False):
+                    # The first call imports a library, which is not the server's delay.
+                    deadline.reschedule(None)
+                    credentials.contexts()
+                    deadline.reschedule(loop.time() + timeout)
+                tcp_sock = await connect_to(host.strip("[]"), int(port), timeout=timeout)
+                _, connection = await loop.create_connection(create_protocol, sock=tcp_sock)
+            connection.address = address
+            await asyncio.shield(connection.opened)
+    except TimeoutError:
+        if connection is not None:
+            connection.abort()
+        raise Unreachable(
+            f"cannot reach {address}: no response within {timeout:.1f} s; check that the peer is "
+            "running and that no firewall blocks it"
+        ) from None
+    except OSError as error:
+        raise Unreachable(
+            f"cannot reach {address}: {error.strerror or error}; check the address and that the "
+            "peer is running"
+        ) from error
+    except (ValueError, OverflowError) as error:
+        raise Unreachable(
+            f"invalid address {address!r}: expected host:port or unix:/path"
+        ) from error
+    except ProtocolError as error:
+        raise Unreachable(
+            f"the server at {address} does not speak this protocol: {error}; check the address"
+        ) from error
+    except VersionMismatch as error:
+        raise VersionMismatch(f"incompatible peer at {address}: {error}") from error
+    except ConnectionLost as error:
+        raise Unreachable(f"cannot reach {address}: {error}") from error
+    except asyncio.CancelledError:
+        if connection is not None:
+            connection.abort()
+        raise
+    return connection

@@ -1,0 +1,69 @@
+"""The `paramserver.rpc.network.Network` implementation over sockets."""
+
+from __future__ import annotations
+
+from paramserver.config.sections import TlsConfig
+from paramserver.rpc.network import Traffic
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import Handler
+from paramserver.rpc.tcp.connection import IDLE_TIMEOUT, Connection
+from paramserver.rpc.tcp.dial import connect
+from paramserver.rpc.tcp.server import Server
+from paramserver.rpc.tcp.tls.credentials import load_credentials
+from paramserver.rpc.wire.handshake import Identity
+
+
+class TcpNetwork:
+    """A `paramserver.rpc.network.Network` over TCP and Unix sockets.
+
+    Args:
+        identity: This process's identity.
+        secret: The cluster secret; may be empty.
+        tls: The site's certificates; by default they are derived from ``secret``.
+        idle_timeout: Seconds without data, while a reply is due, that close a connection.
+
+    Raises:
+        ConfigurationError: A file of ``tls`` is missing or invalid.
+    """
+
+    def __init__(
+        self,
+        identity: Identity,
+        secret: bytes,
+        tls: TlsConfig | None = None,
+        *,
+        idle_timeout: float = IDLE_TIMEOUT,
+    ) -> None:
+        load_credentials(secret, tls)  # fail early
+        self._tls = tls
+        self._identity = identity
+        self._secret = secret
+        self._patience = idle_timeout
+        self.traffic = Traffic()
+
+    async def connect(self, address: str, timeout: float) -> Connection:
+        """Connect; see `paramserver.rpc.tcp.dial.connect`."""
+        return await connect(
+            address,
+            self._identity,
+            self._secret,
+            timeout=timeout,
+            tls=self._tls,
+            idle_timeout=self._patience,
+            traffic=self.traffic,
+        )
+
+    async def listen(
+        self, host: str, port: int, handler: Handler, budget: ReceiveBudget
+    ) -> tuple[str, Server]:
+        """Listen; see `paramserver.rpc.tcp.server.Server.listen`."""
+        server = Server(
+            self._identity,
+            self._secret,
+            handler,
+            tls=self._tls,
+            budget=budget,
+            idle_timeout=self._patience,
+            traffic=self.traffic,
+        )
+        return await server.listen(host, port), server

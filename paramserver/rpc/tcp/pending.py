@@ -1,0 +1,202 @@
+"""The outgoing requests of one connection: their numbers, replies and timeouts."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from paramserver.base.timing import MIN_TRANSFER_RATE
+from paramserver.errors import BadMessage, ParamserverError
+from paramserver.rpc.wire.frames import Flags, Header
+from paramserver.rpc.wire.messages import Progress
+from paramserver.rpc.wire.receiver import BodySink, Discard, Frame
+from paramserver.rpc.wire.registry import PROGRESS, decode, reply_kinds
+
+MAX_REQUEST_ID = 0xFFFFFFFF
+
+_INTERIM = int(Flags.INTERIM)
+
+
+class RequesterMemory:
+    """A sink that reads a reply's body directly into the requester's buffers."""
+
+    __slots__ = ("views",)
+
+    def __init__(self, views: Sequence[memoryview]) -> None:
+        self.views = views
+
+    def release(self) -> None:
+        """Do nothing: the requester owns the buffers."""
+
+
+@dataclass(slots=True)
+class PendingRequest:
+    """A request that is waiting for its reply. Times are those of the event loop.
+
+    Attributes:
+        deadline: When the request fails unless it makes progress.
+        reply_by: When the server should have queued the reply: ``deadline`` without the extensions
+            for downloads.
+    """
+
+    future: asyncio.Future[Any]
+    into: Sequence[memoryview] | None
+    on_progress: Callable[[int], None] | None
+    name: str
+    reply_kinds: tuple[int, ...]
+    timeout: float
+    started: float
+    deadline: float
+    reply_by: float
+
+    def extend(self, size: int, now: float) -> None:
+        """Postpone the deadline by what ``size`` bytes take at `MIN_TRANSFER_RATE`.
+
+        The deadline never moves beyond ``now + timeout`` (like ``MinRate`` in Apache's mod_reqtimeout).
+        """
+        self.deadline = min(self.deadline + size / MIN_TRANSFER_RATE, now + self.timeout)
+        if self.on_progress is not None:
+            self.on_progress(size)
+
+    def fail(self, error: ParamserverError) -> None:
+        """Fail the request with ``error``, unless it has already finished."""
+        if not self.future.done():
+            self.future.set_exception(error)
+
+
+class PendingRequests:
+    """Pending requests by number. ``timeout_error`` builds the error for an expired request.
+
+    A single timer, set to the earliest deadline, serves all of them: most finish long before.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        timeout_error: Callable[[PendingRequest], ParamserverError],
+    ) -> None:
+        self._loop = loop
+        self._timeout_error = timeout_error
+        self._number = 0
+        self._pending: dict[int, PendingRequest] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+
+    def __len__(self) -> int:
+        return len(self._pending)
+
+    def add(
+        self,
+        message: type,
+        timeout: float,
+        into: Sequence[memoryview] | None,
+        on_progress: Callable[[int], None] | None,
+    ) -> tuple[int, asyncio.Future[Any]]:
+        """Register a request of class ``message``; return its unique nonzero number and its future.
+
+        Raises:
+            KeyError: ``message`` is not a registered message class.
+        """
+        kinds = reply_kinds(message)
+        number = self._number % MAX_REQUEST_ID + 1
+        while number in self._pending:
+            number = number % MAX_REQUEST_ID + 1
+        self._number = number
+        future: asyncio.Future[Any] = self._loop.create_future()
+        now, name = self._loop.time(), message.__name__
+        deadline = now + timeout
+        self._pending[number] = PendingRequest(
+            future, into, on_progress, name, kinds, timeout, now, deadline, deadline
+        )
+        if deadline < self._timer_at:
+            self._set_timer(deadline)
+        return number, future
+
+    def remove(self, number: int) -> None:
+        """Remove a request that has finished or was canceled."""
+        self._pending.pop(number, None)
+
+    def choose_sink(self, header: Header, remote: str) -> BodySink:
+        """Return the sink for a reply's body; ``remote`` names the peer in errors.
+
+        Raises:
+            BadMessage: The body's length differs from that of the requester's buffers.
+        """
+        pending = self._pending.get(header.request)
+        if pending is None or pending.future.done():
+            return Discard(header.body)
+        views = () if pending.into is None or header.flags & _INTERIM else pending.into
+        expected = sum(map(len, views))
+        if expected != header.body:
+            raise BadMessage(
+                f"the reply of {remote} to {pending.name} has {header.body} bytes, not {expected}"
+            )
+        return RequesterMemory(views)
+
+    def receive(self, frame: Frame, remote: str) -> None:
+        """Deliver a reply to its request; ``remote`` names the peer in errors.
+
+        Raises:
+            BadMessage: The reply is malformed, or of the wrong kind for the request.
+        """
+        header = frame.header
+        if header.kind == PROGRESS and header.flags & _INTERIM:
+            self._extend(header.request, decode(PROGRESS, frame.meta))
+            return
+        pending = self._pending.get(header.request)
+        if pending is None or pending.future.done():
+            return
+        if isinstance(frame.sink, Discard):
+            return  # it started arriving before the request, so its checksum was not verified
+        if header.flags & _INTERIM or header.kind not in pending.reply_kinds:
+            raise BadMessage(
+                f"{remote} replied to {pending.name} with unexpected kind {header.kind}"
+            )
+        pending.future.set_result(decode(header.kind, frame.meta))
+
+    def _extend(self, number: int, progress: Progress) -> None:
+        """Extend request ``number`` and, while it is uploading, the requests queued behind it."""
+        for other, pending in self._pending.items():
+            behind = (other - number) % MAX_REQUEST_ID < MAX_REQUEST_ID // 2  # numbers wrap around
+            if other == number or (progress.upload and behind):
+                pending.extend(progress.size, self._loop.time())
+                pending.reply_by = pending.deadline
+
+    def extend_for_download(self, number: int, size: int) -> None:
+        """Extend request ``number``, whose reply is arriving, and those that may queue behind it.
+
+        Replies come in any order. But a reply that was already overdue when request ``number``
+        started is not merely queued, so a stream of downloads cannot keep a stuck request alive.
+        """
+        started = self._pending[number].started if number in self._pending else -math.inf
+        for pending in self._pending.values():
+            if started <= pending.reply_by:
+                pending.extend(size, self._loop.time())
+
+    def fail(self, error: Callable[[], ParamserverError]) -> None:
+        """Fail all requests, each with a new ``error()``, and stop the timer."""
+        self._set_timer(math.inf)
+        for pending in self._pending.values():
+            pending.fail(error())
+
+    def _set_timer(self, deadline: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = deadline
+        self._timer = self._loop.call_at(deadline, self._expire) if deadline < math.inf else None
+
+    def _expire(self) -> None:
+        """Fail the requests whose deadline has passed, and set the timer to the next deadline."""
+        # A timer may fire early by the clock's resolution.
+        due = max(self._loop.time(), self._timer_at)
+        soonest = math.inf
+        for pending in self._pending.values():
+            if pending.deadline <= due:
+                pending.fail(self._timeout_error(pending))
+            else:
+                soonest = min(soonest, pending.deadline)
+        self._timer = None
+        self._set_timer(soonest)

@@ -1,0 +1,192 @@
+"""The server: accepts connections and passes their requests to one handler."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+from pathlib import Path
+
+from paramserver.config.address import is_loopback, join_address
+from paramserver.config.sections import TlsConfig
+from paramserver.errors import AddressInUse, ConnectionLost, NotReady
+from paramserver.rpc.network import Traffic
+from paramserver.rpc.receive_budget import BodyProgress, ReceiveBudget, find_stalled
+from paramserver.rpc.requests import Handler
+from paramserver.rpc.tcp import same_host
+from paramserver.rpc.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
+from paramserver.rpc.tcp.tls.credentials import load_credentials
+from paramserver.rpc.wire.frames import Limits
+from paramserver.rpc.wire.handshake import Identity, ServerHandshake
+
+log = logging.getLogger(__name__)
+
+MAX_CONNECTIONS = 1024
+"""Maximum number of open connections, including those still in the handshake."""
+STALL_CHECK_INTERVAL = 0.5
+"""Seconds between checks for stalled uploads that hold memory which other connections need."""
+
+
+class Server:
+    """A `paramserver.rpc.network.Listener` over TCP and Unix sockets.
+
+    Args:
+        identity: This process's identity.
+        secret: The cluster secret; may be empty.
+        handler: Produces the response to each request.
+        tls: The site's certificates; by default they are derived from ``secret``.
+        limits: Maximum frame sizes.
+        budget: Bounds the memory of request bodies.
+        max_connections: Maximum number of open connections.
+        handshake_timeout: Seconds that a client has to authenticate.
+        idle_timeout: Seconds without expected data that close a connection.
+        traffic: Counts the frames that are sent.
+    """
+
+    def __init__(
+        self,
+        identity: Identity,
+        secret: bytes,
+        handler: Handler,
+        *,
+        tls: TlsConfig | None = None,
+        limits: Limits | None = None,
+        budget: ReceiveBudget | None = None,
+        max_connections: int = MAX_CONNECTIONS,
+        handshake_timeout: float = HANDSHAKE_TIMEOUT,
+        idle_timeout: float = IDLE_TIMEOUT,
+        traffic: Traffic | None = None,
+    ) -> None:
+        self._traffic = traffic
+        self._identity = identity
+        self._secret = secret
+        self._credentials = load_credentials(secret, tls)
+        self._handler = handler
+        self._limits = limits if limits is not None else Limits()
+        self._budget = budget if budget is not None else ReceiveBudget()
+        self._max_connections = max_connections
+        self._handshake_timeout = handshake_timeout
+        self._patience = idle_timeout
+        self._servers: list[asyncio.Server] = []
+        self._timer: asyncio.TimerHandle | None = None
+        self._arriving: dict[Connection, BodyProgress] = {}
+        self._path: Path | None = None
+        self._connections: dict[Connection, None] = {}
+        self.address = ""
+
+    def __repr__(self) -> str:
+        return f"<Server at {self.address or 'no address'}, {len(self._connections)} connections>"
+
+    @property
+    def connections(self) -> list[Connection]:
+        """The open connections, oldest first."""
+        return list(self._connections)
+
+    async def listen(self, host: str, port: int) -> str:
+        """Listen on ``host`` and ``port`` (0 picks a free one); return the bound address.
+
+        Raises:
+            AddressInUse: Another process is using the port.
+            NotReady: The address cannot be bound.
+        """
+        loop = asyncio.get_running_loop()
+        try:
+            if host.startswith("unix:"):
+                self._path = Path(host[5:])
+                self._servers.append(await loop.create_unix_server(self._accept, self._path))
+                self._path.chmod(0o600)
+                self.address = host
+            else:
+                if self._credentials.requires_tls(unix=False) and not is_loopback(host):
+                    self._credentials.contexts()  # now, rather than while a client waits
+                server = await loop.create_server(self._accept, host, port)
+                self._servers.append(server)
+                bound = server.sockets[0].getsockname()[1]
+                self.address = join_address(host, bound)
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise AddressInUse(
+                    f"port {port} of {host} is in use by another process: choose another "
+                    "cluster.port (0 picks a free one), or stop that process"
+                ) from error
+            raise NotReady(
+                f"cannot listen at {join_address(host, port)}: {error.strerror or error}: set "
+                "cluster.host to an address of this machine"
+            ) from error
+        self._timer = loop.call_later(STALL_CHECK_INTERVAL, self._close_stalled)
+        return self.address
+
+    async def announce(self, address: str) -> None:
+        """Also serve local processes of the same user over a Unix socket.
+
+        They find the socket by this server's advertised ``address``.
+        """
+        bound = same_host.bind(address)
+        if bound is not None:
+            loop = asyncio.get_running_loop()
+            self._servers.append(await loop.create_unix_server(self._accept, sock=bound))
+
+    def _accept(self) -> Connection:
+        connection = Connection(
+            ServerHandshake(self._identity, self._secret, self._patience),
+            self._credentials,
+            self._limits,
+            handler=self._handler,
+            budget=self._budget,
+            handshake_timeout=self._handshake_timeout,
+            traffic=self._traffic,
+        )
+        if len(self._connections) >= self._max_connections:
+            self._shed_connection(connection)
+        self._connections[connection] = None
+        connection.add_close_callback(lambda: self._connections.pop(connection, None))
+        return connection
+
+    def _shed_connection(self, new_connection: Connection) -> None:
+        """Reject the oldest unauthenticated connection, or else ``new_connection``."""
+        unauthenticated = (
+            connection for connection in self._connections if not connection.opened.done()
+        )
+        log.warning("rejecting a connection: the limit of %d is reached", self._max_connections)
+        text = f"{self._identity.name} has {self._max_connections} connections already"
+        next(unauthenticated, new_connection).reject(NotReady(f"{text}: try again later"))
+
+    def _close_stalled(self) -> None:
+        """Close connections with stalled uploads, slowest first, while others wait for memory."""
+        self._timer = asyncio.get_running_loop().call_later(
+            STALL_CHECK_INTERVAL, self._close_stalled
+        )
+        before, self._arriving = self._arriving, {}
+        if not self._budget.shortfall:
+            return
+        for connection in self._connections:
+            if (body_progress := connection.body_progress) is not None:
+                self._arriving[connection] = body_progress
+        for connection in find_stalled(before, self._arriving, STALL_CHECK_INTERVAL):
+            if not self._budget.shortfall:
+                break
+            del self._arriving[connection]
+            connection.reject(
+                ConnectionLost(
+                    f"an upload from {connection.remote.name} stalled while {self._identity.name} "
+                    "was out of receive buffers"
+                )
+            )
+
+    async def close(self, timeout: float) -> None:
+        """Stop listening and close every connection, within ``timeout`` seconds."""
+        if self._timer is not None:
+            self._timer.cancel()
+        for server in self._servers:
+            server.close()
+        if self._path is not None:
+            self._path.unlink(missing_ok=True)
+        connections = self.connections
+        try:
+            async with asyncio.timeout(timeout):
+                await asyncio.gather(*(connection.close() for connection in connections))
+        except TimeoutError:
+            log.debug("%s did not close in %g s", self, timeout)
+        finally:
+            for connection in connections:
+                connection.abort()

@@ -1,0 +1,197 @@
+"""A process's credentials: when they require TLS, their TLS contexts, and why TLS failed."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import re
+import ssl
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from paramserver.base.files import regular_file_size
+from paramserver.config.secrets import read_private_file
+from paramserver.config.sections import TlsConfig
+from paramserver.errors import AuthenticationFailed, ConfigurationError
+from paramserver.rpc.wire.handshake import Identity, different_secrets, secret_mismatch
+
+log = logging.getLogger(__name__)
+
+_PEM_CERTIFICATE = re.compile(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", re.DOTALL)
+_CERTIFICATE_ALERT = re.compile(r"ALERT_(.*CERTIFICATE.*|UNKNOWN_CA|DECRYPT_ERROR)$")
+_SIGNATURE_FAILURE = 7
+"""OpenSSL's X509_V_ERR_CERT_SIGNATURE_FAILURE; the remote end receives the alert decrypt_error."""
+
+
+class Contexts(NamedTuple):
+    """The TLS contexts of both roles, and the certificate that they present, in DER."""
+
+    client: ssl.SSLContext
+    server: ssl.SSLContext
+    certificate: bytes
+
+
+class Credentials:
+    """The cluster secret, the site's certificates, both or neither; see `load_credentials`."""
+
+    def __init__(self, secret: bytes, tls: TlsConfig | None) -> None:
+        self._secret = secret
+        self._site = tls if tls is not None and tls.enabled else None
+        self._contexts: Contexts | None = None
+        self._loaded: object = None
+        self._reload_error = ""
+        if self._site is not None:
+            self._loaded = _file_versions(self._site)
+            self._contexts = _site_contexts(self._site)
+
+    def requires_tls(self, *, unix: bool) -> bool:
+        """Return True if a connection must begin with a TLS handshake.
+
+        On a Unix socket, its only purpose is to check the site's certificates.
+        """
+        return self._site is not None or (bool(self._secret) and not unix)
+
+    def contexts(self) -> Contexts:
+        """Return the contexts for a new connection, after reloading renewed certificates."""
+        if self._site is not None and (current := _file_versions(self._site)) != self._loaded:
+            try:
+                self._contexts = _site_contexts(self._site)
+                self._loaded, self._reload_error = current, ""
+            except ConfigurationError as error:  # such as a new certificate beside the old key
+                # The next connection tries again: the cause may pass, like too many open files.
+                if str(error) != self._reload_error:
+                    self._reload_error = str(error)
+                    log.warning("keeping the previous TLS certificate: %s", error)
+        if self._contexts is None:
+            self._contexts = _derived_contexts(self._secret)
+        return self._contexts
+
+    def mode_mismatch(self, server: Identity) -> AuthenticationFailed:
+        """Return the error of ``server`` for a client that disagrees about using TLS."""
+        if self._site is not None:
+            return AuthenticationFailed(
+                f"{server} requires a certificate, and the client has none: set "
+                "cluster.tls.ca_file, cluster.tls.cert_file and cluster.tls.key_file"
+            )
+        return secret_mismatch("the client", not self._secret, server, bool(self._secret))
+
+    def rejection(
+        self, error: ssl.SSLError, me: Identity, address: str
+    ) -> AuthenticationFailed | None:
+        """Explain ``error`` if either end rejected the other's certificate; else return None."""
+        remote = f"the peer at {address}"
+        if isinstance(error, ssl.SSLCertVerificationError):
+            other_key = error.verify_code == _SIGNATURE_FAILURE
+            text = f"{me.name} rejected the certificate of {remote}: {error.verify_message}"
+        elif alert := _CERTIFICATE_ALERT.search(error.reason or ""):
+            other_key = alert[1] == "DECRYPT_ERROR"
+            text = f"{remote} rejected the certificate of {me.name}: {describe(error)}"
+        elif error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
+            other_key, text = False, f"{remote} presented no certificate to {me.name}"
+        else:
+            return None
+        if self._site is not None:
+            return AuthenticationFailed(f"{text}; check cluster.tls and the clock on both")
+        if other_key:
+            return different_secrets(me.name, remote, me.cluster)
+        return AuthenticationFailed(f"{text}; set cluster.tls on both, or on neither")
+
+
+@functools.lru_cache(maxsize=16)
+def load_credentials(secret: bytes, tls: TlsConfig | None = None) -> Credentials:
+    """Return the credentials, which all connections of the process share.
+
+    Args:
+        secret: The cluster secret; may be empty.
+        tls: The site's certificates. Without them, certificates are derived from ``secret``.
+
+    Raises:
+        ConfigurationError: A file of ``tls`` is missing or invalid.
+    """
+    return Credentials(secret, tls)
+
+
+def describe(error: OSError) -> str:
+    """Return OpenSSL's reason for an error in words, without its source location."""
+    if reason := getattr(error, "reason", None):
+        return str(re.sub(r"^\w+_ALERT_", "", reason).lower().replace("_", " "))
+    return "not in PEM format" if isinstance(error, ssl.SSLError) else str(error.strerror)
+
+
+def _new_contexts(certificate: str) -> Contexts:
+    """Return contexts that demand TLS 1.3 and a certificate, and trust nobody yet."""
+    client, server = (
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
+    )
+    for context in (client, server):
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.check_hostname = False  # all members have the same rights, at any address
+        context.verify_mode = ssl.CERT_REQUIRED
+    server.num_tickets = 0  # a resumed session would skip the check of the certificate
+    return Contexts(client, server, ssl.PEM_cert_to_DER_cert(certificate))
+
+
+def _derived_contexts(secret: bytes) -> Contexts:
+    from paramserver.rpc.tcp.tls.certificates import issue
+
+    assert secret, "anyone could derive the authority of an empty secret"
+    issued = issue(secret)
+    contexts = _new_contexts(issued.certificate)
+    with _private_file(issued.certificate + issued.key) as path:
+        for context in (contexts.client, contexts.server):
+            context.load_cert_chain(path)
+            context.load_verify_locations(cadata=issued.authority)
+    return contexts
+
+
+@contextlib.contextmanager
+def _private_file(text: str) -> Iterator[str]:
+    """Yield the path of a file with ``text``, in memory if possible: `ssl` loads keys by path."""
+    with contextlib.ExitStack() as stack:
+        if hasattr(os, "memfd_create"):
+            descriptor = os.memfd_create("paramserver-tls", os.MFD_CLOEXEC)
+            stack.callback(os.close, descriptor)
+            path = f"/proc/self/fd/{descriptor}"
+        else:
+            path = stack.enter_context(tempfile.NamedTemporaryFile()).name
+        Path(path).write_text(text)
+        yield path
+
+
+def _file_versions(tls: TlsConfig) -> object:
+    """Return a value that changes whenever one of the files does."""
+    try:
+        found = [path.stat() for path in (tls.ca_file, tls.cert_file, tls.key_file) if path]
+    except OSError:
+        return None
+    return [(status.st_ino, status.st_ctime_ns, status.st_size) for status in found]
+
+
+def _site_contexts(tls: TlsConfig) -> Contexts:
+    ca, certificate, key = tls.ca_file, tls.cert_file, tls.key_file
+    assert ca is not None
+    assert certificate is not None
+    assert key is not None
+    read_private_file(key, "cluster.tls.key_file")
+    where = f"cluster.tls.cert_file: {certificate}"
+    try:
+        regular_file_size(certificate)
+        first = _PEM_CERTIFICATE.search(certificate.read_text(errors="replace"))
+        contexts = _new_contexts(first[0] if first else "")
+        for context in (contexts.client, contexts.server):
+            where = f"cluster.tls.ca_file: {ca}"
+            regular_file_size(ca)
+            context.load_verify_locations(ca)
+            where = f"cluster.tls.key_file: {key}: not the unencrypted key of {certificate}"
+            # Without a password OpenSSL would prompt on the terminal for an encrypted key.
+            context.load_cert_chain(certificate, key, password="")
+    except OSError as error:
+        raise ConfigurationError(f"{where}: {describe(error)}") from error
+    except ValueError as error:
+        raise ConfigurationError(f"{where}: not in PEM format") from error
+    return contexts

@@ -1,0 +1,237 @@
+"""TLS over one connection, with exact backpressure and without copying whole bodies.
+
+The TLS transports of asyncio and uvloop encrypt everything at once, and report an empty write
+buffer however much is unsent. Flow control and liveness checks depend on that number. A session
+therefore runs `ssl.SSLObject` over the raw transport. It keeps references to the plaintext and
+encrypts the next chunk only when the kernel has accepted the last, and it decrypts on demand,
+directly into the receiver's buffers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import threading
+from collections import deque
+from collections.abc import Callable
+
+from paramserver.rpc.wire.receiver import HANDSHAKE_SCRATCH_SIZE
+
+CHUNK_SIZE = 112 << 10
+"""Bytes that are encrypted at once: seven records, which with their overhead fit in 128 KiB."""
+READ_SIZE = 256 << 10
+"""Bytes that are read from the socket at once.
+
+Decrypting is the slower side. With room for two chunks, it needs half the turns of the event loop.
+"""
+MAX_BURST = 4 << 20
+"""Bytes that are encrypted before the event loop gets a turn."""
+
+_FIRST_RECORD_TYPES = (21, 22)  # alert and handshake; RFC 8446, section 5.1
+
+
+class _ReadBuffer(threading.local):
+    """One buffer serves all sessions of a thread, because each read is copied out at once."""
+
+    def __init__(self) -> None:
+        self.view = memoryview(bytearray(READ_SIZE))
+
+
+_read_buffer = _ReadBuffer()
+
+
+class TlsSession:
+    """One end of a TLS connection; for writing, it has the methods of a transport.
+
+    A server's session exists before `start`, to find out whether the client speaks TLS.
+
+    Args:
+        transport: The raw transport, with a high-water mark of zero.
+        on_writable: Called when writing can continue after a burst; it must call `flush`.
+
+    Attributes:
+        remote_speaks_tls: Whether the first byte received begins a TLS record; None before it.
+        established: True once the TLS handshake is complete.
+        authenticated: Set by the owner. Until then reads are small, and stop after each record.
+        incomplete: True if a record has been partially received.
+    """
+
+    def __init__(self, transport: asyncio.Transport, on_writable: Callable[[], None]) -> None:
+        self._transport = transport
+        self._on_writable = on_writable
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._ssl: ssl.SSLObject | None = None
+        self._queue: deque[memoryview] = deque()
+        self._queued = 0
+        self._last_chunk = 0
+        self._burst = 0
+        self._resuming: asyncio.Handle | None = None
+        self._closing = self._discarding = False
+        self.remote_speaks_tls: bool | None = None
+        self.established = self.authenticated = self.incomplete = False
+
+    # The handshake
+
+    @property
+    def started(self) -> bool:
+        """True if `start` has been called."""
+        return self._ssl is not None
+
+    @property
+    def remote_certificate(self) -> bytes:
+        """The verified certificate of the remote end, in DER."""
+        assert self._ssl is not None
+        return self._ssl.getpeercert(binary_form=True) or b""
+
+    def start(self, context: ssl.SSLContext) -> None:
+        """Take the role of ``context``, client or server; call `do_handshake` next."""
+        server_side = context.protocol == ssl.PROTOCOL_TLS_SERVER
+        self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side)
+
+    def do_handshake(self) -> None:
+        """Advance the handshake with the bytes received so far.
+
+        Raises:
+            ssl.SSLError: The handshake failed; the remote end has been sent an alert.
+        """
+        assert self._ssl is not None
+        try:
+            self._ssl.do_handshake()
+        except ssl.SSLWantReadError:
+            self._send_records()
+        except ssl.SSLError:
+            self._send_records()
+            raise
+        else:
+            # A client's last message leaves with its first frame. A second write could fail, and
+            # so hide the alert with which the server has rejected the certificate.
+            self.established = True
+
+    def detach(self) -> bytes:
+        """Stop using TLS, and return the bytes that were received after the last record."""
+        while self._queue:
+            self._encrypt_chunk()
+        return self._incoming.read()
+
+    # Reading
+
+    def get_buffer(self) -> memoryview:
+        """Return the buffer to read from the socket into.
+
+        Bytes that are not decrypted yet count against its size. Under backpressure, the event loop
+        may read once for each frame that is consumed, so they would otherwise pile up.
+        """
+        size = READ_SIZE if self.authenticated else HANDSHAKE_SCRATCH_SIZE
+        return _read_buffer.view[: max(size - self._incoming.pending, 1)]
+
+    def buffer_updated(self, count: int) -> None:
+        """Record that ``count`` bytes were written to the buffer from `get_buffer`."""
+        view = _read_buffer.view
+        if self.remote_speaks_tls is None and count:
+            self.remote_speaks_tls = view[0] in _FIRST_RECORD_TYPES
+        self._incoming.write(view[:count])
+
+    def read_into(self, view: memoryview) -> int:
+        """Decrypt received bytes into ``view``; return their number, or 0 if there are none.
+
+        Raises:
+            ssl.SSLError: A record was altered, or the remote end sent an alert.
+            EOFError: The remote end closed the session.
+        """
+        tls, incoming, size, filled = self._ssl, self._incoming, len(view), 0
+        assert tls is not None
+        try:
+            while filled < size and (incoming.pending or tls.pending()):
+                count: int = tls.read(size - filled, view[filled:])  # type: ignore[assignment]
+                if not count:
+                    if filled:
+                        break
+                    raise EOFError
+                filled += count
+                self.incomplete = False
+                if not self.authenticated:
+                    break
+        except ssl.SSLWantReadError:
+            self.incomplete = True
+        except ssl.SSLError:
+            self._send_records()
+            self.discard()
+            raise
+        return filled
+
+    # Writing
+
+    def write(self, data: bytes | memoryview) -> None:
+        """Send ``data``, which must not change while `get_write_buffer_size` includes it.
+
+        Before the session is established, only the reason for closing is ever written. It is sent
+        as it is if the handshake has not begun, and dropped otherwise.
+        """
+        if self._ssl is None:
+            self._transport.write(data)
+        elif self.established and not self._discarding and len(data):
+            self._queue.append(memoryview(data))
+            self._queued += len(data)
+            self._send_queued()
+
+    def get_write_buffer_size(self) -> int:
+        """Return the number of plaintext bytes that the kernel has not accepted yet."""
+        return self._queued + min(self._transport.get_write_buffer_size(), self._last_chunk)
+
+    def flush(self) -> None:
+        """Continue sending, because the transport's buffer has drained or a burst is over."""
+        self._burst, self._resuming = 0, None
+        self._send_queued()
+        if self._closing and not self._queue:
+            # Closed from within resume_writing(), asyncio's transport would end twice.
+            asyncio.get_running_loop().call_soon(self._transport.close)
+
+    def _send_queued(self) -> None:
+        transport = self._transport
+        while self._queue and not transport.get_write_buffer_size() and not transport.is_closing():
+            if self._burst >= MAX_BURST:
+                if self._resuming is None:
+                    self._resuming = asyncio.get_running_loop().call_soon(self._on_writable)
+                return
+            self._encrypt_chunk()
+
+    def _encrypt_chunk(self) -> None:
+        assert self._ssl is not None
+        queue, size = self._queue, 0
+        while queue and size < CHUNK_SIZE:
+            piece, room = queue.popleft(), CHUNK_SIZE - size
+            if len(piece) > room:
+                queue.appendleft(piece[room:])
+                piece = piece[:room]
+            size += self._ssl.write(piece)
+        self._queued -= size
+        self._burst += size
+        self._last_chunk = size
+        self._send_records()
+
+    def _send_records(self) -> None:
+        if (records := self._outgoing.read()) and not self._transport.is_closing():
+            self._transport.write(records)
+
+    # Closing
+
+    def is_closing(self) -> bool:
+        """Return True if the session or its transport is closing or closed."""
+        return self._closing or self._transport.is_closing()
+
+    def close(self) -> None:
+        """Stop reading, and close the transport once the queued bytes have been sent.
+
+        No close_notify is sent: frames carry their lengths, so truncation is detected anyway.
+        """
+        self._closing = True
+        if self._queue:
+            self._transport.pause_reading()
+        else:
+            self._transport.close()
+
+    def discard(self) -> None:
+        """Drop the queued bytes, and everything that is written from now on."""
+        self._discarding = True
+        self._queue.clear()
+        self._queued = 0

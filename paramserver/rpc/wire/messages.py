@@ -1,0 +1,97 @@
+"""Transport-level messages: handshake, errors, liveness and shared memory. Kinds 1 to 15."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import Field
+
+from paramserver.rpc.wire.registry import FAILURE, PROGRESS, message
+
+
+@message(1)
+class Hello:
+    """The client's first message: its identity and its nonce."""
+
+    cluster: str
+    name: str
+    incarnation: int
+    role: str
+    nonce: bytes
+
+
+@message(2)
+class Challenge:
+    """The server's reply to `Hello`: its identity, its nonce, and its proof of the secret."""
+
+    cluster: str
+    name: str
+    incarnation: int
+    role: str
+    nonce: bytes
+    proof: bytes
+
+
+@message(3)
+class Proof:
+    """The client's reply to `Challenge`: its proof of the secret, and its proposed idle timeout."""
+
+    proof: bytes
+    idle_timeout: float
+
+
+@message(4)
+class Welcome:
+    """The server's reply to `Proof`, which completes the handshake.
+
+    The server closes the connection if it expects data and receives none for ``idle_timeout``
+    seconds.
+    """
+
+    idle_timeout: float
+
+
+@message(FAILURE)
+class Failure:
+    """An error reply to a request or handshake message; see `paramserver.errors`.
+
+    Outside a request it explains why the sender is closing the connection.
+    """
+
+    code: str
+    text: str
+    detail: dict[str, object]
+
+
+@message(6)
+class Ping:
+    """A liveness check of the connection."""
+
+
+@message(7)
+class Pong:
+    """Reply to `Ping`; also sent unsolicited by an end that currently cannot read pings."""
+
+
+@message(8)
+class OfferMemory:
+    """Offers a shared memory segment for large bodies, by its file descriptor in the sender."""
+
+    descriptor: int
+
+
+@message(9)
+class MemoryOpened:
+    """Acknowledges `OfferMemory`: the segment is mapped and may carry bodies from now on."""
+
+
+@message(PROGRESS)
+class Progress:
+    """Interim reply to any request: ``size`` more bytes were transferred, so keep waiting.
+
+    If ``upload`` is True they belong to the request's own body, and later requests on the
+    connection queue behind them. Otherwise the handler waits for them, as in replication.
+    """
+
+    size: Annotated[int, Field(ge=0)]
+    upload: bool = False

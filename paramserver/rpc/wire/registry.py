@@ -1,0 +1,217 @@
+"""The registry of message classes. Fields are sent as a msgpack list and validated on decoding.
+
+Messages are defined with the `message` decorator. Each has a numeric kind: 1 to 15 transport, 32 to
+63 coordination, 64 to 94 shard, 95 to 127 scheduler, 128 to 159 cluster, 160 to 175 doctor, 176 to
+191 scheduler events, 192 to 207 replication, 208 to 215 blobs, 216 to 223 detached runs,
+224 to 239 durable tables, 244 to 247, 252 and 253 scripts, 248 to 251 runs' stored checkpoints.
+Tests use the others from 240 on.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable, Iterable
+from types import UnionType
+from typing import (
+    Annotated,
+    Any,
+    Generic,
+    TypeVar,
+    Union,
+    dataclass_transform,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+from pydantic import (
+    ConfigDict,
+    Field,
+    GetPydanticSchema,
+    Strict,
+    TypeAdapter,
+    ValidationError,
+)
+from pydantic_core import core_schema
+
+from paramserver.errors import BadMessage
+from paramserver.rpc.wire.codec import MAX_MESSAGE_SIZE, pack, unpack
+
+T = TypeVar("T")
+A_co = TypeVar("A_co", covariant=True)
+
+
+class RequestMessage(Generic[A_co]):
+    """Base class of requests, parameterized by the reply type.
+
+    ``class Probe(RequestMessage[Alive])`` declares the reply both for the type checker and for
+    validation at run time. Any request may also get an error reply.
+    """
+
+    lends_body = False
+    """True if the sender leaves the body unchanged for as long as the handler may refer to it, even
+    after a failure. A handler in the same process then needs no copy."""
+
+    control = False
+    """True if requests of this class use the control connection even when they have a body."""
+
+
+class _MessageKind:
+    """A registry entry: a message class, its valid replies, and a lazily built validator."""
+
+    def __init__(self, cls: type, replies: tuple[int, ...]) -> None:
+        self.cls = cls
+        self.replies = replies
+
+    @functools.cached_property
+    def validate(self) -> Callable[[Any], tuple[object, ...]]:
+        """A function that converts a decoded list to the validated values of the class's fields."""
+        fields = tuple(self.cls.__annotations__.values())
+        whole = Annotated[tuple[fields], Strict(False)]  # type: ignore[valid-type]
+        adapter: TypeAdapter[tuple[object, ...]] = TypeAdapter(whole, config=STRICT)
+        return adapter.validator.validate_python
+
+
+STRICT = ConfigDict(strict=True, arbitrary_types_allowed=True)
+
+FAILURE, PROGRESS = 5, 10
+"""The kinds of the final reply and of the interim reply that are valid for every request."""
+
+_KINDS: dict[int, _MessageKind] = {}
+_NUMBERS: dict[type, int] = {}
+
+
+def _equal(self: object, other: object) -> bool:
+    """Return True if both messages have the same kind and fields."""
+    return self.__dict__ == other.__dict__ if type(other) is type(self) else NotImplemented
+
+
+def _repr(self: object) -> str:
+    fields = ", ".join(f"{name}={value!r}" for name, value in self.__dict__.items())
+    return f"{type(self).__qualname__}({fields})"
+
+
+@dataclass_transform(frozen_default=True)
+def message(kind: int) -> Callable[[type[T]], type[T]]:
+    """Turn an annotated class into a dataclass and register it as a message.
+
+    Messages are frozen for the type checker only, and share ``__eq__`` and ``__repr__``: generating
+    these methods for 60 classes would slow down the start of every command.
+
+    Args:
+        kind: The message's number on the wire, from 1 to 255.
+
+    Raises:
+        ValueError: ``kind`` is already registered, or out of range.
+    """
+
+    def register(cls: type[T]) -> type[T]:
+        cls.__annotations__ = {
+            name: _accept_lists(annotation)
+            for name, annotation in get_type_hints(cls, include_extras=True).items()
+        }
+        for name in cls.__annotations__:
+            value = getattr(cls, name, None)
+            if isinstance(value, list | dict):
+                setattr(cls, name, dataclasses.field(default_factory=value.copy))
+        message_class = dataclasses.dataclass(eq=False, repr=False)(cls)
+        if not 0 < kind < 256 or kind in _KINDS:
+            raise ValueError(f"kind {kind} of message {cls.__name__} is taken or not in 1 to 255")
+        message_class.__eq__ = _equal  # type: ignore[method-assign]
+        message_class.__hash__ = None  # type: ignore[assignment]
+        message_class.__repr__ = _repr  # type: ignore[method-assign]
+        _KINDS[kind] = _MessageKind(
+            message_class,
+            (*_kinds(_reply_classes(cls)), FAILURE),
+        )
+        _NUMBERS[message_class] = kind
+        return message_class
+
+    return register
+
+
+def _reply_classes(cls: type) -> tuple[type, ...]:
+    """Return the reply classes of a request class, or an empty tuple for other messages."""
+    for base in getattr(cls, "__orig_bases__", ()):
+        if get_origin(base) is RequestMessage:
+            (reply,) = get_args(base)
+            return get_args(reply) or (reply,)
+    return ()
+
+
+def _kinds(classes: Iterable[type]) -> tuple[int, ...]:
+    return tuple(_NUMBERS[item] for item in classes)
+
+
+def _accept_lists(annotation: Any) -> Any:
+    """Rewrite a type so that tuples validate from lists, since msgpack has no tuples.
+
+    Everything else stays strict. A NamedTuple is validated as a plain tuple and then converted,
+    which is three times faster than pydantic's own support.
+    """
+    if isinstance(annotation, type) and issubclass(annotation, tuple):
+        fields = get_type_hints(annotation, include_extras=True).values()
+        make = functools.partial(tuple.__new__, annotation)
+        return Annotated[
+            _accept_lists(tuple[tuple(fields)]),  # type: ignore[misc]
+            GetPydanticSchema(
+                lambda source, read: core_schema.no_info_after_validator_function(
+                    make, read(source)
+                )
+            ),
+        ]
+    origin, inner = get_origin(annotation), get_args(annotation)
+    if not inner:
+        return annotation
+    if origin in (Union, UnionType):
+        return Union[tuple(_accept_lists(item) for item in inner)]  # noqa: UP007
+    rebuilt = origin[tuple(item if item is ... else _accept_lists(item) for item in inner)]
+    return Annotated[rebuilt, Strict(False)] if origin is tuple else rebuilt
+
+
+def encode(value: object) -> tuple[int, bytes]:
+    """Return a message's kind and its serialized fields."""
+    return _NUMBERS[type(value)], pack([*value.__dict__.values()])
+
+
+def reply_kinds(cls: type) -> tuple[int, ...]:
+    """Return the valid reply kinds of a request class.
+
+    Raises:
+        KeyError: ``cls`` is not a registered message.
+    """
+    return _KINDS[_NUMBERS[cls]].replies
+
+
+def decode(kind: int, meta: bytes | memoryview, *, max_size: int = MAX_MESSAGE_SIZE) -> Any:
+    """Deserialize and validate a message of at most ``max_size`` bytes.
+
+    Raises:
+        BadMessage: ``kind`` is unknown, or ``meta`` does not match the message's fields.
+    """
+    known = _KINDS.get(kind)
+    if known is None:
+        raise BadMessage(f"unknown message kind {kind}: install the same release on every peer")
+    values = unpack(meta, max_size=max_size)
+    cls = known.cls
+    if not isinstance(values, list):
+        raise BadMessage(f"the metadata of {cls.__name__} (kind {kind}) is not a list")
+    try:
+        return cls(*known.validate(values))
+    except ValidationError as error:
+        names = [*cls.__annotations__]
+        if len(values) > len(names):
+            raise BadMessage(
+                f"{cls.__name__} has {len(names)} fields, not {len(values)}"
+            ) from error
+        first = error.errors(include_url=False, include_input=False)[0]
+        field, *inner = first["loc"]
+        where = ".".join([names[int(field)], *map(str, inner)])
+        raise BadMessage(f"{cls.__name__}.{where}: {first['msg']}") from error
+
+
+Count = Annotated[int, Field(ge=0, le=1 << 53)]
+"""A count of updates, steps or examples, limited to what float64 represents exactly."""
+
+Seconds = Annotated[float, Field(allow_inf_nan=False, ge=0)]

@@ -1,0 +1,627 @@
+"""Messages between a run's scheduler and its workers, driver and operators (kinds 95 to 127).
+
+In requests, `run` is the run's name, and `worker` and `incarnation` identify the sender. Example
+positions index the epoch's permutation, and ranges are half-open.
+"""
+
+from __future__ import annotations
+
+from dataclasses import field
+from typing import Annotated, NamedTuple
+
+from pydantic import Field, SkipValidation
+
+from paramserver.config.spec.groups import MAX_WEIGHT
+from paramserver.config.spec.rates import RateValue
+from paramserver.config.spec.run import Sums
+from paramserver.config.spec.window import Window
+from paramserver.rpc.wire.registry import RequestMessage, message
+from paramserver.scheduler.run_document import RunDocument, Validation
+
+Increment = Annotated[int, Field(ge=0, le=1 << 40)]
+"""A count that a worker reports, bounded so that the run's totals stay valid."""
+Duration = Annotated[float, Field(ge=0, le=1 << 40)]
+"""Seconds that a worker reports. The bounds also exclude NaN and infinity."""
+Weight = Annotated[float, Field(ge=0, le=MAX_WEIGHT)]
+"""What metrics are summed over, such as a number of tokens."""
+
+
+@message(98)
+class Ack:
+    """The request was committed. In reply to a request for work, it means "none yet, poll again".
+
+    Attributes:
+        lease_revoked: The worker's lease has ended, so it must not train on the rest of the range.
+    """
+
+    lease_revoked: bool = False
+
+
+@message(99)
+class InitWeights:
+    """Task: create the initial weights from `seed` and upload them to the shards."""
+
+    seed: int
+
+
+class AssignedWindow(NamedTuple):
+    """A window, and the ranges `[start, stop)` of microbatches to compute in each of its steps."""
+
+    window: Window
+    ranges: list[tuple[int, int]]
+
+
+@message(100)
+class StepPlan:
+    """BSP task: a worker's part of all open steps. It replaces the worker's previous plan.
+
+    Attributes:
+        revision: Increases whenever this worker's part changes.
+        first: The first step that the scheduler has not closed.
+        windows: The windows in which the worker has microbatches, in order.
+        report_interval: Seconds between the worker's reports while it trains.
+    """
+
+    revision: int
+    first: int
+    windows: list[AssignedWindow]
+    report_interval: float
+
+
+@message(126)
+class Calibrate:
+    """BSP task: compute and discard the first microbatch of `window`, and report the speed."""
+
+    window: Window
+
+
+@message(101)
+class TrainRange:
+    """SSP or ASP task: train on positions `[start, stop)` of an epoch under a lease.
+
+    Attributes:
+        batch_size: Examples per push.
+        step: The worker's step as counted by the scheduler.
+        learning_rate: The rate that an operator has set, or None to follow the schedule.
+    """
+
+    lease: int
+    epoch: int
+    start: int
+    stop: int
+    batch_size: int
+    step: int
+    learning_rate: float | None = None
+
+
+@message(102)
+class Evaluate:
+    """Task: evaluate examples `[start, stop)` of a split under a lease.
+
+    Attributes:
+        step: In BSP, use the weights at the start of this step. None means the current weights,
+            which do not change during the pass.
+        split: "validation" or "test".
+        pass_id: Identifies the pass. All ranges of a pass use the same weights.
+    """
+
+    lease: int
+    start: int
+    stop: int
+    step: int | None
+    split: str
+    pass_id: int
+
+
+@message(103)
+class Finished:
+    """The run has ended, with `status` "done", "stopped" or "failed"."""
+
+    status: str
+    error: str | None
+
+
+class LeasedRange(NamedTuple):
+    """Positions `[start, stop)` of an epoch, under a lease."""
+
+    lease: int
+    epoch: int
+    start: int
+    stop: int
+
+
+@message(79)
+class SyncState:
+    """Reply to the report of a worker that trains with DiLoCo.
+
+    Attributes:
+        due: The number of the newest synchronization that any worker has begun.
+        workers: The workers that hold leases, and so take part in a round.
+        leases: This worker's leases that it did not know yet, in order.
+        drained: True if it gets no further lease for now, so it must synchronize all that it has.
+        batch_size: Examples per local step.
+        learning_rate: See `TrainRange`.
+    """
+
+    due: int
+    workers: int
+    leases: list[LeasedRange]
+    drained: bool
+    batch_size: int
+    learning_rate: float | None
+
+
+Work = InitWeights | StepPlan | Calibrate | TrainRange | Evaluate | Finished
+
+
+class MicrobatchDone(NamedTuple):
+    """Result of a BSP microbatch: metrics summed over its examples, or over `weight`.
+
+    If the worker sends parameter groups, `learning_rate` is that of the first group.
+    """
+
+    step: int
+    microbatch: int
+    examples: int
+    sums: Sums
+    weight: Weight | None = None
+    learning_rate: RateValue | None = None
+
+
+class StepProgress(NamedTuple):
+    """A BSP worker's position.
+
+    Attributes:
+        step: The step that it is working on or waiting for. Metrics of earlier steps are reported.
+        committed: All steps before this one are committed on every slice.
+        plan: Revision of the plan that it is following or has completed; None if it gave up.
+        remaining: Estimated seconds until it pushes `step`; None if it is not computing.
+    """
+
+    step: Increment
+    committed: Increment
+    plan: int | None
+    remaining: Duration | None = None
+
+
+class SyncProgress(NamedTuple):
+    """The position of a worker that trains with DiLoCo.
+
+    Attributes:
+        sync: The number of the last synchronization that it began.
+        known: The number of the newest lease that it knows.
+        wanted: The minibatches for which it would like another lease.
+        trained: The examples that it has trained since it last asked for work.
+    """
+
+    sync: Increment
+    known: Increment
+    wanted: Increment
+    trained: Increment
+
+
+class Speed(NamedTuple):
+    """A BSP worker's speed, estimated from its recent steps, in seconds.
+
+    Attributes:
+        example: Compute time per example.
+        transfer: Network time per table-sized array.
+        step: Duration of a whole step, including the wait for other workers; 0 if unknown.
+        warm: False while the estimate is too young to compare workers by it.
+    """
+
+    example: Duration = 0.0
+    transfer: Duration = 0.0
+    step: Duration = 0.0
+    warm: bool = True
+
+
+class RangeDone(NamedTuple):
+    """Result of one SSP or ASP push, which advanced a lease to `position`.
+
+    A script's local steps also report what `sums` are summed over, and their last learning rate.
+    """
+
+    lease: int
+    position: int
+    examples: int
+    sums: Sums
+    weight: Weight | None = None
+    learning_rate: RateValue | None = None
+
+
+class RangeEvaluated(NamedTuple):
+    """Result of an evaluation lease: metrics summed over its examples, or over `weight`."""
+
+    lease: int
+    examples: int
+    sums: Sums
+    weight: Weight | None = None
+
+
+class PushCounts(NamedTuple):
+    """Numbers of pushes by outcome. A push counts once, however many slices it spans."""
+
+    applied: Increment = 0
+    duplicate: Increment = 0
+    refused: Increment = 0
+
+
+class VersionStaleness(NamedTuple):
+    """Staleness in updates between pull and push, summed over `slices` slices."""
+
+    total: Increment = 0
+    slices: Increment = 0
+
+
+class TimeBreakdown(NamedTuple):
+    """How a worker spent its training time, in seconds. The parts do not overlap.
+
+    Attributes:
+        compute: Computing gradients, whether or not a transfer ran at the same time.
+        network: Idle while weights or gradients were in transit.
+        waiting: Idle for another reason: other workers, the shards' update, or the scheduler.
+    """
+
+    compute: Duration = 0.0
+    network: Duration = 0.0
+    waiting: Duration = 0.0
+
+    def plus(self, other: TimeBreakdown) -> TimeBreakdown:
+        """Return the sum of each part."""
+        return TimeBreakdown(
+            self.compute + other.compute, self.network + other.network, self.waiting + other.waiting
+        )
+
+
+@message(96)
+class Report(RequestMessage[Ack | SyncState | Work]):
+    """A worker's results since its previous report, optionally with a request for work.
+
+    The body may contain evaluation statistics for the test examples in `evaluated`, which then has
+    a single entry. The scheduler stores them without parsing them.
+
+    Attributes:
+        device: Name of the worker's compute device.
+        data: Fingerprint of the worker's dataset.
+        wants_work: Whether to wait for the next task. Otherwise the reply is immediate: the
+            worker's `StepPlan` if it has changed since `progress`, or `Ack`.
+        progress: The worker's position in BSP training.
+        speed: Its speed, if it has computed a microbatch since its previous report.
+        number: Sequence number, starting at 1. A report that is sent twice is counted once.
+        reserve: In SSP and ASP, reply with the lease that follows the current one, if there is one
+            now. The worker may compute on it at once, but push only after the current one is done.
+        initialized: The worker has uploaded the initial weights.
+        seconds: How the worker spent its training time since its previous report.
+        repeated: Examples to be recomputed after an abandoned push that some primaries may have
+            applied.
+        non_finite_error: Describes a result that was NaN or infinite.
+        fatal_error: Why the worker cannot work on this run at all.
+        full_shard: The error with which a shard has refused new rows.
+        transient_error: Why its last attempt at a task failed, such as an unreachable shard.
+        kind: Device kind. Devices of the same kind produce bit-identical results.
+        chain_version: Newest chain version of the table that the worker knew after the last of
+            `ranges` was applied.
+        sync: The worker's position in DiLoCo, to which the reply is a `SyncState`.
+    """
+
+    control = True  # reports must not queue behind pushes and pulls
+
+    run: str
+    worker: str
+    incarnation: int
+    device: str
+    data: str
+    wants_work: bool
+    number: int
+    reserve: bool = False
+    initialized: bool = False
+    microbatches: list[MicrobatchDone] = field(default_factory=list)
+    progress: StepProgress | None = None
+    speed: Speed | None = None
+    ranges: list[RangeDone] = field(default_factory=list)
+    evaluated: list[RangeEvaluated] = field(default_factory=list)
+    pushes: PushCounts = PushCounts()
+    versions: VersionStaleness = VersionStaleness()
+    seconds: TimeBreakdown = TimeBreakdown()
+    repeated: Increment = 0
+    non_finite_error: str | None = None
+    fatal_error: str | None = None
+    transient_error: str | None = None
+    kind: str = ""
+    chain_version: int = 0
+    sync: SyncProgress | None = None
+    full_shard: str | None = None
+
+
+@message(97)
+class Heartbeat(RequestMessage[Ack]):
+    """Shows that a worker is alive, also while it computes or prepares.
+
+    Attributes:
+        preparing: What a worker that has not joined the run yet is doing, such as "loading data".
+        transferring: True if a slow transfer made progress since the previous heartbeat.
+    """
+
+    run: str
+    worker: str
+    incarnation: int
+    preparing: str | None = None
+    transferring: bool = False
+
+
+@message(105)
+class PullPermit:
+    """Reply to `RequestPull`.
+
+    Attributes:
+        ready: Whether the worker may pull. If False, it must poll again.
+        min_step: Step of the slowest worker that holds a lease.
+        chain_version: The worker must know at least this chain version of the table to pull.
+    """
+
+    ready: bool
+    min_step: int
+    chain_version: int = 0
+
+
+@message(104)
+class RequestPull(RequestMessage[PullPermit]):
+    """Wait until the SSP staleness bound permits a worker to pull for `step`."""
+
+    run: str
+    worker: str
+    incarnation: int
+    step: int
+
+
+@message(107)
+class RunStatus:
+    """Reply to `WatchRun`: the run's status document and its change counter `revision`."""
+
+    revision: int
+    state: Annotated[RunDocument, SkipValidation]
+    driver_silent: bool = False
+    """True if the driver has not polled the scheduler for the run's ``recovery_timeout``."""
+
+
+@message(106)
+class WatchRun(RequestMessage[RunStatus]):
+    """Long-poll a run's status until its `revision` exceeds `after` or the poll times out."""
+
+    run: str
+    after: int
+
+
+class BestWeights(NamedTuple):
+    """Identifies the weights with the best validation result so far.
+
+    Attributes:
+        pass_id: The validation pass.
+        step: In BSP, the weights at the start of this step. None means the current weights.
+        validation: The validation result.
+    """
+
+    pass_id: int
+    step: int | None
+    validation: Validation
+
+
+@message(122)
+class Directive:
+    """Reply to `AwaitDirective`: the actions that a run needs from its driver.
+
+    Attributes:
+        revision: The run's change counter.
+        attempt: The run's current attempt.
+        initializing: Upload the checkpoint or initial weights for this attempt, if there are any.
+        save_best: Save these weights and send `BestModelSaved`. Training waits until then.
+        checkpoint: Number of the next checkpoint, or None if none can be taken now.
+        checkpoint_requested: An operator requested a checkpoint.
+        finished: The run has ended; fetch the result.
+        state: The run's status document.
+    """
+
+    revision: int
+    attempt: int
+    initializing: bool
+    save_best: BestWeights | None
+    checkpoint: int | None
+    checkpoint_requested: bool
+    finished: bool
+    state: Annotated[RunDocument, SkipValidation]
+
+
+@message(121)
+class AwaitDirective(RequestMessage[Directive]):
+    """Long-poll for the scheduler's instructions to the driver, until `revision` exceeds `after`."""
+
+    run: str
+    after: int
+
+
+@message(108)
+class StopRun(RequestMessage[Ack]):
+    """Stop a run gracefully: assign no new work and let work in progress finish."""
+
+    run: str
+    reason: str
+
+
+@message(110)
+class SnapshotAt:
+    """Reply to `TakeSnapshot` and `AwaitSnapshot`: the scheduler's state for a checkpoint.
+
+    Attributes:
+        step: In BSP, the state matches the weights at the start of this step. None means that it
+            matches the current weights.
+        state: See `paramserver.scheduler.progress.Progress`. None if `step` has not been reached;
+            use `AwaitSnapshot` to wait for it.
+        unavailable: There will be no state for `step`: training ended, no workers are left, or the
+            step has passed.
+        chain_version: Read the current weights only from primaries with at least this version.
+    """
+
+    step: int | None
+    state: dict[str, object] | None
+    unavailable: bool = False
+    chain_version: int = 0
+
+
+@message(124)
+class StepLoss:
+    """Reply to `AwaitStep`.
+
+    Attributes:
+        examples: Number of examples in the step; None if the step is still open, and 0 if the run
+            ended before the step closed.
+        loss: Loss summed over those examples.
+        stopping: The run is stopping, so the driver must end it with the best weights.
+    """
+
+    examples: int | None
+    loss: float
+    stopping: bool
+
+
+@message(123)
+class AwaitStep(RequestMessage[StepLoss]):
+    """Long-poll the loss of `step` until all its microbatches are reported (solver runs)."""
+
+    run: str
+    step: int
+
+
+@message(125)
+class SolverStepDone(RequestMessage[Ack]):
+    """The driver's solver has set the weights for `step`.
+
+    Attributes:
+        next_minibatch: Advance to the next minibatch instead of reusing the current one.
+        finished: End training with these weights.
+    """
+
+    run: str
+    step: int
+    next_minibatch: bool
+    finished: bool
+
+
+@message(109)
+class TakeSnapshot(RequestMessage[SnapshotAt]):
+    """Request the scheduler's state for a checkpoint.
+
+    Attributes:
+        ahead: In BSP with active workers, capture the state this many steps from now. Otherwise the
+            state is captured immediately.
+        committed: The step that all slices are at, if no worker lived to report it.
+    """
+
+    run: str
+    ahead: int
+    committed: int | None = None
+
+
+@message(111)
+class AwaitSnapshot(RequestMessage[SnapshotAt]):
+    """Long-poll the state that `TakeSnapshot` scheduled for `step`."""
+
+    run: str
+    step: int
+
+
+@message(112)
+class ResumeRun(RequestMessage[Ack]):
+    """Resume a run from checkpoint `state`; the shards hold weights with `updates` updates."""
+
+    run: str
+    state: dict[str, object]
+    updates: int
+
+
+@message(114)
+class CheckpointRequested:
+    """Reply to `RequestCheckpoint`: any checkpoint numbered `number` or higher satisfies it."""
+
+    number: int
+
+
+@message(113)
+class RequestCheckpoint(RequestMessage[CheckpointRequested]):
+    """Ask the scheduler to have the run's driver write a checkpoint."""
+
+    run: str
+
+
+@message(115)
+class CheckpointDone(RequestMessage[Ack]):
+    """The driver wrote checkpoint `number` to `directory`, or failed with `error`."""
+
+    run: str
+    number: int
+    directory: str | None
+    error: str | None
+
+
+@message(116)
+class SetBatchSize(RequestMessage[Ack]):
+    """Change a run's batch size, starting with the next window (BSP) or lease (SSP, ASP)."""
+
+    run: str
+    batch_size: int
+
+
+@message(127)
+class SetLearningRate(RequestMessage[Ack]):
+    """Replace a run's schedule with a constant rate, starting with the next window or lease."""
+
+    run: str
+    learning_rate: RateValue
+
+
+@message(95)
+class SetWorkerEnabled(RequestMessage[Ack]):
+    """Stop or resume giving work to every incarnation of the worker called `name`."""
+
+    run: str
+    name: str
+    enabled: bool
+
+
+@message(117)
+class Leave(RequestMessage[Ack]):
+    """A worker shuts down gracefully: it has reported all results and accepts no more work."""
+
+    run: str
+    worker: str
+    incarnation: int
+
+
+@message(118)
+class BestModelSaved(RequestMessage[Ack]):
+    """The driver has saved the best weights, found by validation pass `pass_id`.
+
+    Attributes:
+        in_progress: True if the driver is still downloading or writing them: keep waiting.
+    """
+
+    run: str
+    pass_id: int
+    in_progress: bool = False
+
+
+@message(120)
+class EvalStatsChunk:
+    """Reply to `FetchEvalStats`: the next `chunk` of `size` bytes in total; size 0 if none."""
+
+    size: int
+    chunk: bytes
+
+
+@message(119)
+class FetchEvalStats(RequestMessage[EvalStatsChunk]):
+    """Fetch the evaluation statistics of the test range at `start`, from byte `offset`."""
+
+    run: str
+    start: int
+    offset: int

@@ -1,0 +1,284 @@
+"""The status document of a run, and the typed events of the journal that it carries.
+
+`paramserver.scheduler.report.describe` builds the document. Progress output, the status page and a
+run's result are rendered from it. All values are JSON-serializable, and times are in seconds.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from typing_extensions import TypedDict
+
+Metrics = dict[str, float]
+"""Means over examples by metric name: "loss" first, then the others in alphabetical order."""
+
+
+class JournalEntry(TypedDict):
+    """The fields that every event in the scheduler's journal has.
+
+    Attributes:
+        seq: Sequence number; consecutive within an attempt, starting at 1.
+        elapsed: Time of the event, in seconds since the attempt started.
+    """
+
+    seq: int
+    elapsed: float
+
+
+class EpochEnd(JournalEntry):
+    """An epoch finished.
+
+    Attributes:
+        epoch: Number of the epoch, starting at 1.
+        total_epochs: Number of epochs that the run is configured to train.
+        step: Steps since the start of the run.
+        examples: Examples trained since the start of the run.
+        metrics: Training metrics over the epoch's examples.
+        learning_rate: Learning rate of the next update.
+        seconds: Training time since the start of the run.
+        pretraining: Name of the layer pretrained in this epoch, or None. The loss of a
+            pretraining epoch is a reconstruction error.
+    """
+
+    kind: Literal["epoch"]
+    epoch: int
+    total_epochs: int
+    step: int
+    examples: int
+    metrics: Metrics
+    learning_rate: float
+    seconds: float
+    pretraining: str | None
+
+
+class ValidationEnd(JournalEntry):
+    """A validation finished after `epoch` epochs; `best` is True if it is the best so far."""
+
+    kind: Literal["validation"]
+    epoch: int
+    step: int
+    metrics: Metrics
+    best: bool
+
+
+WorkerEventKind = Literal[
+    "preparing", "joined", "left", "evicted", "straggling", "recovered", "disabled", "enabled"
+]
+
+
+class WorkerEvent(JournalEntry):
+    """A worker's state changed. "recovered" means that it rejoined or stopped straggling."""
+
+    kind: WorkerEventKind
+    message: str
+    worker: str
+    reason: str | None
+
+
+class PhaseEvent(JournalEntry):
+    """The run entered a phase: "initialize", "train", "evaluate" or "finished"."""
+
+    kind: Literal["phase"]
+    message: str
+    phase: str
+
+
+class CheckpointEvent(JournalEntry):
+    """A checkpoint was written to `directory`, or failed with `error`."""
+
+    kind: Literal["checkpoint"]
+    message: str
+    directory: str | None
+    error: str | None
+
+
+class BatchSizeEvent(JournalEntry):
+    """An operator changed the batch size."""
+
+    kind: Literal["batch_size"]
+    message: str
+    batch_size: int
+
+
+class LearningRateEvent(JournalEntry):
+    """An operator set the learning rate, from BSP step `first_step`; None in SSP and ASP."""
+
+    kind: Literal["learning_rate"]
+    message: str
+    learning_rate: float
+    first_step: int | None
+
+
+class MicrobatchesEvent(JournalEntry):
+    """A step now has `microbatches` microbatches, or more than that would be faster."""
+
+    kind: Literal["microbatches"]
+    message: str
+    microbatches: int
+
+
+Notice = WorkerEvent | PhaseEvent | BatchSizeEvent | LearningRateEvent | MicrobatchesEvent
+"""The events that are not periodic; the status page lists their messages."""
+JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | Notice
+
+
+class Validation(TypedDict):
+    """The validation metrics of the weights after `epoch` epochs and `steps` steps."""
+
+    epoch: int
+    steps: int
+    metrics: Metrics
+
+
+class Validations(TypedDict):
+    """The most recent and the best validation; both are None before the first validation."""
+
+    last: Validation | None
+    best: Validation | None
+
+
+class StalenessDocument(TypedDict):
+    """Staleness statistics.
+
+    Attributes:
+        mean: Mean number of steps by which a worker was ahead of the slowest worker.
+        max: Maximum of that number.
+        versions_mean: Mean number of updates applied to a slice between a pull and its push.
+        steps: Histogram of the staleness in steps: counts by value.
+    """
+
+    mean: float
+    max: int
+    versions_mean: float
+    steps: dict[str, int]
+
+
+class CurveDocument(TypedDict):
+    """A learning curve as columns of equal length; a metric is None where a point lacks it."""
+
+    examples: list[int]
+    metrics: dict[str, list[float | None]]
+    learning_rate: list[float]
+
+
+class CheckpointDocument(TypedDict):
+    """The last requested and the last completed checkpoint of a run, and its directory or error."""
+
+    requested: int
+    number: int
+    directory: str | None
+    error: str | None
+
+
+class WorkerDocument(TypedDict):
+    """An active worker. Devices of the same `kind` compute bit-identical results."""
+
+    incarnation: int
+    device: str
+    kind: str
+    step: int
+    examples: int
+    samples_per_second: float
+    seconds_since_contact: float
+
+
+class TimeDocument(TypedDict):
+    """Training time by use; see `paramserver.scheduler.messages.TimeBreakdown`."""
+
+    compute: float
+    network: float
+    waiting: float
+
+
+class TimeBreakdownDocument(TypedDict):
+    """How the workers spent their training time in this attempt.
+
+    Attributes:
+        total: The sum over all workers, including all that have left.
+        workers: By name, the active workers and those that left most recently.
+    """
+
+    total: TimeDocument
+    workers: dict[str, TimeDocument]
+
+
+class RunDocument(TypedDict):
+    """The status of a run.
+
+    Attributes:
+        status: "running", "done", "stopped" or "failed".
+        epochs: Completed epochs.
+        pretraining: Name of the layer being pretrained, or None.
+        step: The current BSP step.
+        final_step: The BSP step of the newest weights; None in SSP and ASP.
+        steps: Updates applied to the weights.
+        total_examples: Examples after which training ends; the last epoch may be cut short.
+        elapsed: Time since the attempt started.
+        seconds: Training time over all attempts, excluding validation.
+        longest_pause: Longest time between two steps.
+        loss: Training loss of the last epoch, or of recent examples during the first epoch.
+        metrics: Training metrics of recent examples, or of the last epoch once training has ended.
+        test_metrics: Metrics on the test data; empty until the final evaluation has finished.
+        pushes: Number of pushes by outcome.
+        waits_for: What the run is blocked on, or None.
+        curves: The "training" and "validation" curves.
+        events: The most recent events of this attempt, ordered by sequence number.
+        stragglers: Why each straggling worker is making no progress, by name.
+        evicted: Why each absent worker was removed from the run, by name.
+        left: The names in `evicted` of the workers that shut down gracefully.
+        disabled: The names of the workers that an operator has disabled, present or not.
+    """
+
+    run: str
+    attempt: int
+    phase: str
+    status: str
+    error: str | None
+    exit_code: int
+    consistency: str
+    epochs: int
+    total_epochs: int
+    pretraining: str | None
+    step: int
+    final_step: int | None
+    steps: int
+    examples: int
+    total_examples: int
+    examples_per_epoch: int
+    repeated_examples: int
+    learning_rate: float
+    elapsed: float
+    seconds: float
+    longest_pause: float
+    time_breakdown: TimeBreakdownDocument
+    samples_per_second: float
+    loss: float | None
+    metrics: Metrics
+    test_metrics: Metrics
+    staleness: StalenessDocument
+    pushes: dict[str, int]
+    validation: Validations
+    stopped_because: str | None
+    waits_for: str | None
+    curves: dict[str, CurveDocument]
+    events: list[JournalEvent]
+    batch_size: int
+    microbatches: int
+    checkpoint: CheckpointDocument
+    workers: dict[str, WorkerDocument]
+    stragglers: dict[str, str]
+    evicted: dict[str, str]
+    left: list[str]
+    disabled: list[str]
+
+
+def checkpoint_age(run: RunDocument) -> float:
+    """Return the seconds since a run's last checkpoint, or else since its attempt started."""
+    saved = [e["elapsed"] for e in run["events"] if e["kind"] == "checkpoint" and not e["error"]]
+    return run["elapsed"] - max(saved, default=0.0)
+
+
+def epoch_ends(run: RunDocument) -> list[EpochEnd]:
+    """Return the most recent epochs of a run's current attempt, oldest first."""
+    return [event for event in run["events"] if event["kind"] == "epoch"]

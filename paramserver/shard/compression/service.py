@@ -1,0 +1,119 @@
+"""Decodes a shard's pushes and encodes its pulls, large ones on the applier's thread."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.config.spec.slicing import ITEMSIZE
+from paramserver.errors import BadMessage, OutOfMemory, ViewLost
+from paramserver.rpc.requests import HandlerResult, Response, await_response
+from paramserver.shard.applier import Applier
+from paramserver.shard.compression.slices import fits_event_loop
+from paramserver.shard.messages import Pull, PullReply, SliceVersion
+from paramserver.shard.replies import committed_step
+from paramserver.shard.slice import Slice
+from paramserver.shard.store import SliceStore
+from paramserver.shard.table import ShardTable
+from paramserver_kernels.codec import REFERENCE, CodecRunner
+
+MAX_DECODED_BYTES = 256 << 20
+"""The most to which a request's sums after the first may expand; top-k expands a thousandfold."""
+SPARE_FRACTION = 0.5
+"""The part of a shard's free memory that views may take; checkpoints and rounds need some too."""
+
+
+def encoded_size(table: ShardTable, slices: Sequence[Slice]) -> int:
+    """Return the bytes of one encoded gradient; raise `BadMessage` if the table has no codec."""
+    if table.codec is None:
+        raise BadMessage(f"table {table.name!r} has no compression")
+    return sum([table.codec.sizes[slice_.index] for slice_ in slices])
+
+
+def after_decoding(
+    applier: Applier,
+    table: ShardTable,
+    slices: Sequence[Slice],
+    count: int,
+    body: memoryview,
+    then: Callable[[Floats], HandlerResult],
+) -> HandlerResult:
+    """Decode the ``count`` gradients with which a push begins, and pass them to ``then``.
+
+    That may be later, so ``then`` must look up the table and the slices again.
+
+    Raises:
+        BadMessage, NonFinite, OutOfMemory: The push is refused; nothing was changed.
+    """
+    payloads = np.frombuffer(body, np.uint8)[: count * encoded_size(table, slices)]
+    size = sum([slice_.size for slice_ in slices])
+    if ITEMSIZE * (count - 1) * size > MAX_DECODED_BYTES:
+        raise BadMessage(f"{count} compressed sums are too many for one request")
+
+    def decode(runner: CodecRunner) -> Floats:
+        assert table.codec is not None
+        try:
+            return table.codec.decode([slice_.index for slice_ in slices] * count, payloads, runner)
+        except MemoryError:
+            raise OutOfMemory(f"no memory to decode a push to table {table.name!r}") from None
+
+    async def later() -> Response:
+        return await await_response(then(await applier.decode_push(table, decode)))
+
+    return then(decode(REFERENCE)) if fits_event_loop(count * size) else later()
+
+
+def spare_copies(store: SliceStore) -> float:
+    """Return how many more copies of each compressed slice fit in ``cluster.shard_memory``."""
+    compressed = [table for table in store.tables.values() if table.codec is not None]
+    size = sum([len(table.slices) * table.bounds[1] * ITEMSIZE for table in compressed])
+    return SPARE_FRACTION * max(store.memory.limit - store.memory.used, 0) / max(size, 1)
+
+
+def pull_reply(
+    applier: Applier,
+    table: ShardTable,
+    slices: Sequence[Slice],
+    message: Pull,
+    *,
+    uncommitted: bool,
+    spare: float,
+) -> HandlerResult:
+    """Build a reply that advances a worker's views of the slices; see `SliceViews.pull`."""
+    views = [slice_.views for slice_ in slices if slice_.views is not None]
+    if len(views) != len(message.views):
+        raise BadMessage(f"a pull has {len(message.views)} views of {len(views)} compressed slices")
+    pinned = {slice_: slice_.pin(message.step, uncommitted=uncommitted) for slice_ in slices}
+    versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in pinned.items()]
+    committed = committed_step(slices)
+
+    def reply(runner: CodecRunner) -> Response:
+        if not all(own.knows(name) for own, name in zip(views, message.views, strict=True)):
+            raise ViewLost(f"this shard lacks {message.worker}'s version of table {table.name!r}")
+        pulled = [
+            own.pull(message.worker, old, weights.array, weights.n, runner, spare)
+            for own, old, weights in zip(views, message.views, pinned.values(), strict=True)
+        ]
+        names, body = zip(*pulled, strict=True)
+        return Response(PullReply(True, versions, committed, names), body)
+
+    def unpin() -> None:
+        for slice_, version in pinned.items():
+            slice_.unpin(version)
+
+    def finish(done: asyncio.Future[Response]) -> None:
+        unpin()
+        done.exception()  # mark as retrieved: it may have no waiter
+
+    if fits_event_loop(table.spec.size):  # by table, so that a slice's views stay on one thread
+        try:
+            return reply(REFERENCE)
+        finally:
+            unpin()
+    # If the request is canceled, the thread still reads the weights, for a view that others share.
+    done = applier.run_codec(reply)
+    done.add_done_callback(finish)
+    return asyncio.shield(done)

@@ -1,0 +1,187 @@
+"""Applies a table's codec slice by slice, and keeps a sender's error feedback. No I/O.
+
+Each slice is encoded by itself, so a retry has the same bytes however a failover regroups the slices.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import accumulate
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.base.arrays import Floats, aligned
+from paramserver.config.spec.table import TableSpec
+from paramserver.errors import BadMessage, NonFinite
+from paramserver_kernels.codec import REFERENCE, Codec, CodecRunner
+from paramserver_kernels.engine.magnitude import is_finite
+from paramserver_kernels.errors import MalformedPayload, NotFinite
+
+Bytes = npt.NDArray[np.uint8]
+
+MAX_INLINE_SIZE = 1 << 17
+"""The number of values that NumPy encodes within a millisecond."""
+
+
+def fits_event_loop(size: int) -> bool:
+    """Return True if the event loop may encode or decode ``size`` values, with the reference."""
+    return size <= MAX_INLINE_SIZE
+
+
+class SliceCodec:
+    """The encoding of a table's slices. The ``runner`` of a call affects only its speed.
+
+    Non-trainable state stays float32: an error there could make a running variance negative.
+
+    Attributes:
+        bounds: See `TableSpec.bounds`.
+        sizes: The bytes of each slice's payload.
+    """
+
+    def __init__(self, spec: TableSpec) -> None:
+        assert spec.compression is not None
+        self._codec = codec = Codec(spec.compression.codec, spec.compression.density)
+        self.bounds = spec.bounds
+        lengths = np.diff(self.bounds).tolist()
+        self._lossy: list[int] = np.diff(np.minimum(self.bounds, spec.size - spec.state)).tolist()
+        self._encoded = [4 * codec.layout(length).words if length else 0 for length in self._lossy]
+        self.sizes: list[int] = [
+            size + 4 * (length - lossy)
+            for size, length, lossy in zip(self._encoded, lengths, self._lossy, strict=True)
+        ]
+
+    def encode(
+        self,
+        index: int,
+        values: Floats,
+        runner: CodecRunner = REFERENCE,
+        *,
+        base: Floats | None = None,
+        residual: Floats | None = None,
+        out: Bytes | None = None,
+    ) -> Bytes:
+        """Return the payload of a slice's values.
+
+        Args:
+            index: The slice.
+            values: float32 [slice size].
+            runner: Does the work.
+            base: If given, the difference from it is encoded, for `advance`.
+            residual: If given, it is added to the values, and receives what the encoding loses.
+            out: If given, it receives the payload.
+
+        Raises:
+            NonFinite: There is NaN or infinity to encode; ``residual`` is then undefined.
+        """
+        lossy, size = self._lossy[index], self._encoded[index]
+        out = np.empty(self.sizes[index], np.uint8) if out is None else out
+        base, residual = (None if one is None else one[:lossy] for one in (base, residual))
+        try:
+            if lossy:
+                words = out[:size].view(np.uint32)
+                runner.encode(self._codec, values[:lossy], words, base=base, residual=residual)
+            _copy_finite(values[lossy:], out[size:].view(np.float32))
+        except NotFinite:
+            raise NonFinite("the values to be compressed contain NaN or infinity") from None
+        return out
+
+    def decode(
+        self, indices: Sequence[int], payloads: Bytes, runner: CodecRunner = REFERENCE
+    ) -> Floats:
+        """Return the concatenated values of slices, from their concatenated payloads.
+
+        Raises:
+            BadMessage: The size is wrong, or a payload is malformed.
+            NonFinite: A value is NaN or infinity.
+        """
+        starts = [*accumulate([self.sizes[index] for index in indices], initial=0)]
+        if starts[-1] != len(payloads):
+            raise BadMessage(f"a compressed body has {len(payloads)} bytes, expected {starts[-1]}")
+        rest = values = aligned(sum([self.bounds[i + 1] - self.bounds[i] for i in indices]))
+        for index, start, stop in zip(indices, starts, starts[1:], strict=False):
+            out, rest = np.split(rest, [self.bounds[index + 1] - self.bounds[index]])
+            self._decode(index, payloads[start:stop], out, runner, None)
+        return values
+
+    def advance(
+        self, index: int, base: Floats, payload: Bytes, runner: CodecRunner = REFERENCE
+    ) -> Floats:
+        """Return a new array with ``base`` plus an encoded difference; raises like `decode`."""
+        out = aligned(len(base))
+        self._decode(index, payload, out, runner, base[: self._lossy[index]])
+        return out
+
+    def _decode(
+        self, index: int, payload: Bytes, out: Floats, runner: CodecRunner, base: Floats | None
+    ) -> None:
+        lossy, size = self._lossy[index], self._encoded[index]
+        try:
+            if lossy:
+                runner.decode(self._codec, payload[:size].view(np.uint32), out[:lossy], base=base)
+            _copy_finite(payload[size:].view(np.float32), out[lossy:])
+        except NotFinite:
+            raise NonFinite("a compressed body contains NaN or infinity") from None
+        except MalformedPayload as error:
+            raise BadMessage(str(error)) from None
+
+
+def _copy_finite(state: Floats, out: Floats) -> None:
+    if not is_finite(state):
+        raise NotFinite
+    out[:] = state
+
+
+@dataclass(frozen=True, slots=True)
+class Encoded:
+    """A gradient as it is sent: the ``payloads`` of slices, and the span of each, by index."""
+
+    payloads: Bytes
+    spans: dict[int, slice]
+
+    def of(self, indices: Sequence[int]) -> memoryview:
+        """Return the payloads of adjacent slices, without a copy."""
+        return self.payloads[self.spans[indices[0]].start : self.spans[indices[-1]].stop].data
+
+
+class ErrorFeedback:
+    """Encodes a worker's gradients, adding to each what the earlier ones lost (Seide et al. 2014)."""
+
+    def __init__(self, codec: SliceCodec, runner: CodecRunner = REFERENCE) -> None:
+        self._codec, self._runner = codec, runner
+        self._residual = np.zeros(codec.bounds[-1], np.float32)
+
+    @contextmanager
+    def withholding(self, ranges: Iterable[tuple[int, int]]) -> Iterator[None]:
+        """Keep the residual of element ranges out of `encode`, because the shards may skip them."""
+        kept = [(self._residual[a:b], self._residual[a:b].copy()) for a, b in ranges]
+        for residual, _ in kept:
+            residual.fill(0)
+        try:
+            yield
+        finally:
+            for residual, values in kept:
+                residual += values
+
+    def encode(self, values: Floats, indices: Iterable[int] | None = None) -> Encoded:
+        """Encode slices of ``values``, float32 [size]; by default all.
+
+        Raises:
+            NonFinite: The values, with the residual, contain NaN or infinity.
+        """
+        codec = self._codec
+        indices = range(len(codec.sizes)) if indices is None else sorted(indices)
+        starts = [*accumulate([codec.sizes[index] for index in indices], initial=0)]
+        spans = dict(zip(indices, map(slice, starts, starts[1:]), strict=True))
+        payloads = np.empty(starts[-1], np.uint8)
+        for index, at in spans.items():
+            span = slice(*codec.bounds[index : index + 2])
+            residual = self._residual[span]
+            try:
+                codec.encode(index, values[span], self._runner, residual=residual, out=payloads[at])
+            except NonFinite:
+                residual.fill(0)  # or it would spoil every later gradient
+                raise
+        return Encoded(payloads, spans)

@@ -1,0 +1,213 @@
+"""SSP and ASP pushes: deduplicate a push, plan its update, and publish the result.
+
+A push is identified by (worker, sequence) and updates the weights on its own. For BSP, see
+`paramserver.shard.dense.steps`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from paramserver.base.arrays import Floats
+from paramserver.base.identity import PeerId
+from paramserver.config.spec.rows import Rows
+from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected, ShardFull
+from paramserver.shard.dedup import UNSEEN
+from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
+from paramserver.shard.jobs import Job
+from paramserver.shard.messages import Push
+from paramserver.shard.replication.messages import DedupEntry
+from paramserver.shard.rows.update import RowUpdate
+from paramserver.shard.slice import Slice
+from paramserver.shard.table import ShardTable, Work
+from paramserver_kernels.engine.magnitude import is_bounded
+from paramserver_kernels.errors import HostOutOfMemory, NotFinite
+from paramserver_kernels.optimizer import OptimizerRunner, Update
+
+
+def apply_directly(
+    table: ShardTable, message: Push, slice_: Slice, gradient: Floats, runner: OptimizerRunner
+) -> int | None:
+    """Apply an ordinary push to one slice in a single call; planning a job would take longer.
+
+    Returns:
+        The push's staleness, or None if nothing was changed and `SequencedPush` must handle it: a
+        retry, an update that fails or restarts the optimizer, or a table with frozen weights or rows.
+
+    Raises:
+        Evicted, StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
+        Quarantined: The update raised an unexpected error.
+    """
+    current, spec = slice_.current, table.spec
+    if current is None or table.stopped or table.has_steps or spec.state or spec.optimizer.phases:
+        return None
+    if spec.rows:
+        return None
+    worker = PeerId(message.worker, message.incarnation)
+    sequence, below = message.sequence, message.acknowledged_below
+    if table.dedup.check(worker, sequence, below, first=message.first) is not UNSEEN:
+        return None
+    rate, momentum, step = spec.optimizer.hyperparameters_at(slice_.n, message.learning_rate)
+    if step == 1 and slice_.state:
+        return None
+    try:
+        state = slice_.writable_state()
+        (out,) = table.buffers.acquire((slice_.size,))
+        # For a stateless optimizer, checking the result costs no more than checking the gradient.
+        safe = slice_.bounded and bool(state) and is_bounded(gradient)
+        bounded = runner.apply(
+            (
+                Update(
+                    current.array, out, state, gradient, message.scale, rate, step, safe, momentum
+                ),
+            )
+        )
+    except (NotFinite, OutOfMemory, HostOutOfMemory):
+        return None
+    except Exception as error:
+        raise table.quarantine(error) from None
+    staleness = max(slice_.n - message.slices[0].n, 0)
+    table.staleness.add(staleness)
+    table.applied += 1
+    slice_.publish(out, bounded=bounded)
+    table.dedup.record(worker, sequence, below, 1 << slice_.index)
+    if table.replication is not None:
+        table.replication.record((slice_,), DedupEntry(*worker, sequence, below))
+    return staleness
+
+
+class SequencedPush(Work):
+    """A push to several slices of a table, applied atomically to those that have not seen it.
+
+    Attributes:
+        new: The slices to which the push is new.
+        duplicates: The number of slices that already have the push.
+        in_flight_mask: Bitmask of the slices still processing an earlier attempt of the push.
+        has_job: True if there is something to compute, so the work must be submitted.
+        staleness: For each new slice, the updates applied since the worker's pull.
+    """
+
+    def __init__(
+        self,
+        table: ShardTable,
+        message: Push,
+        slices: Sequence[Slice],
+        gradient: Floats,
+        rows: Sequence[Rows] = (),
+    ) -> None:
+        """Validate and accept a push. A rejected push changes nothing.
+
+        Args:
+            table: The target table.
+            message: The request.
+            slices: The target slices.
+            gradient: The slices' concatenated gradient ranges.
+            rows: The gradients of each slice's rows, if the table has row tables.
+
+        Raises:
+            Evicted: The worker was evicted.
+            Rejected: The table is stopped or uses BSP, or a slice is uninitialized.
+            StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
+        """
+        super().__init__(table, slices)
+        self.worker = PeerId(message.worker, message.incarnation)
+        self._message = message
+        self.new: list[Slice] = []
+        self._gradients: list[Floats] = []
+        self._new_mask = 0
+        self.duplicates = self.in_flight_mask = start = 0
+        self.staleness: list[int] = []
+        self._changes: list[Change] = []
+        self._rows = dict(zip(slices, rows, strict=False))
+        self._row_update: RowUpdate | None = None
+        if table.has_steps:
+            raise Rejected(f"table {table.name!r} uses BSP: call push_microbatch() instead")
+        sequence, acknowledged_below = message.sequence, message.acknowledged_below
+        seen = table.dedup.check(self.worker, sequence, acknowledged_below, first=message.first)
+        for slice_ in slices:
+            stop, bit = start + slice_.size, 1 << slice_.index
+            if seen.applied & bit:
+                self.duplicates += 1
+            elif seen.in_flight & bit:
+                self.in_flight_mask |= bit
+            else:
+                self.new.append(slice_)
+                self._gradients.append(gradient[start:stop])
+                self._new_mask |= bit
+            start = stop
+        self.has_job = bool(self.new)
+        if self.new:
+            table.dedup.begin(self.worker, sequence, acknowledged_below, self._new_mask)
+        table.duplicates += not self.new and not self.in_flight_mask
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self.worker}, new to {len(self.new)} slices>"
+
+    def original_finished(self) -> bool:
+        """Return True once the earlier attempt that this retry duplicates is no longer in flight."""
+        in_flight = self.table.dedup.in_flight(self.worker, self._message.sequence)
+        return not in_flight & self.in_flight_mask
+
+    def prepare(self) -> Job:
+        """Return the job that updates the weights."""
+        if self._rows:
+            gradients = [(s, self._rows[s], self._message.scale) for s in self.new]
+            rate = self._message.learning_rate
+            self._row_update = plan_rows(self.table, gradients, rate, may_refuse=True)
+        outputs = self.table.buffers.acquire([slice_.size for slice_ in self.new])
+        self._changes = [
+            Change(
+                slice_,
+                gradient,
+                self._message.scale,
+                None,
+                out,
+                learning_rate=self._message.learning_rate,
+            )
+            for slice_, gradient, out in zip(self.new, self._gradients, outputs, strict=True)
+        ]
+        return Job(update_ops(self.table, self._changes))
+
+    def finish(self, job: Job) -> None:
+        """Publish the new weights, and record the push as applied along with its staleness."""
+        table = self.table
+        pulled = {ref.slice: ref.n for ref in self._message.slices}
+        self.staleness = [max(slice_.n - pulled[slice_.index], 0) for slice_ in self.new]
+        for staleness in self.staleness:
+            table.staleness.add(staleness)
+        table.applied += 1
+        if self._row_update is not None:
+            self._row_update.apply()
+        for change in self._changes:
+            change.slice.publish(change.out, bounded=job.bounded)
+        if table.replication is not None:
+            push = self._message
+            entry = DedupEntry(*self.worker, push.sequence, push.acknowledged_below)
+            table.replication.record([change.slice for change in self._changes], entry)
+        self._end([slice_ for slice_ in self.new if table.holds(slice_)])
+
+    def fail(self, error: Exception) -> ParamserverError:
+        """Roll the push back, so that a retry is treated as new."""
+        for change in self._changes:
+            self.table.buffers.release(change.out)
+        self.table.rejected += 1
+        self._end(())
+        if isinstance(error, ShardFull):
+            return ShardFull(error.text, refused=f"{self._new_mask:x}")
+        if isinstance(error, Rejected):
+            return super().fail(error)
+        kind = NonFinite if isinstance(error, NotFinite) else OutOfMemory
+        return kind(f"push from {self.worker} to table {self.table.name!r} failed: {error}")
+
+    def _end(self, applied: Iterable[Slice]) -> None:
+        sequence = self._message.sequence
+        self.table.dedup.end(self.worker, sequence, self._new_mask, _bitmask(applied))
+        self._gradients, self._changes = [], []  # the reply may wait long for the commit
+
+
+def _bitmask(slices: Iterable[Slice]) -> int:
+    """Return a bitmask in which the bit of each slice's index is set."""
+    bits = 0
+    for slice_ in slices:
+        bits |= 1 << slice_.index
+    return bits

@@ -1,0 +1,360 @@
+"""BSP steps: accept the partial sums of a push, add them up, and apply the step. No I/O.
+
+A slice applies its open step once all microbatches have arrived and the previous step is committed.
+So replication overlaps with the workers' next step, but never falls further behind.
+
+Global-norm clipping splits a step into two passes. The first adds the sums and measures each
+slice's sum of squares. The second applies the update once the norm over all slices is known: to the
+shard itself if it has the whole table, otherwise from a client that has collected the squares.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import cast
+
+from paramserver.base.arrays import Floats
+from paramserver.base.identity import PeerId
+from paramserver.base.spans import Span
+from paramserver.config.spec.clipping import clip_factor, global_norm
+from paramserver.config.spec.groups import (
+    Groups,
+    check_groups,
+    check_unused,
+    first_difference,
+    local_groups,
+    local_ranges,
+)
+from paramserver.config.spec.reduction import is_subtree
+from paramserver.config.spec.rows import Rows
+from paramserver.errors import BadMessage, NonFinite, ParamserverError, Rejected, StepNotOpen
+from paramserver.shard.dense.sums import HeldBodies, HeldBody, SubtreeSum
+from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
+from paramserver.shard.jobs import Clamp, Job, Op, SumSquares
+from paramserver.shard.messages import PushSums
+from paramserver.shard.rows.update import RowUpdate, missing_bytes
+from paramserver.shard.slice import Slice, SliceSnapshot
+from paramserver.shard.table import ShardTable, Work, record_vectors, require_writable
+from paramserver_kernels.errors import NotFinite
+
+
+def accept_sums(
+    table: ShardTable,
+    message: PushSums,
+    slices: Sequence[Slice],
+    values: Floats,
+    norm: float,
+    body: HeldBody,
+    rows: Sequence[Sequence[Rows]] = (),
+) -> list[Slice]:
+    """Add a push's subtrees to the slices that lack them. A rejected push changes nothing.
+
+    Args:
+        table: The target table.
+        message: The request.
+        slices: The target slices.
+        values: For each subtree in turn, the slices' concatenated ranges of its sum.
+        norm: The Euclidean norm of ``values``.
+        body: The memory of ``values``; each sum that is kept takes a reference.
+        rows: For each subtree, the sum for each slice's rows, if the table has row tables.
+
+    Returns:
+        The slices to which some of the push was new.
+
+    Raises:
+        BadMessage: A subtree or a group is invalid, the number of microbatches or a hyperparameter
+            differs from that of earlier pushes, or a step to average has no examples.
+        Evicted: The worker was evicted.
+        Rejected: The table is stopped or not BSP, or a slice is uninitialized.
+        ShardFull: The rows would not fit.
+        StepNotOpen: A slice has not reached the step.
+    """
+    require_writable(table, slices)
+    table.dedup.raise_if_evicted(PeerId(message.worker, message.incarnation))
+    if not table.has_steps:
+        raise Rejected(
+            f"table {table.name!r} uses {table.spec.consistency.upper()}: call push() instead "
+            "of push_microbatch()"
+        )
+    spans = _subtrees(table, message)
+    groups = [_groups_of(table, slice_, message) for slice_ in slices]
+    missing = [
+        _missing(table, slice_, message, spans, own)
+        for slice_, own in zip(slices, groups, strict=True)
+    ]
+    if rows and not message.rows_checked:
+        _require_room(table, [(s, rows[i][at]) for at, s in enumerate(slices) for i in missing[at]])
+    start, stride, new = 0, sum([slice_.size for slice_ in slices]), []
+    for at, (slice_, indices, own) in enumerate(zip(slices, missing, groups, strict=True)):
+        for i in indices:
+            part = values[i * stride + start :][: slice_.size]
+            _, _, examples, weight, unused, _ = message.subtrees[i]
+            if unused:
+                unused = local_ranges(unused, *table.bounds[slice_.index : slice_.index + 2])
+            weight = examples if weight is None else weight
+            subtree = SubtreeSum(spans[i], examples, weight, unused, norm, part, body.acquire())
+            if rows:
+                subtree.rows = rows[i][at]
+            slice_.sums.add(subtree, message.microbatches)
+        if indices:
+            slice_.sums.learning_rate, slice_.sums.groups = message.learning_rate, own
+            new.append(slice_)
+            slice_.free_oldest()
+        if message.norm is not None and message.step == slice_.closed_steps:
+            slice_.sums.global_norm = message.norm
+        start += slice_.size
+    table.applied += bool(new)
+    table.duplicates += bool(spans) and not new
+    return new
+
+
+def _require_room(table: ShardTable, gradients: Sequence[tuple[Slice, Rows]]) -> None:
+    """Raise `ShardFull` unless the new rows fit. Once a step is complete, it is too late to refuse."""
+    parts = [(slice_.rows, rows) for slice_, rows in gradients if slice_.rows is not None]
+    most = sum(
+        len(b.keys) * s.row_bytes for p, rows in parts for b, s in zip(rows, p.stores, strict=False)
+    )
+    if not table.memory.has_room(most):
+        table.memory.require_room(table.name, sum(missing_bytes(*part) for part in parts))
+
+
+def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
+    """Return a push's subtrees; raise `BadMessage` unless they are valid, disjoint and in order."""
+    spans = [Span(subtree.start, subtree.stop) for subtree in message.subtrees]
+    end, count = 0, message.microbatches
+    for span in spans:
+        if span.stop > count:
+            raise BadMessage(f"microbatch {span.stop - 1} is out of range: a step has {count}")
+        if span.start < end or not is_subtree(span, count):
+            raise BadMessage(
+                f"microbatches {span.start} to {span.stop} of {count} are not a subtree, or not "
+                "after the previous one"
+            )
+        if table.spec.combine == "mean" and len(span) > 1:
+            raise BadMessage(f"table {table.name!r} averages its microbatches: push them singly")
+        end = span.stop
+    if message.groups or any(s.weight is not None or s.unused for s in message.subtrees):
+        _check_parameters(table, message)
+    return spans
+
+
+def _check_parameters(table: ShardTable, message: PushSums) -> None:
+    """Raise `BadMessage` unless a push's weights, unused ranges and groups suit the table."""
+    size = table.spec.size - table.spec.state
+    try:
+        if table.spec.combine != "update":
+            raise ValueError("weights, unused ranges and parameter groups require an optimizer")
+        for subtree in message.subtrees:
+            check_unused(subtree.unused, size)
+        if message.groups and message.slices:
+            indices = [ref.slice for ref in message.slices]
+            start, stop = table.bounds[min(indices)], table.bounds[max(indices) + 1]
+            check_groups(message.groups, start, min(stop, size))
+    except ValueError as error:
+        raise BadMessage(f"step {message.step} of table {table.name!r}: {error}") from None
+
+
+def _groups_of(table: ShardTable, slice_: Slice, message: PushSums) -> Groups:
+    """Return the part of a push's groups that applies to a slice's trainable weights."""
+    if not message.groups:
+        return ()
+    start = table.bounds[slice_.index]
+    return local_groups(message.groups, start, start + table.trainable_size(slice_))
+
+
+def _missing(
+    table: ShardTable, slice_: Slice, message: PushSums, spans: list[Span], groups: Groups
+) -> list[int]:
+    """Return the indices of the subtrees that are new to a slice; raise like `accept_sums`."""
+    if message.step > slice_.step:
+        raise StepNotOpen(
+            f"cannot push step {message.step} to slice {slice_.name}, which is at step "
+            f"{slice_.step}",
+            step=slice_.step,
+        )
+    if message.step < slice_.closed_steps:
+        return []
+    sums = slice_.sums
+    if sums.microbatches not in (0, message.microbatches):
+        raise BadMessage(
+            f"step {message.step} of table {table.name!r} has {sums.microbatches} microbatches, "
+            f"not {message.microbatches}"
+        )
+    if sums.microbatches and sums.learning_rate != message.learning_rate:
+        raise BadMessage(f"the pushes of step {message.step} ask for different learning rates")
+    if sums.microbatches and spans and sums.groups != groups:
+        raise BadMessage(
+            f"the microbatches of step {message.step} have different hyperparameters "
+            f"({first_difference(sums.groups, groups)}): they must depend only on the step"
+        )
+    indices = [i for i, span in enumerate(spans) if not sums.covers(span)]
+    if (
+        table.spec.combine == "mean"
+        and sums.received + len(indices) == message.microbatches
+        and not sums.examples + sum([message.subtrees[i].examples for i in indices])
+    ):
+        raise BadMessage(f"cannot average a step of table {table.name!r}: it has no examples")
+    return indices
+
+
+def unblocked_slices(table: ShardTable) -> list[Slice]:
+    """Return the slices whose complete step had to wait, and can be applied now."""
+    if table.spec.optimizer.clip_norm is not None and table.is_whole:
+        norms: dict[int, float | None] = {}
+        for slice_ in table.blocked.values():
+            step = slice_.step
+            if step not in norms:
+                norms[step] = global_norm(other.square_of(step) for other in table.slices.values())
+            if norms[step] is not None:
+                slice_.sums.global_norm = norms[step]
+    return [slice_ for slice_ in table.blocked.values() if _can_apply(table, slice_)]
+
+
+def _can_apply(table: ShardTable, slice_: Slice) -> bool:
+    """Return True if nothing keeps a slice from applying its complete step."""
+    sums = slice_.sums
+    if table.spec.optimizer.clip_norm is not None and None in (sums.square, sums.global_norm):
+        return False
+    return slice_.is_committed
+
+
+class StepWork(Work):
+    """Adds up the sums that slices hold, and applies the step of those that are ready.
+
+    A worker does not resend accepted sums, so the work is retried if memory runs out. Call `release`
+    once it has ended.
+    """
+
+    retry_on_oom = True
+
+    def __init__(self, table: ShardTable, slices: Sequence[Slice], bodies: HeldBodies) -> None:
+        self.table = table
+        self._bodies = bodies
+        self._open: list[Slice] = []
+        self._closing: list[Slice] = []
+        self._measuring: dict[Slice, list[float]] = {}
+        self._inputs: list[SubtreeSum] = []
+        self._changes: list[Change] = []
+        self._row_update: RowUpdate | None = None
+        self._gradients: list[tuple[Slice, Floats]] = []
+        self._snapshots: list[tuple[Slice, SliceSnapshot]] = []
+        for slice_ in slices:
+            sums = slice_.sums
+            if sums.is_complete and _can_apply(table, slice_):
+                sums.closing = True
+                table.blocked.pop(slice_.index, None)
+                self._closing.append(slice_)
+                continue
+            if sums.is_complete:
+                table.blocked[slice_.index] = slice_
+            if sums.is_complete and table.spec.optimizer.clip_norm is not None:
+                self._measuring[slice_] = []
+            elif bodies.over_limit or (sums.has_additions and not sums.is_complete):
+                self._open.append(slice_)
+        self.wakes_waiters = bool(self._closing or self._measuring)
+
+    def __repr__(self) -> str:
+        return f"<StepWork of {self.table.name}: {len(self._closing)} slices close their step>"
+
+    @property
+    def has_job(self) -> bool:
+        """True if there is something to compute, so the work must be submitted."""
+        return bool(self._open or self._measuring or self._closing)
+
+    def prepare(self) -> Job:
+        """Return the job that adds the sums, updates the weights and takes requested snapshots."""
+        table, combine = self.table, self.table.spec.combine
+        closing = [slice_ for slice_ in self._closing if table.holds(slice_)]
+        still_open = [slice_ for slice_ in self._open if not slice_.sums.closing]
+        measuring = [slice_ for slice_ in self._measuring if table.holds(slice_)]
+        still_open += measuring
+        optimizer = table.spec.optimizer
+        first_pass = measuring if optimizer.clip_norm is not None else closing
+        for slice_ in still_open if self._bodies.over_limit else ():
+            slice_.sums.leave_requests()
+        if combine != "update" or optimizer.clip_value is not None:
+            for slice_ in first_pass:
+                slice_.sums.leave_requests()  # the total is kept, widened or modified
+        for slice_ in closing:
+            slice_.writable_state()
+        if closing and table.spec.rows:
+            gradients = [(s, s.sums.rows, 1 / s.sums.divisor) for s in closing]
+            self._row_update = plan_rows(table, gradients, None, may_refuse=False)
+        outputs = [slice_.size for slice_ in closing] if combine != "solver" else []
+        adding = [slice_.sums for slice_ in (*still_open, *closing)]
+        sizes = [size for sums in adding for size in sums.buffer_sizes()]
+        buffers = iter(table.buffers.acquire(sizes + outputs))
+        # All allocations succeeded, so nothing below can fail.
+        ops: list[Op] = [op for sums in adding for op in sums.plan(buffers, self._inputs)]
+        for slice_ in first_pass if optimizer.clips else ():
+            ops += self._clipping_ops(slice_)
+        for slice_ in closing:
+            scale = 1 / slice_.sums.divisor
+            total = slice_.sums.take_total()
+            if combine == "solver":
+                self._gradients.append((slice_, cast(Floats, total.values)))
+                continue
+            self._inputs.append(total)
+            values, addend = [operand.values for operand in total.operands] or (total.values, None)
+            assert values is not None
+            change = Change(slice_, values, scale, total.norm, next(buffers), addend)
+            change.learning_rate, change.groups = slice_.sums.learning_rate, slice_.sums.groups
+            change.unused, change.state_scale = total.unused, 1 / max(total.examples, 1)
+            if optimizer.clip_norm is not None:
+                assert slice_.sums.global_norm is not None
+                change.clip = clip_factor(slice_.sums.global_norm * scale, optimizer.clip_norm)
+            self._changes.append(change)
+        ops += update_ops(table, self._changes)
+        for change in self._changes:
+            snapshot = change.slice.requested_snapshot()
+            if snapshot is not None:
+                self._snapshots.append((change.slice, snapshot))
+                ops += change.slice.snapshot_ops(snapshot, change.out)
+        return Job(ops)
+
+    def _clipping_ops(self, slice_: Slice) -> list[Op]:
+        """Return the operations that clip the values of a step's sum, and measure it."""
+        optimizer, total = self.table.spec.optimizer, slice_.sums.borrow_total(self._inputs)
+        ops: list[Op] = []
+        for start, stop in self.table.trainable_ranges(slice_):
+            if optimizer.clip_value is not None:
+                limit = optimizer.clip_value * slice_.sums.divisor
+                ops.append(Clamp(total[start:stop], limit))
+            if optimizer.clip_norm is not None:
+                ops.append(SumSquares(total[start:stop], self._measuring[slice_]))
+        return ops
+
+    def release(self) -> None:
+        """Free the sums that the job has read."""
+        while self._inputs:
+            self._inputs.pop().free(self.table.buffers)
+
+    def finish(self, job: Job) -> None:
+        """Publish the new weights or, for a solver's table, store the step's summed gradient."""
+        table = self.table
+        for slice_, squares in self._measuring.items():
+            slice_.sums.square = math.fsum(squares)
+        if self._row_update is not None:
+            self._row_update.apply()
+        for change in self._changes:
+            change.slice.publish(change.out, bounded=job.bounded)
+        for slice_, snapshot in self._snapshots:
+            slice_.complete_snapshot(snapshot)
+        if table.replication is not None:
+            table.replication.record([change.slice for change in self._changes], None)
+        for slice_, gradient in self._gradients:
+            slice_.vectors.set_gradient(slice_.step, gradient)
+            record_vectors(table, slice_)
+
+    def fail(self, error: Exception) -> ParamserverError:
+        """Stop the table if the step overflowed, because added sums cannot be rolled back."""
+        table = self.table
+        if isinstance(error, NotFinite):
+            step = min(slice_.step for slice_ in (*self._closing, *self._measuring))
+            error = table.stopped = NonFinite(
+                f"step {step} of table {table.name!r} overflowed although each "
+                "microbatch was finite: lower the learning rate"
+            )
+        table.discard_sums()
+        return super().fail(error)

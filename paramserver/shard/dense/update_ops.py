@@ -1,0 +1,192 @@
+"""Plans the operations that compute new weights: a scheduled optimizer step, or a weighted mean."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from paramserver.base.arrays import Doubles, Floats
+from paramserver.config.spec.groups import Groups, ParameterGroup, Ranges, complement, intersection
+from paramserver.config.spec.rows import Rows
+from paramserver.errors import OutOfMemory
+from paramserver.shard.jobs import Average, CheckBounded, Copy, Op, Updates
+from paramserver.shard.rows.update import RowGradients, RowUpdate
+from paramserver.shard.slice import Slice
+from paramserver.shard.table import SUBTRACT, ShardTable
+from paramserver_kernels.engine.magnitude import BOUND
+from paramserver_kernels.optimizer import BOUND_CHECK_INTERVAL, OptimizerSpec, Update
+
+
+@dataclass(slots=True)
+class Change:
+    """A planned update of one slice.
+
+    Attributes:
+        slice: The slice.
+        gradient: The pushed gradient, or the sum of a BSP step's microbatches.
+        scale: Multiplier for the gradient.
+        norm: An upper bound on the gradient's Euclidean norm, or None if unknown.
+        out: The buffer for the new weights.
+        addend: Added to ``gradient`` by the optimizer; ``norm`` bounds both and their sum.
+        clip: A further multiplier for the gradient of the trainable weights.
+        learning_rate: If given, it replaces the scheduled rate.
+        groups: If given, they replace all hyperparameters. Elements count from the slice's start.
+        unused: The slice's elements whose weights and optimizer state stay as they are.
+        state_scale: If given, it replaces ``scale`` for the table's non-trainable state.
+    """
+
+    slice: Slice
+    gradient: Floats | Doubles
+    scale: float
+    norm: float | None
+    out: Floats
+    addend: Floats | Doubles | None = None
+    clip: float = 1.0
+    learning_rate: float | None = None
+    groups: Groups = ()
+    unused: Ranges = ()
+    state_scale: float | None = None
+
+
+def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
+    """Return the operations that compute the new weights of all changed slices.
+
+    The optimizer state is zeroed first wherever the table's schedule applies and restarts.
+    """
+    if table.spec.combine == "mean":
+        return [Average(c.gradient, c.slice.sums.examples, c.out) for c in changes]
+    if not table.spec.size:
+        return []
+    optimizer = table.spec.optimizer
+    has_state = table.spec.state != 0
+    ops: list[Op] = []
+    subtracted: list[Update] = []
+    updated: list[Update] = []
+    zeroed: list[Floats] = []
+    measured = False
+    last_n, rate, momentum, step = -1, 0.0, 0.0, 0
+    for change in changes:
+        slice_, norm, current = change.slice, change.norm, change.slice.current
+        assert current is not None
+        if slice_.n != last_n:
+            last_n = slice_.n
+            rate, momentum, step = optimizer.hyperparameters_at(last_n)
+        state = slice_.writable_state()
+        if step == 1 and not change.groups:
+            zeroed += state
+        measured = norm is not None
+        update = Update(
+            weights=current.array,
+            out=change.out,
+            state=state,
+            gradient=change.gradient,
+            scale=change.scale * change.clip,
+            rate=rate if change.learning_rate is None else change.learning_rate,
+            step=step,
+            bounded=slice_.bounded and (norm is None or norm < BOUND),
+            momentum=momentum,
+            addend=change.addend,
+        )
+        weights = table.trainable_size(slice_) if has_state else slice_.size
+        if weights < slice_.size:
+            rest = _subrange(update, weights, slice_.size)
+            scale = change.scale if change.state_scale is None else change.state_scale
+            subtracted.append(replace(rest, state=(), scale=scale, rate=1.0, step=1))
+            update = _subrange(update, 0, weights)
+        phase = optimizer.phase_at(last_n) if optimizer.phases else None
+        used: Ranges = ((0, weights),) if weights else ()
+        if phase is not None and phase.trainable is not None:
+            used = tuple(sorted(table.trainable_ranges(slice_)))
+        if change.unused:
+            used = intersection(used, complement(change.unused, weights))
+        if used == ((0, weights),) and not change.groups:
+            updated.append(update)
+            continue
+        ops += _skipping_ops(update, complement(used, weights), slice_)
+        if not change.groups:
+            updated += [_subrange(update, *span) for span in used]
+        for group in change.groups:
+            updated += _group_updates(update, group, used, table.optimizer)
+    # The stateless operation goes first, so that its failure needs no rollback.
+    if subtracted:
+        ops.append(Updates(SUBTRACT, measured, subtracted))
+    if updated or zeroed:
+        ops.append(Updates(table.optimizer, measured, updated, zeroed))
+    return ops
+
+
+def plan_rows(
+    table: ShardTable,
+    gradients: Iterable[tuple[Slice, Rows, float]],
+    learning_rate: float | None,
+    *,
+    may_refuse: bool,
+) -> RowUpdate | None:
+    """Compute the next update of the slices' rows; return None if the table has no row tables.
+
+    Args:
+        table: The table.
+        gradients: For each slice, the gradients of its rows and their multiplier.
+        learning_rate: The rate that the push asks for; it is for the dense elements if there are any.
+        may_refuse: False if the shard must take new rows even when it is full.
+
+    Raises:
+        NotFinite, OutOfMemory, ShardFull: Nothing was changed.
+    """
+    if not table.spec.rows:
+        return None
+    own = [RowGradients(s.rows, rows, scale) for s, rows, scale in gradients if s.rows is not None]
+    try:
+        update = RowUpdate(own, len(table.bounds) - 1, None if table.spec.size else learning_rate)
+    except MemoryError:
+        raise OutOfMemory(
+            f"out of memory while updating the rows of table {table.name!r}"
+        ) from None
+    if may_refuse:
+        table.memory.require_room(table.name, update.new_bytes)
+    update.reserve()
+    return update
+
+
+def _skipping_ops(update: Update, skipped: Ranges, slice_: Slice) -> list[Op]:
+    """Return the operations that carry ranges over unchanged.
+
+    The optimizer vouches only for what it writes, and a later step may update these ranges.
+    """
+    ops: list[Op] = [Copy(update.weights[a:b], update.out[a:b]) for a, b in skipped]
+    if skipped and (not slice_.bounded or update.step % BOUND_CHECK_INTERVAL == 0):
+        arrays = (update.weights, *update.state)
+        ops.append(CheckBounded([array[a:b] for array in arrays for a, b in skipped]))
+    return ops
+
+
+def _group_updates(
+    update: Update, group: ParameterGroup, used: Ranges, optimizer: OptimizerSpec
+) -> list[Update]:
+    """Return ``update`` for each used range of a group, with the group's hyperparameters."""
+    spec = OptimizerSpec(
+        optimizer.name,
+        momentum=group.momentum,
+        beta1=group.beta1,
+        beta2=group.beta2,
+        decay=group.decay,
+        epsilon=group.epsilon,
+        weight_decay=group.weight_decay,
+        l1=optimizer.l1,
+    )
+    parts = [_subrange(update, *span) for span in intersection(((group.start, group.stop),), used)]
+    for part in parts:
+        part.spec, part.rate, part.step, part.momentum = spec, group.learning_rate, group.step, None
+    return parts
+
+
+def _subrange(update: Update, start: int, stop: int) -> Update:
+    """Return ``update`` restricted to the elements ``start:stop``."""
+    return replace(
+        update,
+        weights=update.weights[start:stop],
+        out=update.out[start:stop],
+        state=tuple(array[start:stop] for array in update.state),
+        gradient=update.gradient[start:stop],
+        addend=None if update.addend is None else update.addend[start:stop],
+    )

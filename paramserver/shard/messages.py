@@ -1,0 +1,380 @@
+"""Messages between clients and shards: pulls, pushes and checkpoints. Kinds 64 to 94.
+
+A request lists each slice that it touches with that slice's chain version. A body concatenates the
+slices' float32 data in the order of ``slices``; in a push, a block of rows for each row table follows
+(`paramserver.config.spec.rows.read_blocks`). Out-of-range values are rejected during decoding.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from paramserver.base.identity import PeerId
+from paramserver.config.spec.groups import BoundedGroups, BoundedRanges
+from paramserver.config.spec.rates import RateValue
+from paramserver.config.spec.rows import MAX_ROW_TABLES
+from paramserver.rpc.wire.handshake import MAX_NAME
+from paramserver.rpc.wire.registry import Count, RequestMessage, Seconds, message
+
+FLOAT32_MAX = 3.4028234663852886e38
+MAX_PULL_BYTES = 32 << 20
+"""The most bytes of keys and weights in one `PullRows` and its reply."""
+
+Name = Annotated[str, Field(max_length=MAX_NAME)]
+LeaseId = Annotated[str, Field(max_length=400)]
+Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
+Magnitude = Annotated[float, Field(ge=0, le=1e200)]
+"""A norm or a sum of squares of float32 values, or a sum of weights."""
+RowCounts = Annotated[tuple[Count, ...], Field(max_length=MAX_ROW_TABLES)]
+"""The number of rows of each row table, in the order of `TableSpec.row_tables`."""
+
+
+class SliceRef(NamedTuple):
+    """A slice index and the chain version that the sender knows for it."""
+
+    slice: int
+    chain_version: int
+
+
+class SliceVersion(NamedTuple):
+    """The version of a slice's weights: after ``n`` updates and, in BSP, at the start of ``step``."""
+
+    chain_version: int
+    n: int
+    step: int
+
+
+class PushedSlice(NamedTuple):
+    """A slice that a push targets; ``n`` is the update count of the weights behind the gradient."""
+
+    slice: int
+    chain_version: int
+    n: Count
+
+
+class RoundTerms(NamedTuple):
+    """Makes a push part of a DiLoCo round; see `paramserver.shard.rounds.state`.
+
+    Attributes:
+        examples: The push's weight in the round's mean.
+        workers: The round closes once it has this many pushes.
+        quorum: It also closes ``grace`` seconds after it has this many.
+        grace: Seconds.
+        timeout: In any case it closes this many seconds after its first push.
+        sync: The number of the synchronization. A round of an earlier one closes without this push.
+    """
+
+    examples: Annotated[int, Field(gt=0, le=1 << 53)]
+    workers: Count
+    quorum: Count
+    grace: Seconds
+    timeout: Seconds
+    sync: Count = 0
+
+
+class Subtree(NamedTuple):
+    """The microbatches ``[start, stop)`` of a `paramserver.client.steps.PartialSum`."""
+
+    start: Count
+    stop: Count
+    examples: Count
+    weight: Magnitude | None = None
+    unused: BoundedRanges = ()
+    rows: RowCounts = ()
+
+
+class CapturedVersion(NamedTuple):
+    """A slice's update count ``n`` and BSP ``step`` in a checkpoint."""
+
+    n: Count
+    step: Count
+
+
+@message(65)
+class InitializeReply:
+    """Reply to `Initialize` and `Restore`: how many slices were set; the rest already had weights."""
+
+    initialized: int
+
+
+@message(64)
+class Initialize(RequestMessage[InitializeReply]):
+    """Set the initial weights of slices that have none. Body: the weights."""
+
+    table: str
+    slices: list[SliceRef]
+
+
+@message(67)
+class PullReply:
+    """Reply to `Pull`: the version of each slice. Body: the weights.
+
+    If the long poll timed out, ``ready`` is False, the body is empty, and the client should retry.
+    In BSP, all steps below ``committed`` are committed on these slices.
+    """
+
+    ready: bool
+    versions: list[SliceVersion]
+    committed: int = 0
+    views: tuple[int, ...] = ()
+
+
+@message(66)
+class Pull(RequestMessage[PullReply]):
+    """Request the weights of slices; in BSP, as of the start of ``step``.
+
+    With ``uncommitted``, the reply does not wait until the weights of ``step`` are replicated. With the
+    ``views`` that a ``worker`` holds, it is compressed; see `paramserver.shard.compression.views`.
+    """
+
+    table: str
+    slices: list[SliceRef]
+    step: Count | None
+    uncommitted: bool = False
+    worker: Name = ""
+    views: tuple[int, ...] = ()
+
+
+@message(78)
+class PullRowsReply:
+    """Reply to `PullRows`: the version of each slice. Body: the weights of each row table."""
+
+    versions: list[SliceVersion]
+
+
+@message(77)
+class PullRows(RequestMessage[PullRowsReply]):
+    """Request rows; in BSP, as of the start of ``step`` if that is retained. Body: the ascending keys.
+
+    Attributes:
+        zeros: True to read a key without a row as zeros, not as its initial value.
+        in_step: True if a worker is about to compute a microbatch of ``step``. The rows may then be
+            uncommitted, and a slice at an earlier step replies `StepNotOpen`. A full shard refuses new
+            keys here rather than in the push, so that no slice can close the step.
+    """
+
+    table: str
+    slices: list[SliceRef]
+    counts: RowCounts
+    step: Count | None
+    zeros: bool = False
+    in_step: bool = False
+
+
+@message(71)
+class PushReply:
+    """Reply to `Push`.
+
+    Attributes:
+        committed: True if the push is committed. False if the long poll timed out first.
+        duplicates: The number of slices that had already applied the push.
+        staleness: Updates applied since the pulled version, summed over slices.
+        slices: The number of slices to which the push was new.
+    """
+
+    committed: bool
+    duplicates: int
+    staleness: int
+    slices: int
+
+
+@message(68)
+class Push(RequestMessage[PushReply]):
+    """Push an SSP or ASP update, identified by (worker, incarnation, sequence). Body: the gradient.
+
+    Attributes:
+        acknowledged_below: The worker has received replies to all its pushes below this number.
+        scale: Multiplier that the shard applies to the gradient.
+        first: True if this push cannot have been applied before. A shard expires long-idle workers
+            and rejects their pushes as possible retries; if that happens to a first attempt, the
+            worker resends it with this flag.
+        learning_rate: If given, it replaces the scheduled rate for this update, which is the dense
+            elements' rate if the table has any.
+        rows: The rows in the body.
+        encoded: True if the gradient is in the table's compression.
+        terms: If given, the gradient joins a round. The reply is then immediate.
+        poll: True to wait for the round of a push that the shard already has. There is no body.
+    """
+
+    table: str
+    worker: Name
+    incarnation: int
+    sequence: Count
+    acknowledged_below: Count
+    scale: Scale
+    slices: list[PushedSlice]
+    first: bool = False
+    learning_rate: RateValue | None = None
+    rows: RowCounts = ()
+    encoded: bool = False
+    terms: RoundTerms | None = None
+    poll: bool = False
+
+
+@message(70)
+class PushSumsReply:
+    """Reply to `PushSums`. Body: the next step's weights, if requested and the step has closed.
+
+    Attributes:
+        closed: False if the long poll timed out first, or if the step needs its norm.
+        committed: All steps below this one are committed on these slices.
+        duplicates: The number of slices that already had all of the push.
+        held: Seconds between the request's arrival and this reply.
+        versions: The versions of the weights in the body.
+        squares: If ``measure`` was set and all slices have the whole step: each one's sum of squares
+            of the summed gradient. None stands for a step so old that every slice has committed it.
+    """
+
+    closed: bool
+    committed: int
+    duplicates: int
+    held: Seconds
+    versions: list[SliceVersion]
+    squares: list[Magnitude | None]
+
+
+@message(69)
+class PushSums(RequestMessage[PushSumsReply]):
+    """Push partial sums of a BSP step, and wait for the step. Body: each subtree's sum in turn.
+
+    Each subtree's rows follow all the dense sums.
+
+    Attributes:
+        microbatches: The number of microbatches in the step.
+        subtrees: Disjoint subtrees in ascending order; see `paramserver.config.spec.reduction`. Empty
+            to keep waiting after a long poll timed out.
+        wait: The longest long poll that the client accepts.
+        early: True to reply once the step is applied, which is no acknowledgment; otherwise, once it
+            is committed.
+        return_weights: True if the reply should carry the next step's weights, which saves a pull.
+        measure: With global-norm clipping, True to reply as soon as the slices' squares are known,
+            unless the request covers the whole table, so that the shard knows the norm itself.
+        norm: The norm of the step's summed gradient, from the squares of all slices.
+        learning_rate: If given, it replaces the scheduled rate; the same in all pushes of a step.
+        groups: If given, they replace the table's hyperparameters and ``learning_rate``. They cover
+            at least the trainable part of ``slices``, and are the same in all pushes of a step.
+        rows_checked: True if the rows were pulled with `PullRows.in_step`, so a full shard takes them.
+        encoded: True if the dense sums are in the table's compression.
+    """
+
+    lends_body = True
+
+    table: str
+    worker: Name
+    incarnation: int
+    step: Count
+    microbatches: Annotated[int, Field(gt=0, le=1 << 16)]
+    subtrees: list[Subtree]
+    slices: list[SliceRef]
+    wait: Seconds
+    early: bool = False
+    return_weights: bool = False
+    measure: bool = False
+    norm: Magnitude | None = None
+    learning_rate: RateValue | None = None
+    groups: BoundedGroups = ()
+    rows_checked: bool = False
+    encoded: bool = False
+
+
+@message(73)
+class EvictReply:
+    """Reply to `Evict`: the highest push sequence number accepted from the worker, or -1."""
+
+    highest: int
+
+
+@message(72)
+class Evict(RequestMessage[EvictReply]):
+    """Permanently reject a worker incarnation's pushes to one table. Sent by the scheduler.
+
+    The request is rejected unless the shard serves ``slices``, so none can escape it by moving.
+    """
+
+    table: str
+    worker: Name
+    incarnation: int
+    slices: list[SliceRef]
+
+
+@message(75)
+class CaptureReply:
+    """Reply to `Capture`: each slice's version. Body: all weights, then each optimizer state array.
+
+    If the long poll timed out, ``ready`` is False and the client should retry.
+    """
+
+    ready: bool
+    versions: list[CapturedVersion]
+
+
+@message(74)
+class Capture(RequestMessage[CaptureReply]):
+    """Request a consistent snapshot of the weights and optimizer state of slices.
+
+    In BSP it is taken at the start of ``step``, which must not have passed; otherwise immediately.
+    With a ``lease``, the rows are pinned under that name; see `row_checkpoints`.
+    """
+
+    table: str
+    slices: list[SliceRef]
+    step: Count | None
+    lease: LeaseId | None = None
+
+
+@message(76)
+class Restore(RequestMessage[InitializeReply]):
+    """Load a checkpoint into slices that have no weights yet. Body: as in `CaptureReply`.
+
+    In a table with rows, ``rows`` is the number of records that `LoadRows` has sent to each slice.
+    """
+
+    table: str
+    slices: list[SliceRef]
+    versions: list[CapturedVersion]
+    rows: tuple[Count, ...] = ()
+
+
+@message(226)
+class CheckpointStatus:
+    """Reply to `CheckpointTable`: whether the checkpoint is durable, or else how to keep waiting."""
+
+    done: bool
+    ticket: tuple[int, int]
+
+
+@message(224)
+class CheckpointTable(RequestMessage[CheckpointStatus]):
+    """Ask the primary of a table's first slice for a checkpoint that starts after this request.
+
+    Attributes:
+        wait: The longest long poll that the client accepts.
+        ticket: From the previous reply, to keep waiting for the same checkpoint.
+        leaving: A replica that is shutting down, if the checkpoint is the table's last.
+    """
+
+    table: str
+    wait: Seconds
+    ticket: tuple[int, int] | None = None
+    leaving: PeerId | None = None
+
+
+@message(238)
+class SlicesLeft:
+    """Reply to `ReserveBuffers`, `CountUnloaded` and `LoadSlices`: the slices not done yet.
+
+    ``progress`` grows while a primary loads a slice that has many rows.
+    """
+
+    slices: Count
+    progress: Count = 0
+
+
+@message(237)
+class CountUnloaded(RequestMessage[SlicesLeft]):
+    """Ask a primary how far it has restored its slices of a table."""
+
+    table: str
+    slices: list[SliceRef]

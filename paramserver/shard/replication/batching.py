@@ -1,0 +1,294 @@
+"""Builds the batches and payload arrays that bring a successor's slices up to date. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from paramserver.base.arrays import Floats
+from paramserver.base.clock import Clock
+from paramserver.cluster.chain import Batch
+from paramserver.errors import ParamserverError
+from paramserver.shard.dense.pushes import SequencedPush
+from paramserver.shard.jobs import Job
+from paramserver.shard.replication.messages import (
+    VECTORS_CHANGED,
+    DedupEntry,
+    SliceBatch,
+    VectorsState,
+)
+from paramserver.shard.replication.rounds import count_updates
+from paramserver.shard.replication.rows import OutgoingRows, export_rows
+from paramserver.shard.replication.slice_replica import BackupState, Change, SliceReplica
+from paramserver.shard.slice import RETAINED_STEPS, AppliedRound, Slice, Weights
+from paramserver.shard.table import ShardTable, Work
+from paramserver.shard.vectors.store import Vectors
+
+MAX_BODY_BYTES = 8 * 1024 * 1024
+"""Payload size in bytes after which no further slice is added to a message."""
+MAX_ENTRIES = 2048
+"""Number of deduplication entries after which no further slice is added to a message."""
+MAX_CHANGES_BYTES = 768 << 10
+"""The estimated size of a batch's changes beyond which they may not fit in a message."""
+CHANGE_BYTES = 16
+"""The estimate for a change; a push takes twice as much, and the name of its worker."""
+
+
+class OutgoingBatch(NamedTuple):
+    """A batch for one slice, ready to send. Its arrays stay pinned until `complete` is called.
+
+    Attributes:
+        local: The sending replica.
+        batch: The batch as the chain state machine issued it.
+        message: The batch in wire format.
+        body: The payload arrays.
+        primary: The slice, if this peer was its primary when the batch was built.
+        pinned: The pinned weight versions of ``primary``, newest first.
+        state: The pinned optimizer state of ``primary``, if any.
+        rows: The rows, if ``message`` has any.
+        decoded: The number of elements that the successor has to decode.
+    """
+
+    local: SliceReplica
+    batch: Batch[Change]
+    message: SliceBatch
+    body: Sequence[Floats]
+    primary: Slice | None = None
+    pinned: Sequence[Weights] = ()
+    state: tuple[Floats, ...] | None = None
+    rows: OutgoingRows | None = None
+    decoded: int = 0
+
+    def complete(self, *, acked: bool) -> None:
+        """Record the outcome, commit the sent version if it was acknowledged, and unpin the arrays."""
+        replica = self.local.replica
+        (replica.on_ack if acked else replica.on_failure)(self.batch)
+        if self.rows is not None and self.rows.pin is not None:
+            self.rows.pin.release()
+        if self.message.round is not None and not acked:
+            self.local.discard_round()  # the successor may be unable to reproduce its result
+        if self.primary is None:
+            self.local.trim()
+            return
+        if acked and self.pinned and replica.commit_index == self.batch.last_index:
+            self.primary.commit(self.pinned[0])
+            self.local.trim()
+        elif acked:
+            self.local.commit()  # a new primary's first batch need not contain weights
+        for version in self.pinned:
+            self.primary.unpin(version)
+        if self.state is not None:
+            self.primary.unpin_state(self.state)
+
+
+class MessageBudget:
+    """The remaining capacity of one replication message, in bytes and entries."""
+
+    def __init__(self) -> None:
+        self._bytes, self._entries = MAX_BODY_BYTES, MAX_ENTRIES
+
+    @property
+    def has_room(self) -> bool:
+        """True if another slice may be added to the message."""
+        return self._bytes > 0 and self._entries > 0
+
+    def consume(self, outgoing: OutgoingBatch) -> None:
+        """Deduct one slice's batch from the budget."""
+        # Decoding shows no progress, and top-k may expand a thousandfold. So charge at least 4 bits.
+        self._bytes -= max(sum(array.nbytes for array in outgoing.body), outgoing.decoded // 2)
+        self._entries -= len(outgoing.message.dedup) + len(outgoing.message.changes)
+        if outgoing.rows is not None:
+            self._bytes -= outgoing.rows.nbytes
+            self._entries -= len(outgoing.rows.inline)
+
+
+class BuildBatchesWork(Work):
+    """Builds batches for primary slices. Queued like an update, so it sees a consistent state."""
+
+    def __init__(self, table: ShardTable, slices: Sequence[SliceReplica], clock: Clock) -> None:
+        self.table = table
+        self.wakes_waiters = False
+        self.batches: list[OutgoingBatch] = []
+        self._slices = slices
+        self._clock = clock
+
+    def may_overtake(self, earlier: Work) -> bool:
+        """Overtake pushes to other slices; wait for those to these, so that one batch has them all.
+
+        A large push arrives in many requests. Behind all of them, a slice would be replicated, and
+        its request acknowledged, long after its update.
+        """
+        if not isinstance(earlier, SequencedPush):
+            return False
+        updated = set(earlier.new)
+        return not any(local.primary in updated for local in self._slices)
+
+    def prepare(self) -> Job:
+        """Build the batches and return an empty job."""
+        budget = MessageBudget()
+        for local in self._slices:
+            if not budget.has_room:
+                break
+            slice_ = local.primary
+            issued = local.replica.next_batch(self._clock()) if slice_ is not None else None
+            if slice_ is None or issued is None:
+                continue
+            batch, pinned = _sendable(issued), list[Weights]()
+            if (applied := _only_round(slice_, batch)) is not None:
+                outgoing = _round_batch(local, issued, slice_, applied, slice_.size)
+                pinned = slice_.pin_newest(previous=0)  # the acknowledgment commits this version
+                self.batches.append(outgoing._replace(primary=slice_, pinned=pinned))
+                budget.consume(outgoing)
+                continue
+            state: tuple[Floats, ...] | None = None
+            if slice_.current is not None and _needs_weights(batch):
+                pinned = slice_.pin_newest(previous=_previous_needed(batch))
+                state = slice_.pin_state()
+            weights = [version.array for version in pinned]
+            body = [*weights[:1], *(state or ()), *weights[1:]]
+            dedup = self.table.dedup.entries(local.index) if batch.prev_index is None else []
+            vectors, ranges = _vector_delta(slice_.vectors, batch)
+            rows = _row_delta(slice_, batch) if body else None
+            message = _to_message(local, batch, dedup, len(body), slice_, vectors, rows)
+            body += ranges
+            self.batches.append(
+                OutgoingBatch(local, issued, message, body, slice_, pinned, state, rows)
+            )
+            budget.consume(self.batches[-1])
+        return Job(())
+
+    def finish(self, job: Job) -> None:
+        """Do nothing: `prepare` has built the batches."""
+
+    def fail(self, error: Exception) -> ParamserverError:
+        """Discard the batches; later batches will resend their changes."""
+        for outgoing in self.batches:
+            outgoing.complete(acked=False)
+        assert isinstance(error, ParamserverError)
+        return error.copy()
+
+
+def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[OutgoingBatch]:
+    """Return the next batches for slices of which this peer is a backup."""
+    batches: list[OutgoingBatch] = []
+    budget = MessageBudget()
+    for local in slices:
+        if not budget.has_room:
+            break
+        backup, issued = local.backup, local.replica.next_batch(now)
+        if issued is None:
+            continue
+        batch = _sendable(issued)
+        if (applied := _only_round(backup, batch)) is not None:
+            batches.append(_round_batch(local, issued, backup, applied, backup.arrays[0].size))
+            budget.consume(batches[-1])
+            continue
+        body = [*backup.arrays] if _needs_weights(batch) else []
+        backup.shared |= bool(body)
+        if body:
+            body += backup.previous[: _previous_needed(batch)]
+        dedup = backup.dedup.entries(0) if batch.prev_index is None else []
+        vectors, ranges = _vector_delta(backup.vectors, batch)
+        rows = _row_delta(backup, batch) if body else None
+        message = _to_message(local, batch, dedup, len(body), backup, vectors, rows)
+        body += ranges
+        batches.append(OutgoingBatch(local, issued, message, body, rows=rows))
+        budget.consume(batches[-1])
+    return batches
+
+
+def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[OutgoingBatch]:
+    """Return empty batches that renew the read leases of a stopped table.
+
+    A stopped table still serves pulls, which requires the lease. Pending changes are not sent,
+    because the error that stopped the table may have left the optimizer state partially updated.
+    """
+    return [
+        OutgoingBatch(local, batch, _to_message(local, batch, [], 0, local.backup, None), ())
+        for local in slices
+        if (batch := local.replica.next_heartbeat(now)) is not None
+    ]
+
+
+def _sendable(batch: Batch[Change]) -> Batch[Change]:
+    """Return a batch, or a snapshot if it has too many changes, as after a slow first snapshot."""
+    size = sum([2 * CHANGE_BYTES + len(c.worker) if c else CHANGE_BYTES for c in batch.changes])
+    return batch if size <= MAX_CHANGES_BYTES else replace(batch, prev_index=None, changes=())
+
+
+def _only_round(source: Slice | BackupState, batch: Batch[Change]) -> AppliedRound | None:
+    """Return the latest round, if the batch's changes are its pushes and any evictions."""
+    applied = source.applied_round
+    if applied is None or any(
+        c is not None and c.sequence == VECTORS_CHANGED for c in batch.changes
+    ):
+        return None
+    return applied if count_updates(batch.changes) == applied.update.pushes else None
+
+
+def _round_batch(
+    local: SliceReplica,
+    batch: Batch[Change],
+    source: Slice | BackupState,
+    applied: AppliedRound,
+    size: int,
+) -> OutgoingBatch:
+    """Return the batch that carries a round of a slice of ``size`` elements, not its result."""
+    message = _to_message(local, batch, [], 0, source, None)._replace(round=applied.update)
+    decoded = size * len(applied.update.encoded)
+    return OutgoingBatch(local, batch, message, applied.payload, decoded=decoded)
+
+
+def _needs_weights(batch: Batch[Change]) -> bool:
+    """Return True if a batch is a snapshot or contains a weight update."""
+    changed = any(entry is None or entry.sequence >= 0 for entry in batch.changes)
+    return batch.prev_index is None or changed
+
+
+def _previous_needed(batch: Batch[Change]) -> int:
+    """Return the number of previous BSP steps whose weights the successor may also lack."""
+    return RETAINED_STEPS if batch.prev_index is None else max(batch.changes.count(None) - 1, 0)
+
+
+def _row_delta(source: Slice | BackupState, batch: Batch[Change]) -> OutgoingRows | None:
+    """Return the rows that the successor may lack, if the table has row tables."""
+    if source.rows is None:
+        return None
+    lacks = None if batch.prev_index is None else count_updates(batch.changes)
+    return export_rows(source.rows, lacks, has_steps=source.step > 0)
+
+
+def _vector_delta(
+    vectors: Vectors, batch: Batch[Change]
+) -> tuple[VectorsState | None, Sequence[Floats]]:
+    """Return the solver vector metadata and arrays that the successor may lack."""
+    if batch.prev_index is None:
+        return vectors.export(0) if vectors.revision else (None, ())
+    for entry in batch.changes:
+        if entry is not None and entry.sequence == VECTORS_CHANGED:
+            return vectors.export(entry.acknowledged_below)
+    return None, ()
+
+
+def _to_message(
+    local: SliceReplica,
+    batch: Batch[Change],
+    dedup: list[DedupEntry],
+    arrays: int,
+    source: Slice | BackupState,
+    vectors: VectorsState | None,
+    rows: OutgoingRows | None = None,
+) -> SliceBatch:
+    header = local.index, batch.chain_version, batch.prev_index, batch.last_index
+    return SliceBatch(
+        *header,
+        [*batch.changes],
+        dedup,
+        arrays,
+        source.n,
+        source.step,
+        vectors,
+        source.squares,
+        None if rows is None else rows.describe(),
+    )

@@ -1,0 +1,264 @@
+"""Chain replication messages, described in `docs/concepts/replication.md`. Kinds 192 to 207."""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from paramserver.base.identity import ChainOwner
+from paramserver.rpc.wire.registry import Count, RequestMessage, message
+from paramserver.shard.messages import Magnitude, Name
+
+EVICTED = -1
+"""Special `DedupEntry.sequence`: the worker was evicted."""
+EXPIRED_WATERMARK, EVICTED_WATERMARK = -2, -3
+"""Special `DedupEntry.sequence` values: the highest expired active or evicted incarnation."""
+VECTORS_CHANGED = -4
+"""Special `DedupEntry.sequence`: solver vectors changed; the last field is their revision."""
+SNAPSHOT_ROWS = -1
+"""Special `RowPiece.update`: the rows are part of a snapshot, not of an update's log."""
+MAX_ENCODED_PUSHES = 64
+"""The most pushes in a `RoundUpdate`; a backup has to decode each."""
+
+
+class DedupEntry(NamedTuple):
+    """Identifies a push that a slice has applied, so that backups recognize its retries.
+
+    Attributes:
+        worker: The worker's name.
+        incarnation: The worker's incarnation.
+        sequence: The push's sequence number, or one of the negative markers in this module.
+        acknowledged_below: The worker has received replies to all pushes below this number.
+    """
+
+    worker: Name
+    incarnation: int
+    sequence: Annotated[int, Field(ge=VECTORS_CHANGED, le=1 << 53)]
+    acknowledged_below: Count
+
+
+class VectorInfo(NamedTuple):
+    """A solver vector's ID, the revision that created it, and whether the body includes its data."""
+
+    vector: Count
+    revision: Count
+    included: bool
+
+
+class VectorsState(NamedTuple):
+    """The metadata of a slice's solver vectors; see `paramserver.shard.vectors.store.Vectors`."""
+
+    owner: int
+    last_request: Count
+    closed_steps: Count
+    revision: Count
+    vectors: list[VectorInfo]
+
+
+class RowPiece(NamedTuple):
+    """A block of ``rows`` records for one store of a slice, from the log of a batch's ``update``."""
+
+    update: Annotated[int, Field(ge=SNAPSHOT_ROWS)]
+    store: Count
+    rows: Count
+
+
+class RowsBatch(NamedTuple):
+    """The rows of a `SliceBatch`; see `paramserver.shard.replication.rows`.
+
+    Attributes:
+        snapshot: True if they replace the slice's rows; the logs are then undo logs, else redo logs.
+        updates: The number of latest updates whose logs it has.
+        pieces: The blocks in the message's body.
+        transfer: The ID under which further pieces were sent ahead, in `StageRows`.
+        staged: Their number.
+    """
+
+    snapshot: bool
+    updates: Annotated[int, Field(ge=0, le=1 << 16)]
+    pieces: list[RowPiece]
+    transfer: Count = 0
+    staged: Count = 0
+
+
+class OuterStep(NamedTuple):
+    """The coefficients of a DiLoCo round; see `paramserver.shard.rounds.outer_step.apply_outer_step`.
+
+    Attributes:
+        examples: The examples of its pushes.
+        share: The fraction of a whole step that it takes.
+        rate: The outer learning rate.
+        momentum: The outer momentum.
+    """
+
+    examples: Annotated[float, Field(ge=1)]
+    share: Annotated[float, Field(gt=0, le=1)]
+    rate: Magnitude
+    momentum: Annotated[float, Field(ge=0, lt=1)]
+
+
+class RoundUpdate(NamedTuple):
+    """A DiLoCo round, from which a backup computes the new weights and optimizer state itself.
+
+    Attributes:
+        step: The coefficients.
+        pushes: The number of its pushes.
+        encoded: The examples of each push, if the payload is the encoded pushes in the order in which
+            they were added. Empty if the payload is their weighted sum.
+        checksum: The hash of the primary's result.
+    """
+
+    step: OuterStep
+    pushes: Annotated[int, Field(gt=0)]
+    encoded: Annotated[list[Annotated[Count, Field(gt=0)]], Field(max_length=MAX_ENCODED_PUSHES)]
+    checksum: Annotated[str, Field(max_length=32)]
+
+
+class SliceBatch(NamedTuple):
+    """A `paramserver.cluster.chain.Batch` for one slice, in wire format.
+
+    The payload is the weights, each optimizer state array, the weights of up to two previous BSP
+    steps (newest first), and then the included solver vectors.
+
+    Attributes:
+        slice: The slice index.
+        chain_version: The sender's chain version.
+        prev_index: Log index before the first change; None for a snapshot.
+        last_index: Log index of the last change.
+        changes: One item per change: a `DedupEntry`, or None for a BSP step or other weight change.
+        dedup: The full deduplication log in a snapshot, otherwise empty.
+        arrays: The number of payload arrays before the vectors.
+        n: The number of updates applied to the weights.
+        step: The BSP step that the weights are for.
+        vectors: The solver vectors' metadata, or None if they are unchanged.
+        squares: See `paramserver.shard.slice.Slice`; valid if the payload has weights.
+        rows: The changes of its rows, if the table has row tables and the payload has weights.
+        round: If given, the only update among the changes. The payload is then the round's.
+    """
+
+    slice: int
+    chain_version: int
+    prev_index: Count | None
+    last_index: Count
+    changes: list[DedupEntry | None]
+    dedup: list[DedupEntry]
+    arrays: Annotated[int, Field(ge=0, le=8)]
+    n: Count
+    step: Count
+    vectors: VectorsState | None
+    squares: tuple[Magnitude, ...] = ()
+    rows: RowsBatch | None = None
+    round: RoundUpdate | None = None
+
+
+@message(193)
+class ReplicateSlicesReply:
+    """Reply to `ReplicateSlices`: the slices whose batches all downstream replicas acknowledged."""
+
+    slices: list[int]
+
+
+@message(192)
+class ReplicateSlices(RequestMessage[ReplicateSlicesReply]):
+    """Send slice changes to the successor in a chain. Body: all arrays, then all blocks of rows."""
+
+    table: str
+    batches: list[SliceBatch]
+
+
+@message(201)
+class StageRowsReply:
+    """Reply to `StageRows`: the piece is kept until its batch arrives."""
+
+
+@message(200)
+class StageRows(RequestMessage[StageRowsReply]):
+    """Send piece number ``position`` of a batch's rows ahead of the batch. Body: the block."""
+
+    table: str
+    slice: int
+    chain_version: int
+    transfer: Count
+    position: Count
+    piece: RowPiece
+
+
+@message(197)
+class ReplicateCommandsReply:
+    """Reply to `ReplicateCommands`: all downstream replicas have the commands."""
+
+
+@message(196)
+class ReplicateCommands(RequestMessage[ReplicateCommandsReply]):
+    """Send scheduler commands to the successor in the run's chain.
+
+    See `paramserver.cluster.chain.Batch`. Body: the commands, or a snapshot if ``prev_index`` is
+    None.
+    """
+
+    control = True  # every reply of the scheduler waits for this message
+
+    run: str
+    chain_version: int
+    prev_index: Count | None
+    last_index: Count
+
+
+@message(199)
+class ReportUnreachableReply:
+    """Reply to `ReportUnreachable`: the leader has processed the report."""
+
+
+@message(198)
+class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
+    """Report to the leader that ``sender`` cannot replicate to ``successor``, which may be alive.
+
+    Attributes:
+        revision: Revision of the sender's cluster map.
+        owners: The affected tables and runs.
+        snapshots: True if only snapshots fail, which affects only chains that ``successor`` is
+            joining.
+    """
+
+    sender: Name
+    sender_incarnation: int
+    successor: Name
+    successor_incarnation: int
+    revision: int
+    owners: list[ChainOwner]
+    snapshots: bool
+
+
+@message(195)
+class ReportCaughtUpReply:
+    """Reply to `ReportCaughtUp`: the leader has processed the report."""
+
+
+@message(194)
+class ReportCaughtUp(RequestMessage[ReportCaughtUpReply]):
+    """Report to the leader that ``successor`` has caught up with ``sender``, after a snapshot.
+
+    Attributes:
+        chain_version: The version of the chains in which it caught up.
+        owners: The tables and runs that it caught up on.
+    """
+
+    sender: Name
+    sender_incarnation: int
+    successor: Name
+    successor_incarnation: int
+    chain_version: int
+    owners: list[ChainOwner]
+
+
+@message(207)
+class CountSlicesReply:
+    """Reply to `CountSlices`: the number of slices, in all tables, whose data the shard has."""
+
+    slices: Count
+
+
+@message(206)
+class CountSlices(RequestMessage[CountSlicesReply]):
+    """Ask a shard how many slices it has, to follow its catch-up."""

@@ -1,0 +1,355 @@
+"""This peer's primary and backup replicas of one table's slices. No I/O."""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import chain, islice
+
+from paramserver.base.arrays import Floats
+from paramserver.base.clock import Clock
+from paramserver.base.identity import PeerId
+from paramserver.cluster.chain import Batch, Position, ReplicaRole
+from paramserver.cluster.map import TableEntry
+from paramserver.config.spec.rows import RowBlock, read_blocks
+from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
+from paramserver.shard.memory import Recycler, copy_array
+from paramserver.shard.replication.messages import SNAPSHOT_ROWS, RowPiece, SliceBatch, StageRows
+from paramserver.shard.replication.rounds import Replay, RoundReader
+from paramserver.shard.replication.rows import IncomingRows
+from paramserver.shard.replication.slice_replica import Change, SliceReplica
+from paramserver.shard.rows.partition import RowMemory, RowPartition, store_widths
+from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, AppliedRound, Slice
+from paramserver.shard.table import ShardTable
+from paramserver_kernels.optimizer import state_count
+
+
+class ReplicatedTable:
+    """This peer's replicas of one table. Implements `paramserver.shard.table.TableReplication`.
+
+    Args:
+        name: The table name.
+        entry: The table's entry in the cluster map.
+        on_change: Called with the table name and a slice's position when the slice may have
+            something to send.
+        clock: Returns monotonic seconds.
+        memory: Counts the rows of the backups.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        entry: TableEntry,
+        on_change: Callable[[str, Position], None],
+        clock: Clock,
+        memory: RowMemory | None = None,
+    ) -> None:
+        self.name = name
+        self.attempt = entry.attempt
+        self.slices: dict[int, SliceReplica] = {}
+        self.has_backups = entry.replicas > 1
+        self.transferred = 0
+        self.failed_transfers: Counter[PeerId] = Counter()
+        """Consecutive transfers that failed midway, by successor."""
+        self._states = state_count(entry.spec.optimizer.name)
+        self._bounds = entry.spec.bounds
+        self._spec, self._memory = entry.spec, memory or RowMemory()
+        self._widths = store_widths(entry.spec)
+        self._table: Callable[[], ShardTable | None] = lambda: None
+        self._on_change = on_change
+        self._clock = clock
+        self._copies = Recycler()
+        self._rounds = RoundReader(entry.spec)
+
+    def __repr__(self) -> str:
+        return f"<ReplicatedTable of {self.name}: {len(self.slices)} slices>"
+
+    def reconfigure(self, positions: Mapping[int, Position], table: ShardTable | None) -> None:
+        """Replicate exactly the slices in ``positions``, promoting backups that became primaries.
+
+        Args:
+            positions: This peer's chain position by slice index.
+            table: The shard's table with the primary slices; None if there are none.
+        """
+        if (
+            table is not None
+        ):  # it refers to this object, and must be freed as soon as it is dropped
+            self._table = weakref.ref(table)
+        for index in set(self.slices) - set(positions):
+            del self.slices[index]
+        for index, position in positions.items():
+            local = self.slices.get(index)
+            if local is None:
+                local = self.slices[index] = SliceReplica(index, position)
+            elif position.chain_version > local.replica.position.chain_version:
+                local.replica.reconfigure(position)
+                local.staged = None
+                if position.role is ReplicaRole.JOINING:
+                    local.reset()
+                local.count_rows()
+            if position.role is ReplicaRole.PRIMARY and local.primary is None:
+                assert table is not None
+                local.promote(
+                    table.slices[index], table.dedup, RETAINED_STEPS if self.has_backups else 1
+                )
+            local.commit()
+            self._notify(local)
+
+    def _notify(self, local: SliceReplica) -> None:
+        if local.replica.position.successor is not None:
+            self._on_change(self.name, local.replica.position)
+
+    # Primary side
+
+    def record(self, slices: Iterable[Slice], entry: Change) -> None:
+        """Append a change to the replication log of each given primary slice."""
+        for slice_ in slices:
+            local = self.slices.get(slice_.index)
+            if local is not None and local.primary is slice_:
+                local.replica.append(entry)
+                local.commit()
+                self._notify(local)
+
+    def commit_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
+        """Return a predicate that is True once the slices' current changes are committed."""
+        targets = [(slice_, self._primary(slice_).replica.last_index) for slice_ in slices]
+        return lambda: all(self._primary(s).replica.commit_index >= index for s, index in targets)
+
+    def confirm_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
+        """Return a predicate that is True once all backups have acknowledged a batch sent from now.
+
+        Unlike a read lease, this proves that no other primary has committed anything before.
+        """
+        targets = []
+        for slice_ in slices:
+            local = self._primary(slice_)
+            targets.append((slice_, local.replica.request_ack()))
+            self._notify(local)
+        committed = self.commit_condition(slices)
+        return lambda: committed() and all(self._primary(s).replica.is_acked(n) for s, n in targets)
+
+    def has_read_lease(self, slices: Sequence[Slice]) -> bool:
+        """Return True if all slices hold a read lease, and start renewing leases that expire soon."""
+        now, valid = self._clock(), True
+        for slice_ in slices:
+            local = self._primary(slice_)
+            valid = local.replica.has_read_lease(now) and valid
+            if local.replica.lease_needs_renewal(now):
+                local.replica.request_ack()
+                self._notify(local)
+        return valid
+
+    def _primary(self, slice_: Slice) -> SliceReplica:
+        local = self.slices.get(slice_.index)
+        if local is None or local.primary is not slice_ or slice_.chain_version == DEMOTED:
+            raise Moved(
+                f"this peer is no longer the primary of slice {slice_.name}",
+                table=self.name,
+                index=slice_.index,
+                chain_version=-1,
+            )
+        return local
+
+    # Backup side
+
+    def split_body(
+        self, batches: Sequence[SliceBatch], body: Floats
+    ) -> list[tuple[list[Floats], list[RowBlock]]]:
+        """Split the body of a replication message into each batch's arrays (views) and rows (copies).
+
+        Raises:
+            BadMessage: A slice index, a change count, a round or the body size is inconsistent.
+        """
+        result: list[list[Floats]] = []
+        start, rounds = 0, [batch.slice for batch in batches if batch.round is not None]
+        if len(set(rounds)) < len(rounds):
+            raise BadMessage(f"a message has two rounds for one slice of table {self.name!r}")
+        for batch in batches:
+            if not 0 <= batch.slice < len(self._bounds) - 1:
+                raise BadMessage(f"table {self.name!r} has no slice {batch.slice}")
+            prev_index = batch.last_index if batch.prev_index is None else batch.prev_index
+            if len(batch.changes) != batch.last_index - prev_index:
+                raise BadMessage(
+                    f"a batch from index {prev_index} to {batch.last_index} has "
+                    f"{len(batch.changes)} changes"
+                )
+            size = self._bounds[batch.slice + 1] - self._bounds[batch.slice]
+            arrays = batch.arrays + (
+                sum(v.included for v in batch.vectors.vectors) if batch.vectors is not None else 0
+            )
+            if batch.round is not None:
+                size, arrays = self._rounds.payload_size(batch, batch.round), 1
+            result.append([body[start + i * size :][:size] for i in range(arrays)])
+            start += size * arrays
+            if (batch.rows is not None) != bool(self._widths and batch.arrays):
+                raise BadMessage(f"a batch has the wrong kind of payload for table {self.name!r}")
+        if start > body.size or (start < body.size and not self._widths):
+            raise BadMessage(f"the body has {body.size} elements, expected {start}")
+        if not self._widths:
+            return [(arrays, []) for arrays in result]
+        pieces = [batch.rows.pieces if batch.rows is not None else [] for batch in batches]
+        blocks = iter(self._read_pieces([*chain(*pieces)], body[start:].data.cast("B")))
+        return [(own, [*islice(blocks, len(p))]) for own, p in zip(result, pieces, strict=True)]
+
+    def plan_replays(self, batches: Sequence[SliceBatch], body: Floats) -> list[Replay]:
+        """Return the rounds in a message that follow this replica's state.
+
+        Raises:
+            BadMessage: See `split_body`.
+        """
+        replays: list[Replay] = []
+        for batch, (arrays, _) in zip(batches, self.split_body(batches, body), strict=True):
+            local = self.slices.get(batch.slice)
+            if batch.round is None or local is None or not local.backup.arrays:
+                continue
+            if local.backup.n + 1 == batch.n:
+                old = local.backup.arrays
+                replays.append(self._rounds.replay(batch.slice, batch.round, arrays[0], old))
+        return replays
+
+    def _read_pieces(self, pieces: Sequence[RowPiece], body: memoryview) -> list[RowBlock]:
+        if any(piece.store >= len(self._widths) for piece in pieces):
+            raise BadMessage(f"table {self.name!r} has only {len(self._widths)} stores of rows")
+        return read_blocks(body, [(piece.rows, self._widths[piece.store]) for piece in pieces])
+
+    def _local(self, index: int) -> SliceReplica:
+        if (local := self.slices.get(index)) is None:
+            raise Moved(
+                f"this peer is not a replica of slice {self.name}/{index}", chain_version=-1
+            )
+        return local
+
+    def stage(self, message: StageRows, body: memoryview) -> None:
+        """Keep rows that the predecessor sends ahead of a batch. A new transfer replaces the last.
+
+        Raises:
+            BadMessage: The body does not match the message.
+            Moved: This replica is in another version of the chain.
+            OutOfMemory: The rows could not be allocated, or would overfill a joining shard.
+            Rejected: An earlier piece is missing.
+        """
+        local, transfer = self._local(message.slice), (message.chain_version, message.transfer)
+        if message.chain_version != (known := local.replica.position.chain_version):
+            raise Moved(
+                f"the chain of slice {self.name}/{message.slice} differs", chain_version=known
+            )
+        (block,) = self._read_pieces([message.piece], body)
+        rows, local.staged = self._staged(local, transfer, message.position), None
+        self._add(local, rows, message.piece, block)
+        local.staged = rows
+
+    def _add(
+        self, local: SliceReplica, rows: IncomingRows, piece: RowPiece, block: RowBlock
+    ) -> None:
+        """Keep a piece, unless this replica is joining and its snapshot would overfill the shard."""
+        memory, joining = self._memory, local.replica.position.role is ReplicaRole.JOINING
+        if joining and piece.update == SNAPSHOT_ROWS and memory.used + block.nbytes > memory.limit:
+            raise OutOfMemory(  # a repair must not kill the survivors
+                f"{memory.shard} has no room for a replica of slice {self.name}/{local.index}: "
+                "add a shard, or raise its cluster.shard_memory"
+            )
+        rows.add(piece, block)
+
+    def _staged(self, local: SliceReplica, transfer: tuple[int, int], pieces: int) -> IncomingRows:
+        """Return the first ``pieces`` of a transfer; raise `Rejected` unless exactly those are here."""
+        if not pieces:
+            return IncomingRows(self._spec, self._memory, transfer)
+        if local.staged is None or (local.staged.transfer, local.staged.pieces) != (
+            transfer,
+            pieces,
+        ):
+            raise Rejected(
+                f"rows that were sent ahead for slice {self.name}/{local.index} are missing"
+            )
+        return local.staged
+
+    def _prepare_rows(
+        self, local: SliceReplica, batch: SliceBatch, blocks: Sequence[RowBlock]
+    ) -> Callable[[], RowPartition] | None:
+        """Do all that can fail for a batch's rows; return the function that applies them."""
+        if (rows := batch.rows) is None:
+            return None
+        incoming = self._staged(local, (batch.chain_version, rows.transfer), rows.staged)
+        if incoming is local.staged:
+            local.staged = None
+        if batch.prev_index is not None and batch.last_index <= local.replica.last_index:
+            return None  # a duplicate
+        if batch.prev_index is None and not rows.snapshot:
+            raise BadMessage(f"a snapshot of slice {self.name}/{batch.slice} lacks its rows")
+        for piece, block in zip(rows.pieces, blocks, strict=True):
+            self._add(local, incoming, piece, block)
+        own = local.backup.rows or RowPartition(self._spec, self._memory)
+        incoming.prepare(rows, batch.n, own)
+        return partial(incoming.install, rows, batch.n, own)
+
+    def receive(
+        self,
+        batch: SliceBatch,
+        arrays: Sequence[Floats],
+        blocks: Sequence[RowBlock] = (),
+        *,
+        shared: bool = False,
+        replayed: Sequence[Floats] | None = None,
+    ) -> Callable[[], bool]:
+        """Apply a batch from the predecessor.
+
+        Args:
+            batch: The batch for one slice.
+            arrays: Its payload, from `split_body`.
+            blocks: The rows in its message, from `split_body`.
+            shared: True if the arrays' memory outlives the request, so they need not be copied.
+            replayed: If the batch has a round, the result of its `Replay`.
+
+        Returns:
+            A predicate that is True once all downstream replicas have the batch. It raises `Moved`
+            if the chain has changed.
+
+        Raises:
+            Moved, NotReady, Rejected: See `Replica.receive`.
+            Rejected: The batch has a round that is new, and was not ``replayed``.
+            OutOfMemory: The arrays could not be copied; nothing was changed.
+        """
+        local = self._local(batch.slice)
+        apply_rows = self._prepare_rows(local, batch, blocks)
+        is_new = batch.last_index > local.replica.last_index
+        if batch.vectors is not None and batch.prev_index is not None and is_new:
+            local.backup.vectors.check(batch.vectors)
+        applied = None
+        if batch.round is not None and is_new:
+            if replayed is None:
+                raise Rejected(f"slice {self.name}/{batch.slice} needs the result of its round")
+            if local.replica.position.successor is not None:
+                applied = AppliedRound(batch.round, [copy_array(arrays[0])])
+            batch, arrays, shared = batch._replace(arrays=len(replayed)), replayed, False
+        is_owned = shared or batch.round is not None
+        replica, owned = local.replica, arrays if is_owned else [*map(self._copies.copy, arrays)]
+        new = replica.receive(
+            Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
+        )
+        if new is not None and batch.prev_index is None:
+            table = self._table()
+            if local.primary is not None and table is not None and table.holds(local.primary):
+                table.remove_slice(batch.slice)  # the handoff no longer needs it
+            local.reset()
+        if new is not None:
+            local.backup.apply(batch, new, owned, self._states, shared=shared)
+            if applied is not None:
+                local.backup.applied_round = applied
+            if apply_rows is not None:
+                local.backup.rows = apply_rows()
+                local.count_rows()
+                local.trim()
+        batch_seq = replica.request_ack()
+        self._notify(local)
+
+        def is_acked() -> bool:
+            reconfigured = replica.position.chain_version != batch.chain_version
+            if reconfigured or self.slices.get(batch.slice) is not local:
+                raise Moved(
+                    f"the chain of slice {self.name}/{batch.slice} has changed", chain_version=-1
+                )
+            return replica.is_acked(batch_seq)
+
+        return is_acked

@@ -1,0 +1,497 @@
+"""The replication service: sends slice changes to successors and receives them from predecessors."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.base.clock import Clock
+from paramserver.base.identity import ChainOwner, PeerId
+from paramserver.base.timing import LONG_POLL_FRACTION, MAX_FAILED_TRANSFERS, POLL_INTERVAL
+from paramserver.cluster.chain import CatchUpStatus, Position, Replica
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_view import MapView
+from paramserver.cluster.positions import positions_of
+from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
+from paramserver.errors import (
+    NotReady,
+    OutOfMemory,
+    ParamserverError,
+    Rejected,
+    UnknownTable,
+    WrongAttempt,
+)
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import (
+    Handler,
+    HandlerResult,
+    Request,
+    Response,
+    await_response,
+    collect_handlers,
+    handles,
+)
+from paramserver.shard.applier import Applier
+from paramserver.shard.replication.batching import (
+    BuildBatchesWork,
+    OutgoingBatch,
+    build_backup_batches,
+    build_heartbeats,
+)
+from paramserver.shard.replication.messages import (
+    SNAPSHOT_ROWS,
+    CountSlices,
+    CountSlicesReply,
+    ReplicateSlices,
+    ReplicateSlicesReply,
+    ReportCaughtUp,
+    ReportUnreachable,
+    RowPiece,
+    SliceBatch,
+    StageRows,
+    StageRowsReply,
+)
+from paramserver.shard.replication.replicated_table import ReplicatedTable
+from paramserver.shard.replication.rows import OutgoingRows, Piece
+from paramserver.shard.replication.slice_replica import Change
+from paramserver.shard.rows.scan import read_pinned
+from paramserver.shard.store import SliceStore
+
+log = logging.getLogger(__name__)
+
+CATCH_UP_POLL_INTERVAL = 0.2
+"""Seconds between checks whether a successor has caught up, which also paces a series of moves."""
+
+
+class ReplicationStream(NamedTuple):
+    """One table's traffic to one successor, with at most one message in flight.
+
+    Attributes:
+        table: The table name.
+        successor: The receiving replica.
+        depth: The sender's depth in the chains. With one stream per depth, a reply waits only for
+            deeper replicas, so streams cannot deadlock.
+        snapshots: True for the snapshot stream to a joining replica. It is throttled to half of the
+            time so that updates can overtake it.
+    """
+
+    table: str
+    successor: PeerId
+    depth: int
+    snapshots: bool
+
+
+@dataclass(slots=True)
+class ReplicationCounters:
+    """A peer's share in the replication of slices since it started.
+
+    Attributes:
+        sent_bytes: The payload of the messages that its successors have answered.
+        replayed_rounds: The DiLoCo rounds of a slice that it has computed as a backup.
+        mismatched_rounds: Those whose result differed from the primary's, and was discarded.
+    """
+
+    sent_bytes: int = 0
+    replayed_rounds: int = 0
+    mismatched_rounds: int = 0
+
+
+class Replicator:
+    """Replicates all tables that this peer holds. `run` must be running.
+
+    Args:
+        me: This peer.
+        store: The slices of which this peer is the primary.
+        applier: Orders the building of batches with updates.
+        pool: Connections to other peers.
+        view: The cluster map.
+        leader: Returns the leader's address, or None if it is unknown.
+        timeout: Request timeout in seconds.
+        run_catch_up: Returns the status of this peer's joining successors in schedulers' chains.
+        monitor: Tracks failing links, which are reported to the leader.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        me: PeerId,
+        store: SliceStore,
+        applier: Applier,
+        pool: ConnectionPool,
+        view: MapView,
+        leader: Callable[[], str | None],
+        *,
+        timeout: float,
+        run_catch_up: Callable[[], list[CatchUpStatus]],
+        monitor: LinkMonitor,
+        clock: Clock = time.monotonic,
+    ) -> None:
+        self._me = me
+        self._store = store
+        self._applier = applier
+        self._pool = pool
+        self._view = view
+        self._leader = leader
+        self._timeout = timeout
+        self._run_catch_up = run_catch_up
+        self._monitor = monitor
+        self._clock = clock
+        self._tables: dict[str, ReplicatedTable] = {}
+        self.counters = ReplicationCounters()
+        self._sender = ReplicationSender(pool, view, monitor, self._send_next)
+
+    def __repr__(self) -> str:
+        return f"<Replicator of {self._me}: {list(self._tables.values())}>"
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """This service's request handlers by message type."""
+        return collect_handlers(self)
+
+    def apply_map(self, cluster_map: ClusterMap) -> None:
+        """Adopt this peer's chain positions from a new map. Call `Shard.apply_map` first."""
+        for name, entry in cluster_map.tables.items():
+            replicated = self._tables.get(name)
+            if replicated is None or replicated.attempt != entry.attempt:
+                replicated = self._tables[name] = ReplicatedTable(
+                    name, entry, self._on_change, self._clock, self._store.memory
+                )
+            table = self._store.tables.get(name)
+            if table is not None:
+                table.replication = replicated
+            replicated.reconfigure(positions_of(cluster_map, name, self._me), table)
+        for name in set(self._tables) - set(cluster_map.tables):
+            del self._tables[name]
+            self._monitor.forget(ChainOwner("table", name))
+        self._applier.published.notify()
+
+    # Sending
+
+    def _on_change(self, table: str, position: Position) -> None:
+        if position.successor is not None:
+            for snapshots in (False, True) if position.successor_joining else (False,):
+                stream = ReplicationStream(table, position.successor, position.depth, snapshots)
+                self._sender.wake(stream)
+
+    async def run(self) -> None:
+        """Replicate changes and report to the leader, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._report())
+            await self._sender.run()
+
+    async def _send_next(self, stream: ReplicationStream) -> bool | None:
+        """Send a stream's next message; see `ReplicationSender` for the result."""
+        loop, replicated = asyncio.get_running_loop(), self._tables.get(stream.table)
+        if replicated is None:
+            return None
+        started = loop.time()
+        try:
+            batches = await self._build_batches(replicated, stream)
+        except ParamserverError as error:
+            log.debug("cannot build batches for table %r, will retry: %s", stream.table, error)
+            return False
+        if not batches:
+            return None
+        acked = await self._deliver(replicated, stream, batches)
+        if acked and stream.snapshots:
+            self._sender.wake(stream._replace(snapshots=False))  # changes since the snapshot
+            await asyncio.sleep(loop.time() - started)
+        return acked
+
+    async def _build_batches(
+        self, replicated: ReplicatedTable, stream: ReplicationStream
+    ) -> list[OutgoingBatch]:
+        """Return the batches to send next on a stream.
+
+        Raises:
+            ParamserverError: The batches could not be built, for example for lack of memory.
+        """
+        due = [
+            local
+            for local in replicated.slices.values()
+            if local.replica.has_batch
+            and local.sends_to(stream.successor, stream.depth)
+            and local.replica.needs_snapshot == stream.snapshots
+        ]
+        if not due:
+            return []
+        batches = build_backup_batches([r for r in due if r.primary is None], self._clock())
+        primaries = [local for local in due if local.primary is not None]
+        table = self._store.tables.get(replicated.name)
+        if table is not None and table.stopped is not None:
+            return batches + build_heartbeats(primaries, self._clock())
+        if primaries and table is not None:
+            work = BuildBatchesWork(table, primaries, self._clock)
+            await self._applier.submit(work)
+            batches += work.batches
+        return batches
+
+    async def _deliver(
+        self, replicated: ReplicatedTable, stream: ReplicationStream, batches: list[OutgoingBatch]
+    ) -> bool:
+        """Send batches in one message; return True if all downstream replicas acknowledged them all."""
+        acked = set[int]()
+        link = ReplicationLink(
+            stream.successor, ChainOwner("table", stream.table), stream.snapshots
+        )
+        failures, progressed = replicated.failed_transfers, False
+
+        def on_progress(size: int) -> None:
+            """Keep the requests that wait for this commit from timing out."""
+            nonlocal progressed
+            if not stream.snapshots and failures[stream.successor] < MAX_FAILED_TRANSFERS:
+                progressed = True
+                replicated.transferred += size
+                self._applier.published.notify()
+
+        try:
+            message, body, rows = ReplicateSlices(replicated.name, []), [], list[Piece]()
+            for outgoing in batches:
+                header: SliceBatch | None = outgoing.message
+                if outgoing.rows is not None and (outgoing.rows.ahead or outgoing.rows.pin):
+                    header = await self._stage(replicated, link, outgoing, on_progress)
+                if header is not None:
+                    message.batches.append(header)
+                    body += [array.data.cast("B") for array in outgoing.body if array.size]
+                    rows += outgoing.rows.inline if outgoing.rows is not None else ()
+            body += [buffer for _, block in rows for buffer in block.buffers()]
+            reply = (
+                None
+                if not message.batches
+                else await self._sender.request(
+                    link, message, body, self._timeout, replicated.attempt, on_progress
+                )
+            )
+            if reply is not None:
+                acked.update(reply.slices)
+                self.counters.sent_bytes += sum([buffer.nbytes for buffer in body])
+        finally:
+            for outgoing in batches:
+                outgoing.complete(acked=outgoing.message.slice in acked)
+            self._applier.published.notify()
+        if len(acked) < len(batches):
+            failures[stream.successor] += progressed
+            return False
+        del failures[stream.successor]
+        return True
+
+    async def _stage(
+        self,
+        replicated: ReplicatedTable,
+        link: ReplicationLink,
+        outgoing: OutgoingBatch,
+        on_progress: Callable[[int], None],
+    ) -> SliceBatch | None:
+        """Send a batch's rows ahead; return the message that refers to them, or None on failure."""
+        assert outgoing.rows is not None
+        batch, position = outgoing.batch, 0
+        header = replicated.name, outgoing.local.index, batch.chain_version, batch.batch_seq
+        async with aclosing(_pieces_ahead(outgoing.rows)) as pieces:
+            async for piece, block in pieces:
+                message = StageRows(*header, position, piece)
+                reply = await self._sender.request(
+                    link, message, block.buffers(), self._timeout, replicated.attempt, on_progress
+                )
+                if reply is None:
+                    return None
+                on_progress(block.nbytes)
+                self.counters.sent_bytes += block.nbytes
+                position += 1
+        return outgoing.message._replace(rows=outgoing.rows.describe(batch.batch_seq, position))
+
+    async def _report(self) -> None:
+        """Report caught-up and unreachable successors to the leader, until cancelled.
+
+        Without the second report, a chain with a broken link would stall forever.
+        """
+        while True:
+            if await self._view.changes.until(
+                lambda: any(self._catch_up_statuses()), POLL_INTERVAL
+            ):
+                await asyncio.sleep(CATCH_UP_POLL_INTERVAL)
+            groups: dict[tuple[PeerId, int], list[ChainOwner]] = {}
+            for status in self._catch_up_statuses():
+                if status.caught_up:
+                    groups.setdefault((status.successor, status.chain_version), []).append(
+                        status.owner
+                    )
+            for (successor, version), owners in groups.items():
+                await self._notify_leader(ReportCaughtUp(*self._me, *successor, version, owners))
+            await self._report_unreachable()
+
+    async def _report_unreachable(self) -> None:
+        groups: dict[tuple[PeerId, bool], list[ReplicationLink]] = {}
+        for link in self._monitor.unreachable:
+            groups.setdefault((link.successor, link.snapshots), []).append(link)
+        for (successor, snapshots), links in groups.items():
+            owners = [link.owner for link in links]
+            log.debug("cannot replicate to %s: %s", successor, owners)
+            revision = self._view.map.revision
+            report = ReportUnreachable(*self._me, *successor, revision, owners, snapshots)
+            if await self._notify_leader(report):
+                for link in links:
+                    self._monitor.reset(link)
+
+    async def _notify_leader(self, message: ReportCaughtUp | ReportUnreachable) -> bool:
+        """Send a report to the leader; return False if it must be retried."""
+        leader = self._leader()
+        if leader is None:
+            return False
+        try:
+            await self._pool.request(leader, message, timeout=self._timeout)
+        except ParamserverError as error:
+            log.debug("failed to send %s to the leader, will retry: %s", message, error)
+            return False
+        return True
+
+    def _catch_up_statuses(self) -> list[CatchUpStatus]:
+        """Return the status of each successor that is catching up, aggregated by table."""
+        statuses = self._run_catch_up()
+        for name, replicated in self._tables.items():
+            groups: dict[tuple[PeerId, int], list[Replica[Change]]] = {}
+            for replica in (local.replica for local in replicated.slices.values()):
+                chain_version, _, successor, *_ = replica.position
+                if successor is not None and replica.is_catching_up_successor:
+                    groups.setdefault((successor, chain_version), []).append(replica)
+            for (successor, version), replicas in groups.items():
+                caught_up = all(replica.successor_caught_up for replica in replicas)
+                statuses.append(
+                    CatchUpStatus(successor, version, ChainOwner("table", name), caught_up)
+                )
+        return statuses
+
+    # Receiving
+
+    async def _warm_up(self, table: str, timeout: float) -> None:
+        """Compile a table's kernels while joining, so that no update has to wait for that later."""
+        cluster_map = self._view.map
+        chains = cluster_map.chains_of(table) if table in cluster_map.tables else []
+        if any(chain.joining is not None and chain.joining.id == self._me for chain in chains):
+            await self._applier.warm_up(table, cluster_map.tables[table].spec, timeout)
+
+    @handles(CountSlices)
+    def _count_slices(self, request: Request[CountSlices]) -> Response:
+        replicas = (local.replica for t in self._tables.values() for local in t.slices.values())
+        return Response(CountSlicesReply(sum(replica.has_state for replica in replicas)))
+
+    @handles(ReplicateSlices)
+    def _receive(self, request: Request[ReplicateSlices]) -> HandlerResult:
+        newest = max([batch.chain_version for batch in request.message.batches], default=0)
+        takes_time = _has_snapshot(request.message) or _has_round(request.message)
+        if self._view.map.revision >= newest and not takes_time:
+            return self._store_batches(request, {})
+        return self._receive_when_ready(request, newest)
+
+    async def _receive_when_ready(
+        self, request: Request[ReplicateSlices], revision: int
+    ) -> Response:
+        wait = LONG_POLL_FRACTION * self._timeout
+        await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
+        if _has_snapshot(request.message):
+            await self._warm_up(request.message.table, wait)
+        replayed = await self._replay(request) if _has_round(request.message) else {}
+        return await await_response(self._store_batches(request, replayed))
+
+    async def _replay(self, request: Request[ReplicateSlices]) -> dict[int, list[Floats] | None]:
+        """Compute the results of a message's rounds in an executor, without changing any replica."""
+        message, body = request.message, np.frombuffer(request.body, np.float32)
+        replays = self._replicated(request).plan_replays(message.batches, body)
+        results = await asyncio.get_running_loop().run_in_executor(
+            None, lambda: {replay.index: replay.run() for replay in replays}
+        )
+        mismatched = sum([result is None for result in results.values()])
+        if mismatched and not self.counters.mismatched_rounds:
+            log.warning(
+                "a round of table %r gave another result here than on its primary: such rounds "
+                "are replicated in full, which takes more bandwidth",
+                message.table,
+            )
+        self.counters.replayed_rounds += len(results)
+        self.counters.mismatched_rounds += mismatched
+        return results
+
+    @handles(StageRows)
+    async def _receive_ahead(self, request: Request[StageRows]) -> Response:
+        revision, wait = request.message.chain_version, LONG_POLL_FRACTION * self._timeout
+        await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
+        self._replicated(request).stage(request.message, request.body)
+        return Response(StageRowsReply())
+
+    def _replicated(self, request: Request[ReplicateSlices | StageRows]) -> ReplicatedTable:
+        message = request.message
+        replicated = self._tables.get(message.table)
+        if replicated is None:
+            raise UnknownTable(f"this peer is not a replica of table {message.table!r}")
+        if replicated.attempt != request.attempt:
+            raise WrongAttempt(
+                f"table {message.table!r} is at attempt {replicated.attempt}, not {request.attempt}",
+                attempt=replicated.attempt,
+            )
+        return replicated
+
+    def _store_batches(
+        self, request: Request[ReplicateSlices], replayed: Mapping[int, list[Floats] | None]
+    ) -> HandlerResult:
+        """Store a message's batches, and reply once the downstream replicas have them."""
+        message, replicated = request.message, self._replicated(request)
+        # Rows are copied anyway, and would only keep the sender's memory in use.
+        body = None if any(batch.rows for batch in message.batches) else request.retain_floats()
+        shared = body is not None
+        if body is None:
+            body = np.frombuffer(request.body, dtype=np.float32)
+        payloads = replicated.split_body(message.batches, body)
+        waiting: dict[int, Callable[[], bool]] = {}
+        for batch, payload in zip(message.batches, payloads, strict=True):
+            try:
+                waiting[batch.slice] = replicated.receive(
+                    batch, *payload, shared=shared, replayed=replayed.get(batch.slice)
+                )
+            except OutOfMemory:
+                raise  # if this persists, the leader removes this replica from the chain
+            except (Rejected, NotReady) as error:
+                log.debug("rejected a batch: %s", error)
+        acked: list[int] = []
+
+        def collect_acks() -> bool:
+            for index, is_acked in [*waiting.items()]:
+                try:
+                    if not is_acked():
+                        continue
+                    acked.append(index)
+                except Rejected as error:
+                    log.debug("cannot acknowledge a batch: %s", error)
+                del waiting[index]
+            return not waiting
+
+        async def reply_later() -> Response:
+            published, wait = self._applier.published, LONG_POLL_FRACTION * self._timeout
+            await request.wait_until(collect_acks, published, wait, lambda: replicated.transferred)
+            return Response(ReplicateSlicesReply(acked))
+
+        return Response(ReplicateSlicesReply(acked)) if collect_acks() else reply_later()
+
+
+async def _pieces_ahead(rows: OutgoingRows) -> AsyncGenerator[Piece]:
+    for piece in rows.ahead:
+        yield piece
+    if rows.pin is not None:
+        for store in range(len(rows.pin.partition.stores)):
+            async with aclosing(read_pinned(rows.pin, store)) as blocks:
+                async for block in blocks:
+                    yield RowPiece(SNAPSHOT_ROWS, store, len(block.keys)), block
+
+
+def _has_round(message: ReplicateSlices) -> bool:
+    return any(batch.round is not None for batch in message.batches)
+
+
+def _has_snapshot(message: ReplicateSlices) -> bool:
+    return any(batch.prev_index is None for batch in message.batches)

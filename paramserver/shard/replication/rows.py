@@ -1,0 +1,157 @@
+"""The rows in a replication batch: the redo logs of its updates, or a snapshot. No I/O.
+
+Small payloads are part of the batch's message. A large one is sent ahead in pieces, which the successor
+stages until the batch arrives; so a slice may be far larger than a frame.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+import numpy as np
+
+from paramserver.config.spec.rows import KEY_BYTES, RowBlock, merge_blocks
+from paramserver.config.spec.table import TableSpec
+from paramserver.errors import BadMessage, Rejected
+from paramserver.shard.replication.messages import SNAPSHOT_ROWS, RowPiece, RowsBatch
+from paramserver.shard.rows.partition import LoggedUpdate, RowMemory, RowPartition, RowPin
+from paramserver.shard.slice import RETAINED_STEPS
+
+MAX_INLINE_BYTES = 8 << 20
+"""The most bytes of rows in a batch's own message, and in each piece of a log that is sent ahead."""
+MAX_INLINE_PIECES = 1024
+
+Piece = tuple[RowPiece, RowBlock]
+
+
+@dataclass(slots=True)
+class OutgoingRows:
+    """The rows of one batch.
+
+    Attributes:
+        snapshot: True if they replace the successor's rows.
+        updates: The number of updates whose logs are sent.
+        inline: The pieces in the batch's message.
+        ahead: The pieces of the logs that are sent before it.
+        pin: A snapshot that is sent before it; the sender releases the pin.
+        nbytes: The size of all of these.
+    """
+
+    snapshot: bool
+    updates: int
+    inline: Sequence[Piece]
+    ahead: Sequence[Piece]
+    pin: RowPin | None
+    nbytes: int
+
+    def describe(self, transfer: int = 0, staged: int = 0) -> RowsBatch:
+        """Return the batch's metadata, after ``staged`` pieces were sent ahead under ``transfer``."""
+        pieces = [piece for piece, _ in self.inline]
+        return RowsBatch(self.snapshot, self.updates, pieces, transfer, staged)
+
+
+def export_rows(partition: RowPartition, updates: int | None, *, has_steps: bool) -> OutgoingRows:
+    """Return what brings a successor up to date that lacks the last ``updates``; None means all.
+
+    If the log does not reach back that far, as after a restore, the successor gets a snapshot.
+    """
+    logs = [update.after for update in _latest(partition, updates or 0) if update.after is not None]
+    snapshot = len(logs) != updates
+    if snapshot:
+        logs = [u.before for u in _latest(partition, RETAINED_STEPS if has_steps else 0)]
+    pieces = [
+        piece
+        for update, blocks in enumerate(logs)
+        for store, block in enumerate(blocks)
+        for piece in _pieces(update, store, block)
+    ]
+    size = sum([block.nbytes for _, block in pieces]) + (partition.nbytes if snapshot else 0)
+    pin = partition.pin(len(logs)) if snapshot else None
+    if size > MAX_INLINE_BYTES or len(pieces) > MAX_INLINE_PIECES:
+        return OutgoingRows(snapshot, len(logs), (), pieces, pin, max(size, MAX_INLINE_BYTES))
+    if pin is not None:
+        for store in range(len(partition.stores)):
+            pieces += _pieces(SNAPSHOT_ROWS, store, pin.read(store, np.sort(pin.keys(store))))
+        pin.release()
+    return OutgoingRows(snapshot, len(logs), pieces, (), None, size)
+
+
+def _latest(partition: RowPartition, count: int) -> list[LoggedUpdate]:
+    return [*islice(reversed(partition.log), count)][::-1]
+
+
+def _pieces(update: int, store: int, block: RowBlock) -> Iterator[Piece]:
+    rows = max(MAX_INLINE_BYTES // (KEY_BYTES + 4 * block.values.shape[1]), 1)
+    for start in range(0, len(block.keys), rows):
+        part = block if len(block.keys) <= rows else block.part(start, start + rows)
+        yield RowPiece(update, store, len(part.keys)), part
+
+
+class IncomingRows:
+    """The rows of one batch, as they arrive.
+
+    Attributes:
+        transfer: The sender's chain version and ID for the pieces that it sends ahead.
+        pieces: The number of pieces received.
+    """
+
+    def __init__(
+        self, spec: TableSpec, memory: RowMemory, transfer: tuple[int, int] | None
+    ) -> None:
+        self.transfer = transfer
+        self.pieces = 0
+        self._spec, self._memory = spec, memory
+        self._snapshot: RowPartition | None = None
+        self._blocks: dict[tuple[int, int], list[RowBlock]] = {}
+        self._logs: list[list[RowBlock]] = []
+
+    def add(self, piece: RowPiece, block: RowBlock) -> None:
+        """Keep a piece; raises `OutOfMemory`."""
+        if piece.update == SNAPSHOT_ROWS:
+            self._snapshot = self._snapshot or RowPartition(self._spec, self._memory)
+            self._snapshot.tentative = True
+            self._snapshot.load(piece.store, block)
+        else:
+            self._blocks.setdefault((piece.update, piece.store), []).append(block)
+        self.pieces += 1
+
+    def prepare(self, batch: RowsBatch, n: int, own: RowPartition) -> None:
+        """Do all that can fail before `install`.
+
+        Args:
+            batch: The batch's metadata; all its pieces have been added.
+            n: The update count after the batch.
+            own: This replica's rows.
+
+        Raises:
+            BadMessage: The pieces do not match the metadata.
+            OutOfMemory: The new rows could not be allocated.
+            Rejected: The logs would leave a gap.
+        """
+        if batch.updates > n or any(update >= batch.updates for update, _ in self._blocks):
+            raise BadMessage(f"a batch of {batch.updates} updates has the rows of others")
+        first = 0 if batch.snapshot else own.n - (n - batch.updates)
+        if not 0 <= first <= batch.updates:
+            raise Rejected(f"{own!r} cannot apply the {batch.updates} updates up to {n}")
+        self._logs = [
+            [
+                merge_blocks(self._blocks.get((update, store)) or [RowBlock.empty(width)])
+                for store, width in enumerate(own.widths)
+            ]
+            for update in range(first, batch.updates)
+        ]
+        if not batch.snapshot:
+            for store, blocks in zip(own.stores, zip(*self._logs, strict=True), strict=False):
+                store.reserve(sum([len(block.keys) for block in blocks]))
+
+    def install(self, batch: RowsBatch, n: int, own: RowPartition) -> RowPartition:
+        """Return this replica's rows after the batch; the arguments are those of `prepare`."""
+        if batch.snapshot:
+            own = self._snapshot or RowPartition(self._spec, self._memory)
+            own.restore(n, self._logs)
+        else:
+            for after in self._logs:
+                own.redo(after)
+        return own

@@ -1,0 +1,1 @@
+"""DiLoCo's rounds on a shard."""

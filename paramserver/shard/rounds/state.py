@@ -1,0 +1,205 @@
+"""DiLoCo's outer step: a slice collects pushes into a round, and applies their mean. No I/O.
+
+A push is deduplicated like any ASP push: it is in flight while its round is open, and is acknowledged
+once the round is applied and replicated. A failover loses open rounds, and their workers push again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.base.identity import PeerId
+from paramserver.errors import NonFinite, ParamserverError, Rejected
+from paramserver.shard.jobs import Job, Merge
+from paramserver.shard.memory import allocate, allocate_resident, copy_array
+from paramserver.shard.messages import Push, RoundTerms
+from paramserver.shard.replication.messages import (
+    MAX_ENCODED_PUSHES,
+    DedupEntry,
+    OuterStep,
+    RoundUpdate,
+)
+from paramserver.shard.rounds.outer_step import add_push, has_rounds
+from paramserver.shard.slice import AppliedRound, Round, Slice
+from paramserver.shard.table import ShardTable, Work
+from paramserver_kernels.errors import NotFinite
+
+PAST_ROUNDS = 8
+"""The number of rounds whose examples a slice remembers for `share_of`."""
+
+
+def require_rounds(table: ShardTable) -> None:
+    """Raise `Rejected` unless the table can apply rounds."""
+    if not has_rounds(table.spec):
+        raise Rejected(
+            f"table {table.name!r} has no rounds: they require ASP and plain SGD or Nesterov "
+            "momentum, without row tables"
+        )
+
+
+def overtaken(slices: Sequence[Slice], terms: RoundTerms) -> list[Slice]:
+    """Return the slices whose open round must close before a push of a later synchronization.
+
+    If that push joined the round, its workers would stay one round apart from then on, and wait for
+    each other in every round.
+    """
+    return [s for s in slices if s.round is not None and s.round.sync < terms.sync]
+
+
+def join_rounds(
+    table: ShardTable,
+    message: Push,
+    new: Sequence[Slice],
+    values: Floats,
+    body: memoryview,
+    now: float,
+) -> None:
+    """Add a push to the open rounds of the slices to which it is ``new``, and mark it as in flight.
+
+    Args:
+        table: The table.
+        message: The push, with its terms.
+        new: Some of its slices.
+        values: The concatenated values of all its slices.
+        body: What they were decoded from, if the push is encoded.
+        now: The time in seconds.
+
+    Raises:
+        OutOfMemory: Nothing was changed.
+    """
+    assert message.terms is not None
+    worker, examples = PeerId(message.worker, message.incarnation), message.terms.examples
+    entry = DedupEntry(*worker, message.sequence, message.acknowledged_below)
+    sync = message.terms.sync
+    rounds = {s.index: s.round or Round(allocate_resident(s.size), now, sync) for s in new}
+    encoded, start = _copy_encoded(table, message, rounds, body), 0
+    for index, _, version in message.slices:
+        slice_ = table.slices[index]
+        if (round_ := rounds.get(index)) is not None:
+            slice_.round = round_
+            own, trainable = values[start : start + slice_.size], table.trainable_size(slice_)
+            add_push(round_.total, own, examples, round_.examples, trainable)
+            round_.examples += examples
+            round_.version = max(round_.version, version)
+            round_.pushes.append(entry)
+            round_.encoded = (
+                [*round_.encoded, (examples, encoded[index])] if index in encoded else []
+            )
+        start += slice_.size
+    mask = sum(1 << index for index in rounds)
+    table.dedup.begin(worker, message.sequence, message.acknowledged_below, mask)
+
+
+def _copy_encoded(
+    table: ShardTable, message: Push, rounds: dict[int, Round], body: memoryview
+) -> dict[int, Floats]:
+    """Return a push's payload for each round whose encoded pushes stay smaller than their sum."""
+    if table.codec is None or not message.encoded or not _has_backups(table):
+        return {}
+    words, copies = np.frombuffer(body, np.float32), {}
+    for index, *_ in message.slices:
+        payload, words = np.split(words, [table.codec.sizes[index] // 4])
+        if (round_ := rounds.get(index)) is not None and len(round_.encoded) == len(round_.pushes):
+            count = len(round_.pushes) + 1
+            if count <= MAX_ENCODED_PUSHES and count * payload.size < round_.total.size:
+                copies[index] = copy_array(payload)
+    return copies
+
+
+def _has_backups(table: ShardTable) -> bool:
+    return table.replication is not None and table.replication.has_backups
+
+
+def closes_at(round_: Round, terms: RoundTerms, now: float) -> float:
+    """Return when a round closes if no other push arrives, and note its workers and its quorum."""
+    round_.workers = terms.workers
+    if len(round_.pushes) >= terms.workers:
+        return now
+    if len(round_.pushes) >= terms.quorum:
+        round_.quorum_at = min(round_.quorum_at, now)
+    return min(round_.quorum_at + terms.grace, round_.opened_at + terms.timeout)
+
+
+def share_of(round_: Round, n: int, past: Sequence[int]) -> float:
+    """Return the fraction of an outer step that a closed round takes; 1 for an ordinary round.
+
+    A whole step for a few examples would overweight them, and apply the momentum once too often
+    (Liu et al. 2024). So a round in which every push is late gets the weight that it would have had in
+    the rounds that it missed. One that closes early, without some workers and with less than half of
+    the usual examples, gets its fraction of those.
+
+    Args:
+        round_: The round.
+        n: The number of updates that its slice has applied.
+        past: The examples of the latest of them, newest first; a new primary knows none.
+    """
+    examples, pushes = round_.examples, len(round_.pushes)
+    usual = max(past, default=examples * max(round_.workers / pushes, 1))
+    missed = max(n - round_.version, 0)
+    whole = examples + sum(past[:missed]) + usual * max(missed - len(past), 0)
+    if pushes < round_.workers and 2 * examples < usual:
+        whole = max(whole, usual)
+    return examples / whole
+
+
+class RoundWork(Work):
+    """Closes the open rounds of slices, and applies the outer optimizer to their weighted means."""
+
+    retry_on_oom = True
+
+    def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
+        super().__init__(table, slices)
+        self._rounds = {slice_: slice_.round for slice_ in slices if slice_.round is not None}
+        self._merges: dict[Slice, Merge] = {}
+        for slice_ in slices:
+            slice_.round = None
+
+    def prepare(self) -> Job:
+        """Return the job that computes the new weights and momentum."""
+        table = self.table
+        outputs = table.buffers.acquire([slice_.size for slice_ in self._rounds])
+        for (slice_, round_), out in zip(self._rounds.items(), outputs, strict=True):
+            rate, momentum, _ = table.spec.optimizer.hyperparameters_at(slice_.n)
+            share = share_of(round_, slice_.n, slice_.past_rounds)
+            self._merges[slice_] = Merge(
+                OuterStep(float(round_.examples), share, float(rate), float(momentum)),
+                round_.total,
+                table.trainable_size(slice_),
+                (slice_.weights.array, *slice_.state),
+                (out, *[allocate(slice_.size) for _ in slice_.state]),
+            )
+        return Job([*self._merges.values()])
+
+    def finish(self, job: Job) -> None:
+        """Publish the new weights, and record every push of the rounds as applied."""
+        table = self.table
+        table.applied += 1
+        for slice_, merge in self._merges.items():
+            round_, (weights, *state) = self._rounds[slice_], merge.new
+            pushes = round_.pushes
+            slice_.past_rounds = (round_.examples, *slice_.past_rounds)[:PAST_ROUNDS]
+            slice_.replace_state(tuple(state))
+            slice_.publish(weights, bounded=job.bounded)
+            if _has_backups(table) and (round_.encoded or state):  # else the weights are no larger
+                examples = [count for count, _ in round_.encoded]
+                slice_.applied_round = AppliedRound(
+                    RoundUpdate(merge.step, len(pushes), examples, merge.checksum),
+                    [payload for _, payload in round_.encoded] or [round_.total],
+                )
+            if table.replication is not None:
+                for entry in pushes:
+                    table.replication.record([slice_], entry)
+            table.end_pushes(slice_, pushes, applied=table.holds(slice_))
+
+    def fail(self, error: Exception) -> ParamserverError:
+        """Stop the table if the update overflowed, because a round has no single push to blame."""
+        for slice_, round_ in self._rounds.items():
+            self.table.end_pushes(slice_, round_.pushes, applied=False)
+        if isinstance(error, NotFinite):
+            error = self.table.stopped = NonFinite(
+                f"a round of table {self.table.name!r} overflowed: lower the learning rates"
+            )
+        return super().fail(error)

@@ -1,0 +1,77 @@
+"""Messages for solver vectors, which are sharded like a table's weights. Kinds 80 to 83.
+
+Vectors have integer IDs, and ID 0 is the weights. A body concatenates the slices' float32 data in
+the order of ``slices``.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from paramserver.rpc.wire.registry import Count, RequestMessage, message
+from paramserver.shard.messages import SliceRef
+
+MAX_TERMS = 1024
+"""Maximum total number of terms in the linear combinations of one request."""
+MAX_DOTS = 4096
+
+VectorId = Annotated[int, Field(ge=0, le=1 << 53)]
+Coefficient = Annotated[float, Field(allow_inf_nan=False)]
+
+
+class Term(NamedTuple):
+    """``coefficient * vector``, multiplied elementwise by the vector ``factor`` if that is set."""
+
+    coefficient: Coefficient
+    vector: VectorId
+    factor: VectorId | None
+
+
+class LinearCombination(NamedTuple):
+    """Defines a new ``vector`` as the sum of ``terms``; zero if there are none."""
+
+    vector: VectorId
+    terms: Annotated[list[Term], Field(max_length=MAX_TERMS)]
+
+
+class DotPair(NamedTuple):
+    """The IDs of two vectors whose dot product is requested."""
+
+    left: VectorId
+    right: VectorId
+
+
+@message(81)
+class ComputeReply:
+    """Reply to `Compute`: each slice's partial dot products. Body: the requested vector, if any."""
+
+    dots: list[list[float]]
+
+
+@message(80)
+class Compute(RequestMessage[ComputeReply]):
+    """Create and delete solver vectors and compute dot products on the shards.
+
+    A client sends each request to all slices, and sends the next only after all have replied.
+
+    Attributes:
+        owner: The client's incarnation. With ``request`` it identifies retries.
+        request: The client's request counter, starting at 1.
+        drop: The vectors to delete.
+        put: ID under which to store the vector in the body, if any.
+        combinations: The vectors to compute, in order.
+        dots: The dot products to return.
+        get: ID of the vector to return, if any.
+    """
+
+    table: str
+    owner: int
+    request: Count
+    slices: list[SliceRef]
+    drop: Annotated[list[VectorId], Field(max_length=MAX_TERMS)]
+    put: VectorId | None
+    combinations: Annotated[list[LinearCombination], Field(max_length=MAX_TERMS)]
+    dots: Annotated[list[DotPair], Field(max_length=MAX_DOTS)]
+    get: VectorId | None

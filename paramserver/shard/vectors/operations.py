@@ -1,0 +1,165 @@
+"""Executes `Compute` requests: linear combinations and dot products of solver vectors."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from paramserver.base.arrays import Floats
+from paramserver.errors import (
+    BadMessage,
+    NonFinite,
+    NotReady,
+    OutOfMemory,
+    ParamserverError,
+    Rejected,
+)
+from paramserver.shard.jobs import Combine, Dot, Job, Op
+from paramserver.shard.slice import Slice
+from paramserver.shard.table import ShardTable, Work, record_vectors
+from paramserver.shard.vectors.messages import MAX_TERMS, Compute
+from paramserver.shard.vectors.store import (
+    GRADIENT,
+    MAX_SLICE_BYTES,
+    MAX_VECTORS,
+    RESERVED_ARRAYS,
+    WEIGHTS,
+)
+from paramserver_kernels.errors import NotFinite
+
+
+class ComputeWork(Work):
+    """Executes one `Compute` request atomically on its slices. A retry creates no vectors again.
+
+    Attributes:
+        dots: Each slice's partial result of each dot product.
+        output: Each slice's range of the requested vector.
+    """
+
+    def __init__(
+        self, table: ShardTable, slices: Sequence[Slice], message: Compute, body: Floats
+    ) -> None:
+        """Validate a request; ``body`` holds the slices' concatenated ranges of the uploaded vector.
+
+        Raises:
+            BadMessage: The request has too many terms, or uploads or downloads the weights.
+            Rejected: The table is stopped, or the request overwrites the weights of a BSP table
+                without a solver.
+        """
+        super().__init__(table, slices)
+        if sum(len(combination.terms) for combination in message.combinations) > MAX_TERMS:
+            raise BadMessage(f"a request may have at most {MAX_TERMS} terms")
+        if WEIGHTS in (message.put, message.get):
+            raise BadMessage("use push and pull for the weights, not the vector put and get")
+        has_solver = table.spec.combine == "solver"
+        if (
+            table.has_steps
+            and not has_solver
+            and any(combination.vector == WEIGHTS for combination in message.combinations)
+        ):
+            raise Rejected(f"the weights of BSP table {table.name!r} can change only by steps")
+        self._message = message
+        self._slices = slices
+        self._body = body
+        self._created: list[tuple[Slice, dict[int, Floats]]] = []
+        self.dots: list[list[float]] = []
+        self.output: list[Floats] = []
+
+    def prepare(self) -> Job:
+        """Return the job that computes the new vectors and the dot products.
+
+        Raises:
+            NotReady: The request needs the gradient of a step that is still open.
+            OutOfMemory: An allocation failed.
+            Rejected: A newer client owns the vectors, a vector does not exist, or there are too many.
+            StaleSequence: The client has already sent later requests.
+        """
+        ops: list[Op] = []
+        self._created, self.dots, self.output = [], [], []
+        start = 0
+        for slice_ in self._slices:
+            created: dict[int, Floats] = {}
+            slice_.vectors.open(self._message.owner)
+            if slice_.vectors.is_new(self._message.request):
+                created = self._create(slice_, self._body[start : start + slice_.size], ops)
+                self._created.append((slice_, created))
+            start += slice_.size
+            results: list[float] = []
+            ops += [
+                Dot(
+                    self._lookup(slice_, created, left),
+                    self._lookup(slice_, created, right),
+                    results,
+                )
+                for left, right in self._message.dots
+            ]
+            self.dots.append(results)
+            if self._message.get is not None:
+                self.output.append(self._lookup(slice_, created, self._message.get))
+        self.wakes_waiters = bool(self._created)
+        return Job(ops)
+
+    def _lookup(self, slice_: Slice, created: dict[int, Floats], number: int) -> Floats:
+        """Return a slice's range of a vector or of the weights, including vectors created just now."""
+        if number in created:
+            return created[number]
+        if number == GRADIENT:
+            self._require_gradient(slice_)
+        return slice_.weights.array if number == WEIGHTS else slice_.vectors[number]
+
+    def _require_gradient(self, slice_: Slice) -> None:
+        """Raise `NotReady` if the slice's step is still open, `Rejected` if the table has no solver."""
+        if self.table.spec.combine != "solver":
+            raise Rejected(f"table {self.table.name!r} stores no gradient: it has no solver")
+        if slice_.vectors.closed_steps <= slice_.step:
+            raise NotReady(f"step {slice_.step} of slice {slice_.name} is still open: retry")
+
+    def _create(self, slice_: Slice, body: Floats, ops: list[Op]) -> dict[int, Floats]:
+        """Allocate a slice's new vectors, and append the operations that fill them to ``ops``."""
+        message, created = self._message, dict[int, Floats]()
+
+        def add(number: int, terms: Sequence[tuple[float, Floats, Floats | None]]) -> None:
+            if number != WEIGHTS and (
+                number in created or number in slice_.vectors or number == GRADIENT
+            ):
+                raise Rejected(f"vector {number} already exists, and vectors are immutable")
+            (out,) = self.table.buffers.acquire([slice_.size])
+            ops.append(Combine(terms, out))
+            created[number] = out
+
+        if message.put is not None:
+            add(message.put, [(1.0, body, None)])
+        for number, terms in message.combinations:
+            if number == WEIGHTS and self.table.has_steps:
+                self._require_gradient(slice_)
+            resolved = [
+                (
+                    term.coefficient,
+                    self._lookup(slice_, created, term.vector),
+                    self._lookup(slice_, created, term.factor) if term.factor is not None else None,
+                )
+                for term in terms
+            ]
+            add(number, resolved)
+        kept = len(slice_.vectors) - sum(number in slice_.vectors for number in message.drop)
+        limit = min(MAX_VECTORS, MAX_SLICE_BYTES // (4 * slice_.size) - RESERVED_ARRAYS)
+        if kept + len(created) > limit:
+            raise Rejected(f"table {self.table.name!r} allows at most {limit} vectors: drop some")
+        return created
+
+    def finish(self, job: Job) -> None:
+        """Store the new vectors, and publish the weights if the request replaced them."""
+        for slice_, created in self._created:
+            weights = created.pop(WEIGHTS, None)
+            slice_.vectors.apply(self._message.request, self._message.drop, created)
+            record_vectors(self.table, slice_)
+            if weights is not None:
+                slice_.publish(weights, bounded=False)
+                if self.table.replication is not None:
+                    self.table.replication.record([slice_], None)
+
+    def fail(self, error: Exception) -> ParamserverError:
+        """Return the error to report. A failed request has changed nothing."""
+        if isinstance(error, Rejected | NotReady):
+            return error.copy()
+        kind = NonFinite if isinstance(error, NotFinite) else OutOfMemory
+        return kind(f"vector operation on table {self.table.name!r} failed: {error}")

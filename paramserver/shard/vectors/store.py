@@ -1,0 +1,139 @@
+"""Per-slice storage of the auxiliary vectors of sharded solvers such as L-BFGS.
+
+Each vector has an integer ID and is immutable. A retried request therefore finds its earlier
+results, and replication only has to check whether a backup has a vector.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from paramserver.base.arrays import Floats
+from paramserver.errors import Rejected, StaleSequence
+from paramserver.rpc.wire.frames import Limits
+from paramserver.shard.replication.messages import VectorInfo, VectorsState
+
+WEIGHTS, GRADIENT = 0, 1
+"""Reserved vector IDs: the slice's weights, and the summed gradient of its last closed step."""
+MAX_VECTORS = 64
+"""Maximum number of solver vectors per slice."""
+MAX_SLICE_BYTES, RESERVED_ARRAYS = Limits().body - (32 << 20), 4
+"""Maximum bytes of a slice with all its arrays, and how many of those arrays are not vectors.
+
+A replica receives a whole slice in one frame, possibly after 32 MiB of other slices.
+"""
+
+
+class Vector(NamedTuple):
+    """One slice's range of a solver vector, and the revision that created it."""
+
+    array: Floats
+    revision: int
+
+
+class Vectors:
+    """One slice's solver vectors, by ID.
+
+    Attributes:
+        owner: Incarnation of the client that opened the vectors last.
+        last_request: Number of the owner's last applied request; requests start at 1.
+        closed_steps: The number of BSP steps whose gradient has been stored.
+        revision: Incremented on every change.
+    """
+
+    def __init__(self) -> None:
+        self.owner = self.last_request = self.closed_steps = self.revision = 0
+        self._vectors: dict[int, Vector] = {}
+
+    def __repr__(self) -> str:
+        return (
+            f"<Vectors {sorted(self._vectors)} of {self.owner} after {self.last_request} requests>"
+        )
+
+    def __len__(self) -> int:
+        return len(self._vectors)
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._vectors
+
+    def __getitem__(self, number: int) -> Floats:
+        """Return this slice's range of a vector.
+
+        Raises:
+            Rejected: The vector does not exist.
+        """
+        if number not in self._vectors:
+            raise Rejected(f"vector {number} does not exist: it was dropped or never created")
+        return self._vectors[number].array
+
+    def open(self, owner: int) -> None:
+        """Give ownership to a client. A newer client discards all vectors except the gradient.
+
+        Raises:
+            Rejected: The client is older than the current owner.
+        """
+        if owner < self.owner:
+            raise Rejected("a newer client has opened this table's vectors; only one may use them")
+        if owner > self.owner:
+            self.owner, self.last_request = owner, 0
+            self._vectors = {i: v for i, v in self._vectors.items() if i == GRADIENT}
+
+    def is_new(self, request: int) -> bool:
+        """Return True for the owner's next request, and False for a retry of its last request.
+
+        Raises:
+            Rejected: An earlier request is missing.
+            StaleSequence: The owner has already sent later requests.
+        """
+        if request < self.last_request:
+            raise StaleSequence(
+                f"vector request {request} is stale: the last was {self.last_request}"
+            )
+        if request > self.last_request + 1:
+            raise Rejected(f"vector request {request} is out of order, after {self.last_request}")
+        return request > self.last_request
+
+    def apply(self, request: int, drop: Iterable[int], created: Mapping[int, Floats]) -> None:
+        """Record a completed request: delete the vectors in ``drop`` and store those ``created``."""
+        for number in drop:
+            self._vectors.pop(number, None)
+        self.last_request = request
+        self._add(created)
+
+    def set_gradient(self, step: int, gradient: Floats) -> None:
+        """Store the summed gradient of a BSP step."""
+        self.closed_steps = step + 1
+        self._add({GRADIENT: gradient})
+
+    def _add(self, created: Mapping[int, Floats]) -> None:
+        self.revision += 1
+        self._vectors |= {number: Vector(array, self.revision) for number, array in created.items()}
+
+    # Replication
+
+    def export(self, since: int) -> tuple[VectorsState, list[Floats]]:
+        """Return the metadata of all vectors, and the data of those from revision ``since`` on."""
+        infos = [
+            VectorInfo(number, vector.revision, included=vector.revision >= since)
+            for number, vector in self._vectors.items()
+        ]
+        ranges = [vector.array for vector in self._vectors.values() if vector.revision >= since]
+        return VectorsState(
+            self.owner, self.last_request, self.closed_steps, self.revision, infos
+        ), ranges
+
+    def check(self, state: VectorsState) -> None:
+        """Raise `Rejected` if ``state`` lists a vector that is neither included nor stored here."""
+        missing = [v.vector for v in state.vectors if not v.included and v.vector not in self]
+        if missing:
+            raise Rejected(f"vectors {missing} are neither in the batch nor on this replica")
+
+    def load(self, state: VectorsState, ranges: Sequence[Floats]) -> None:
+        """Replace the vectors with those in ``state``; ``ranges`` holds the included ones' data."""
+        previous, received = self._vectors, iter(ranges)
+        self._vectors = {
+            number: Vector(next(received) if included else previous[number].array, revision)
+            for number, revision, included in state.vectors
+        }
+        self.owner, self.last_request, self.closed_steps, self.revision = state[:4]

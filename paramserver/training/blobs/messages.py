@@ -1,0 +1,93 @@
+"""Messages that carry a run's blobs from its driver to its workers. Kinds 208 to 215."""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from paramserver.rpc.wire.registry import RequestMessage, message
+
+CHUNK_SIZE = 1 << 20
+"""Maximum bytes per request, which bounds a relay's memory and what a broken connection wastes."""
+MAX_BLOB_SIZE = 1 << 30
+MAX_PENDING_CHUNKS = 4096
+"""Maximum number of chunks that a relay is waiting for."""
+
+
+class Chunk(NamedTuple):
+    """A byte range of the blob with this content hash. An empty range asks for the blob's size."""
+
+    digest: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+    offset: Annotated[int, Field(ge=0, le=MAX_BLOB_SIZE)]
+    length: Annotated[int, Field(ge=0, le=CHUNK_SIZE)]
+
+
+Chunks = Annotated[list[Chunk], Field(max_length=MAX_PENDING_CHUNKS)]
+Size = Annotated[int, Field(ge=0, le=MAX_BLOB_SIZE)]
+
+
+@message(209)
+class ChunkReply:
+    """Reply to `FetchChunk`: the size of the whole blob. The body is the chunk."""
+
+    size: Size
+
+
+@message(210)
+class ChunkPending:
+    """Reply to `FetchChunk`: ask again. ``progress`` changes while the driver makes progress."""
+
+    progress: int
+
+
+@message(208)
+class FetchChunk(RequestMessage[ChunkReply | ChunkPending]):
+    """Read a chunk from the run's driver, or through the relay on its scheduler's peer."""
+
+    run: str
+    chunk: Chunk
+
+
+@message(212)
+class WantedChunks:
+    """Reply to `AwaitWantedChunks`: chunks that workers are waiting for, oldest first."""
+
+    chunks: Chunks
+
+
+@message(211)
+class AwaitWantedChunks(RequestMessage[WantedChunks]):
+    """The driver's long poll at the relay.
+
+    Attributes:
+        run: The run's name.
+        uploading: The chunks that the driver already knows to be wanted.
+        progress: A count that grows while it uploads chunks or rebuilds a blob.
+    """
+
+    run: str
+    uploading: Chunks
+    progress: int
+
+
+@message(214)
+class UploadChunkReply:
+    """Reply to `UploadChunk`."""
+
+
+@message(213)
+class UploadChunk(RequestMessage[UploadChunkReply]):
+    """Hand a wanted chunk to the relay, as the body.
+
+    Attributes:
+        run: The run's name.
+        chunk: The chunk.
+        size: The size of the whole blob.
+        error: Why the driver cannot provide the chunk; there is no body then.
+    """
+
+    run: str
+    chunk: Chunk
+    size: Size
+    error: Annotated[str, Field(max_length=2000)] | None = None

@@ -1,0 +1,184 @@
+"""The driver's side of blob delivery: replies to workers, directly or through the relay."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from paramserver.base.timing import (
+    LONG_POLL_FRACTION,
+    MAX_FAILED_TRANSFERS,
+    MAX_RETRY_DELAY,
+    MIN_RETRY_DELAY,
+)
+from paramserver.config.spec.run import RunSpec
+from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, Unsupported
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.training.blobs.messages import (
+    MAX_BLOB_SIZE,
+    MAX_PENDING_CHUNKS,
+    AwaitWantedChunks,
+    Chunk,
+    ChunkPending,
+    ChunkReply,
+    FetchChunk,
+    UploadChunk,
+)
+
+log = logging.getLogger(__name__)
+
+MAX_READS = 2
+"""Concurrent reads, which share the default executor with checkpoints."""
+MAX_UPLOADS = 4
+MAX_READ_SECONDS = 3600.0
+"""After this time, a read is taken to hang instead of rebuilding its blob."""
+MAX_ERROR_CHARS = 1000
+
+
+class _Read(NamedTuple):
+    """The size of a blob and one chunk of it, or why that cannot be read."""
+
+    size: int = 0
+    body: bytes = b""
+    error: str | None = None
+
+
+class BlobServer:
+    """Serves the blobs of one attempt of a run.
+
+    Args:
+        spec: The run.
+        blobs: The file of each blob, by digest. Requests name only digests, never files. A lookup
+            may block to rebuild the file.
+        pool: Connections reserved for blobs.
+        relay: Returns the address of the run's scheduler.
+    """
+
+    def __init__(
+        self,
+        spec: RunSpec,
+        blobs: Mapping[str, Path],
+        pool: ConnectionPool,
+        relay: Callable[[], str],
+    ) -> None:
+        self._spec = spec
+        self._blobs = blobs
+        self._pool = pool
+        self._relay = relay
+        self._wait = LONG_POLL_FRACTION * spec.timeout
+        self._group = asyncio.TaskGroup()
+        self._reading: dict[Chunk, asyncio.Task[_Read]] = {}
+        self._reads = asyncio.Semaphore(MAX_READS)
+        self._uploads = asyncio.Semaphore(MAX_UPLOADS)
+        self._uploading: dict[Chunk, None] = {}
+        self._progress = self._failed_uploads = 0
+
+    @handles(FetchChunk)
+    async def _fetch(self, request: Request[FetchChunk]) -> Response:
+        if request.message.run != self._spec.name:
+            raise Unsupported(f"this peer does not drive run {request.message.run!r}")
+        chunk = request.message.chunk
+        if (reading := self._reading.get(chunk)) is None:
+            if len(self._reading) >= MAX_PENDING_CHUNKS:
+                raise NotReady(f"the driver is already reading {MAX_PENDING_CHUNKS} chunks")
+            reading = self._reading[chunk] = self._group.create_task(self._read(chunk))
+            reading.add_done_callback(lambda _: self._reading.pop(chunk))
+        if not (await asyncio.wait({reading}, timeout=self._wait))[0]:
+            return Response(ChunkPending(self._progress))
+        if reading.cancelled():
+            raise NotReady(f"the driver of run {self._spec.name} is stopping")
+        size, body, error = reading.result()
+        if error is not None:
+            raise BlobUnavailable(error)
+        return Response(ChunkReply(size), [body] if body else ())
+
+    async def run(self, handlers: dict[type, Handler]) -> None:
+        """Serve until cancelled: add to a peer's ``handlers``, and upload what the relay wants."""
+        own = collect_handlers(self)
+        async with self._group:
+            handlers.update(own)
+            try:
+                while True:
+                    for chunk in await self._wanted():
+                        if len(self._uploading) < MAX_PENDING_CHUNKS:
+                            self._uploading[chunk] = None
+                            self._group.create_task(self._upload(chunk))
+            finally:
+                if handlers.get(FetchChunk) is own[FetchChunk]:
+                    del handlers[FetchChunk]
+
+    async def _wanted(self) -> list[Chunk]:
+        """Poll the relay until it replies. The driver itself decides when the run is lost."""
+        spec, delay = self._spec, MIN_RETRY_DELAY
+        while True:
+            poll = AwaitWantedChunks(spec.name, [*self._uploading], self._progress)
+            try:
+                reply = await self._pool.request(
+                    self._relay(), poll, timeout=spec.timeout, attempt=spec.attempt
+                )
+            except ParamserverError:
+                await asyncio.sleep(delay)
+                delay = min(2 * delay, MAX_RETRY_DELAY)
+            else:
+                return [chunk for chunk in reply.chunks if chunk not in self._uploading]
+
+    async def _upload(self, chunk: Chunk) -> None:
+        """Upload a chunk once; after a failure the relay still lists it as wanted."""
+        spec = self._spec
+        async with self._uploads:
+            size, body, failure = await self._read(chunk)
+            try:
+                await self._pool.request(
+                    self._relay(),
+                    UploadChunk(spec.name, chunk, size, failure),
+                    [body] if body else (),
+                    timeout=spec.timeout,
+                    attempt=spec.attempt,
+                    on_progress=self._record_progress,
+                )
+            except ParamserverError as error:
+                log.debug("could not upload a chunk of blob %.12s: %s", chunk.digest, error)
+                self._failed_uploads += 1
+                await asyncio.sleep(MIN_RETRY_DELAY)
+            else:
+                self._failed_uploads = 0
+                self._record_progress(len(body))
+        del self._uploading[chunk]
+
+    def _record_progress(self, size: int) -> None:
+        # Uploads that always break midway must not keep the workers waiting forever.
+        if self._failed_uploads < MAX_FAILED_TRANSFERS * MAX_UPLOADS:
+            self._progress += size
+
+    async def _read(self, chunk: Chunk) -> _Read:
+        """Read a chunk. The time that the task needs to rebuild its blob counts as progress."""
+        loop = asyncio.get_running_loop()
+        async with self._reads:
+            reading = loop.run_in_executor(None, self._read_file, chunk)
+            deadline = loop.time() + MAX_READ_SECONDS
+            while not (await asyncio.wait({reading}, timeout=self._wait))[0]:
+                self._progress += loop.time() < deadline
+            return reading.result()
+
+    def _read_file(self, chunk: Chunk) -> _Read:
+        what = f"blob {chunk.digest:.12} of run {self._spec.name}"
+        try:
+            path = self._blobs.get(chunk.digest)
+            if path is None:
+                return _Read(error=f"the driver has no {what}")
+            with path.open("rb", buffering=0) as file:
+                size = os.fstat(file.fileno()).st_size
+                body = os.pread(file.fileno(), chunk.length, chunk.offset)
+        except (OSError, ParamserverError) as error:
+            reason = str(error)[:MAX_ERROR_CHARS].encode(errors="replace").decode()
+            return _Read(error=f"the driver cannot read {what}: {reason}")
+        if size > MAX_BLOB_SIZE:
+            return _Read(error=f"{what} has {size:,} bytes; the limit is {MAX_BLOB_SIZE:,}")
+        if len(body) != chunk.length:
+            return _Read(error=f"{what} has only {size:,} bytes")
+        return _Read(size, body)

@@ -1,0 +1,82 @@
+"""The interface between a peer and the driver or worker that runs in it.
+
+`paramserver.peer` builds on this package, so drivers and workers cannot import `Peer`. They receive it
+as a `PeerContext`, and the peer in turn knows a worker only as a `Role`.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from paramserver.base.identity import PeerId
+from paramserver.cluster.coordination.coordinator import Coordinator
+from paramserver.cluster.map_view import LocalMap, MapView
+from paramserver.config.sections import PeerConfig
+from paramserver.config.spec.run import WorkerScope
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.requests import Handler
+from paramserver.scheduler.host import SchedulerHost
+
+
+class PeerContext(Protocol):
+    """The parts of a peer that a driver or a worker may use."""
+
+    @property
+    def config(self) -> PeerConfig:
+        """The peer's configuration."""
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """The handler of each request class that the peer serves; a component adds its own."""
+
+    @property
+    def me(self) -> PeerId:
+        """The peer's name and incarnation."""
+
+    @property
+    def roles(self) -> tuple[str, ...]:
+        """The names of all roles of the peer."""
+
+    @property
+    def pool(self) -> ConnectionPool:
+        """The peer's connections to other peers."""
+
+    @property
+    def blob_pool(self) -> ConnectionPool:
+        """Separate connections for blobs."""
+
+    @property
+    def coordinator(self) -> Coordinator:
+        """The client of the coordinator, which lists the cluster's members."""
+
+    @property
+    def view(self) -> MapView:
+        """The current cluster map."""
+
+    @property
+    def maps(self) -> LocalMap:
+        """The source of cluster maps."""
+
+    @property
+    def runs(self) -> SchedulerHost:
+        """Locates the active runs and their schedulers."""
+
+
+class Role(Protocol):
+    """A service that a peer runs besides storing slices, such as the training worker."""
+
+    name: str
+    scope: WorkerScope
+
+    @property
+    def device(self) -> str:
+        """The name of the role's compute device."""
+
+    async def prepare(self) -> None:
+        """Initialize the role, before the peer registers."""
+
+    async def run(self, peer: PeerContext) -> None:
+        """Run the role until cancelled."""
+
+    async def leave(self, seconds: float) -> None:
+        """Stop accepting work, and finish the work in progress within ``seconds``."""

@@ -1,0 +1,96 @@
+"""Requests to any shard with storage about the runs in ``cluster.storage``. Kinds 216 to 223."""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from paramserver.checkpoint.messages import RunName
+from paramserver.rpc.wire.registry import RequestMessage, message
+
+MAX_PART_BYTES = 64 << 20
+MAX_LISTED_RUNS = 200
+
+Term = Annotated[int, Field(ge=0, le=1 << 30)]
+
+
+class Part(NamedTuple):
+    """An immutable piece of a run's file.
+
+    Attributes:
+        term: The term of the driver that wrote it; 0 for an input from the submitter.
+        digest: Its content hash.
+        size: Its size in bytes.
+    """
+
+    term: Term
+    digest: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+    size: Annotated[int, Field(gt=0, le=MAX_PART_BYTES)]
+
+
+@message(216)
+class StoredStates:
+    """The reply to each of these requests: the states that it asked for or wrote, as JSON."""
+
+    states: list[str] = []  # noqa: RUF012
+
+
+@message(217)
+class PutInput(RequestMessage[StoredStates]):
+    """Store the body as a part of an input of a run that is about to be submitted."""
+
+    run: RunName
+    part: Part
+
+
+@message(218)
+class SubmitRun(RequestMessage[StoredStates]):
+    """Hand a run to the cluster. Idempotent.
+
+    Attributes:
+        run: The run's name.
+        submission: The part that holds its `Submission`.
+        driver: The peer that drives it until that peer is gone; None to start a driver now.
+    """
+
+    run: RunName
+    submission: Part
+    driver: tuple[str, int] | None
+
+
+@message(219)
+class ReadStates(RequestMessage[StoredStates]):
+    """Read the state of one run, or of the `MAX_LISTED_RUNS` most recent ones if ``run`` is None."""
+
+    run: RunName | None
+
+
+@message(220)
+class ReadPart(RequestMessage[StoredStates]):
+    """Read a part, as the reply's body. It fails with `BlobUnavailable` once the part is replaced."""
+
+    run: RunName
+    part: Part
+
+
+@message(221)
+class StopStoredRun(RequestMessage[StoredStates]):
+    """Ask the run's current and future drivers to stop it gracefully."""
+
+    run: RunName
+
+
+@message(222)
+class ReleaseRun(RequestMessage[StoredStates]):
+    """Forget a run that its submitter drove to the end, unless ``term`` is no longer the latest."""
+
+    run: RunName
+    term: Term
+
+
+@message(223)
+class DeleteStoredRun(RequestMessage[StoredStates]):
+    """Delete the files of a run that has ended, or of an interrupted submission."""
+
+    run: RunName

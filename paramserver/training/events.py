@@ -1,0 +1,97 @@
+"""The typed event stream of a run.
+
+The scheduler records each event once in its journal, and every run document carries the journal's
+most recent entries. `EventStream` follows them with a cursor and passes the new ones to its sinks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal, TypedDict
+
+from paramserver.scheduler.run_document import (
+    EpochEnd,
+    JournalEvent,
+    RunDocument,
+    ValidationEnd,
+)
+from paramserver.training.result import Result
+
+
+class Gap(TypedDict):
+    """The reader fell behind, and the journal discarded `missed` events before it read them."""
+
+    kind: Literal["gap"]
+    missed: int
+
+
+class ProgressEvent(TypedDict):
+    """The current status of the run. It follows the journal events of the same run document."""
+
+    kind: Literal["progress"]
+    run: RunDocument
+
+
+class RunEnd(TypedDict):
+    """The driver finished with `result`. It is the last event, even if the run never started."""
+
+    kind: Literal["end"]
+    result: Result
+
+
+Event = JournalEvent | Gap | ProgressEvent | RunEnd
+Sink = Callable[[Event], None]
+
+
+class EventStream:
+    """Turns successive documents of one run into events, each delivered once and in order.
+
+    Call the stream with each document. The cursor restarts with every attempt of the run.
+
+    Args:
+        sinks: Callbacks that receive every event.
+
+    Attributes:
+        run: The most recent document, or None before the first.
+    """
+
+    def __init__(self, *sinks: Sink) -> None:
+        self._sinks = sinks
+        self._cursor = 0
+        self.run: RunDocument | None = None
+
+    def __call__(self, run: RunDocument) -> None:
+        """Emit the journal events of `run` that are beyond the cursor, then a progress event."""
+        if self.run is not None and self.run["attempt"] != run["attempt"]:
+            self._cursor = 0
+        self.run = run
+        if new := [event for event in run["events"] if event["seq"] > self._cursor]:
+            missed, self._cursor = new[-1]["seq"] - self._cursor - len(new), new[-1]["seq"]
+            if missed:
+                self._emit({"kind": "gap", "missed": missed})
+        for event in new:
+            self._emit(event)
+        self._emit({"kind": "progress", "run": run})
+
+    def end(self, result: Result) -> None:
+        """Emit the final event."""
+        self._emit({"kind": "end", "result": result})
+
+    def _emit(self, event: Event) -> None:
+        for sink in self._sinks:
+            sink(event)
+
+
+def with_validation(epoch: EpochEnd, validation: ValidationEnd) -> EpochEnd:
+    """Return `epoch` with the metrics of `validation` added under the prefix ``val_``.
+
+    A validation of another epoch is ignored, and so are all but the first of this epoch (a solver
+    validates after every minibatch).
+    """
+    if validation["epoch"] != epoch["epoch"] or "val_loss" in epoch["metrics"]:
+        return epoch
+    added = {f"val_{name}": value for name, value in validation["metrics"].items()}
+    return {**epoch, "metrics": epoch["metrics"] | added}
+
+
+EVENTS_FILE = "events.jsonl"

@@ -1,1 +1,0 @@
-"""Message definitions, one module per service."""

@@ -1,0 +1,104 @@
+"""Tables of several files, and files that change."""
+
+import errno
+import os
+import tempfile
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.readers.tabular.opening import open_table
+from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.errors import DataError
+from paramserver.errors import NotReady
+from tests.unit.nodes.builtin.data.tabular.reading import columns, error, read, source, write
+
+
+def test_glob_matches_are_joined_by_column_name_in_natural_order(tmp_path: Path) -> None:
+    write(tmp_path / "p-10.csv", "y;x\nc;3,5\n")
+    write(tmp_path / "p-2.csv", "x,y\n1,a\n2,b\n")
+    write(tmp_path / "p-3.csv", "")
+    write(tmp_path / "p-4.csv", "x,y\n")
+    table = source(tmp_path / "p-*.csv")
+    assert columns(table) == {"x": [1, 2, 3.5], "y": ["a", "b", "c"]}
+    assert table.locate(2) == f"{tmp_path / 'p-10.csv'}: line 2"
+    assert error(tmp_path / "q-*.csv") == "no file matches"
+
+
+@pytest.mark.parametrize("name", ["export", "export.parquet", "export/*/*", "export/**/*.parquet"])
+def test_spark_folders(tmp_path: Path, name: str) -> None:
+    root = tmp_path / Path(name).parts[0]
+    for number, site in enumerate(["a%2Fb", "north", "__HIVE_DEFAULT_PARTITION__"]):
+        write(root / f"site={site}" / ".part-0.parquet.crc", "x")
+        pq.write_table(pa.table({"x": [number]}), root / f"site={site}" / "part-0.snappy.parquet")
+    write(root / "_SUCCESS", "")
+    write(root / "_temporary" / "part-1.parquet", "unfinished")
+    assert read(tmp_path / name) == {"site": [None, "a/b", "north"], "x": [2, 0, 1]}
+    assert DataConfig(path=tmp_path / name).kind == "parquet"
+
+
+def test_a_folder_of_images_with_a_table_is_not_a_table(tmp_path: Path) -> None:
+    write(tmp_path / "labels.csv", "a,b\n")
+    write(tmp_path / "cats" / "1.png", "")
+    assert DataConfig(path=tmp_path).kind == "images"
+
+
+def test_all_bad_files_are_listed_or_skipped(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write(tmp_path / "a.csv", "x,y\n" + "".join(f"{n},u\n" for n in range(50)))
+    write(tmp_path / "b.csv", "x,y\n1,u\n2\n")
+    write(tmp_path / "c.csv", "x,z\n1,u\n")
+    write(tmp_path / "d.csv", b"PK\x03\x04")
+    write(tmp_path / "e.csv", "x,y\n1,u\noops,v\n")
+    problems = error(tmp_path).replace(f"{tmp_path}/", "")
+    assert "b.csv: line 3: expected 2 columns" in problems
+    assert "c.csv: its columns differ from those of a.csv in 'y', 'z'" in problems
+    assert "d.csv: not a text file" in problems
+    assert "e.csv: line 3: column 'x' is 'oops', not a number" in problems
+    assert source(tmp_path, on_error="skip").rows == 52
+    report = capsys.readouterr().err
+    assert "unreadable in 2 files" in report
+    assert "skipped 2 of 54 rows" in report
+
+
+def test_identity_changes_with_the_files_and_the_format_keys(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.csv", "x,y\n1,2\n")
+    first = source(tmp_path).identity
+    assert source(tmp_path, test=0.5).identity == first
+    seen = {first, source(tmp_path, header=False).identity}
+    seen.add(source(tmp_path, sql="FROM data").identity)
+    status = path.stat()
+    while path.stat().st_ctime_ns == status.st_ctime_ns:
+        write(path, "x,y\n1,3\n")
+        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    seen.add(source(tmp_path).identity)
+    write(tmp_path / "b.csv", "x,y\n1,2\n")
+    assert len({*seen, source(tmp_path).identity}) == 5
+
+
+@pytest.mark.parametrize("name", ["a.csv", "b.csv"])
+def test_change_while_reading_is_an_error(tmp_path: Path, name: str) -> None:
+    write(tmp_path / "a.csv", "x,y\n1,2\n")
+    options = ReadOptions(progress=lambda rows: write(tmp_path / name, "x,y\n1,2\n3,4\n"))
+    with pytest.raises(DataError, match=f"{name}: changed while it was being read"):
+        columns(open_table(tmp_path, options))
+
+
+def test_all_passes_see_the_same_rows(tmp_path: Path) -> None:
+    table = source(write(tmp_path / "a.csv", "x,y\n1,2\n"))
+    first = columns(table)
+    write(tmp_path / "a.csv", "x,y\n3,4\n")
+    assert columns(table) == first
+
+
+def test_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*arguments: object) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(tempfile.SpooledTemporaryFile, "write", fail)
+    with pytest.raises(NotReady, match="No space left on device: free some disk space"):
+        read(write(tmp_path / "a.csv", "x,y\n1,2\n"), on_error="skip")

@@ -1,0 +1,180 @@
+"""Which recipe keys may change on resume, and the suggested resume command."""
+
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from nodes.builtin.driver.resume import changes, engine_note, recipe_of
+from nodes.builtin.recipe.loading import load_recipe
+from paramserver.errors import BadCheckpoint, ConfigurationError
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.restarts import latest_resume
+from tests.harness.cluster import plan_of
+from tests.harness.cluster import recipe_of as small
+
+
+def stored(**changes: Any) -> Any:
+    """Return a fake checkpoint of the digits recipe that lacks some optional keys."""
+    recipe = load_recipe("digits", environ={}).config.dump()
+    for layer in recipe["model"]["layers"]:
+        del layer["type"]
+    del recipe["model"]["input_shape"], recipe["device"]["memory"], recipe["device"]["tune"]
+    recipe["train"].update(changes)
+    spec, run = SimpleNamespace(recipe=recipe, runs_script=False), {"learning_rate": None}
+    return SimpleNamespace(spec=spec, run=run, directory=Path("somewhere"))
+
+
+def test_missing_keys_get_their_defaults() -> None:
+    recipe = recipe_of(stored(), ["train.epochs=9"], {})
+    assert recipe.train.epochs == 9
+    assert recipe.model.layers == load_recipe("digits").config.model.layers
+
+
+def test_training_keys_may_change_and_are_reported() -> None:
+    sets = [
+        *("train.batch_size=64", "train.learning_rate=0.5", "train.clip_norm=1", "staleness=2"),
+        *("checkpoint.every=5", "early_stopping.max_seconds=9", "cluster.timeout=5"),
+    ]
+    recipe = recipe_of(stored(), sets, {})
+    assert (recipe.train.batch_size, recipe.train.learning_rate) == (64, 0.5)
+    description = changes(stored(), recipe)
+    for one in ("train.batch_size = 64 (was 32)", "staleness = 2 (was 4)", "checkpoint.every"):
+        assert one in description
+    assert "timeout" not in description, "cluster settings are not training changes"
+    assert changes(stored(), recipe_of(stored(), [], {})) == ""
+
+
+def test_operators_learning_rate_replaces_the_schedule_unless_overridden() -> None:
+    given = stored(learning_rate=0.1, warmup=5)
+    given.run["learning_rate"] = 0.5
+    train = recipe_of(given, [], {}).train
+    assert (train.learning_rate, train.warmup) == (0.5, 0)
+    assert recipe_of(given, ["train.learning_rate=0.1"], {}).train.learning_rate == 0.1
+
+
+def test_local_peers_override_stored_zookeeper() -> None:
+    given = stored()
+    given.spec.recipe["cluster"]["zookeeper"] = {"address": "zoo:2181"}
+    assert recipe_of(given, [], {}).cluster.zookeeper.address == "zoo:2181"
+    assert recipe_of(given, [], {"cluster.peers": 2}).cluster.zookeeper.address is None
+
+
+def test_engine_is_not_taken_from_a_checkpoint_but_named() -> None:
+    given = stored()
+    assert engine_note(given) == []
+    given.spec.recipe["launch"]["on"] = "slurm"
+    assert recipe_of(given, [], {}).launch.on == "local"
+    (note,) = engine_note(given)
+    assert "add --on slurm" in note
+
+
+def test_credentials_are_not_taken_from_a_checkpoint() -> None:
+    given = stored()
+    given.spec.recipe["cluster"]["zookeeper"] = {"address": "zoo:2181", "auth_file": "/stored"}
+    option = "cluster.zookeeper.auth_file"
+    with pytest.raises(ConfigurationError, match=rf"use --set {option}=FILE$"):
+        recipe_of(given, [], {})
+    again = recipe_of(given, [f"{option}=/own"], {})
+    assert again.cluster.zookeeper.auth_file == Path("/own")
+    assert recipe_of(given, [], {"cluster.peers": 2}).cluster.zookeeper.auth_file is None
+
+
+def test_immutable_keys_are_rejected_on_resume() -> None:
+    for given in ("seed=5", "train.optimizer=adam", "train.microbatches=3", "data.test=0.3"):
+        with pytest.raises(ConfigurationError, match=r"cannot change when resuming \(it is"):
+            recipe_of(stored(), [given], {})
+    with pytest.raises(ConfigurationError, match=r"model\.layers: cannot change"):
+        recipe_of(stored(), ["model.layers.0.units=3"], {})
+
+
+def test_rounds_of_diloco_may_change_on_resume_but_not_the_compression() -> None:
+    checkpoint = stored()
+    checkpoint.spec.recipe.update(mode="diloco", consistency="asp")
+    assert recipe_of(checkpoint, ["diloco.grace=5"], {}).diloco.grace == 5
+    with pytest.raises(ConfigurationError, match=r"train\.compression: cannot change"):
+        recipe_of(checkpoint, ["train.compression=int8"], {})
+
+
+def test_cluster_defaults_follow_new_overrides() -> None:
+    assert recipe_of(stored(), ["cluster.timeout=2.5"], {}).cluster.session_timeout == 1.0
+    assert recipe_of(stored(), ["cluster.session_timeout=20"], {}).cluster.timeout == 20
+    dedicated = recipe_of(stored(), ["cluster.shards=1", "cluster.workers=3"], {}).cluster
+    assert (dedicated.peers, dedicated.shard_count, dedicated.worker_count) == (None, 1, 3)
+    given = stored()
+    given.spec.recipe["cluster"].update(timeout=5.0, session_timeout=3.0)
+    again = recipe_of(given, [], {}).cluster
+    assert (again.timeout, again.session_timeout) == (5.0, 3.0)
+    with pytest.raises(ConfigurationError, match="session_timeout: must not exceed"):
+        recipe_of(given, ["cluster.timeout=2"], {})
+
+
+@pytest.mark.parametrize("damage", [{"train": 3}, {"cluster": []}, {"model": {"layers": []}}])
+def test_corrupt_recipe_gives_a_one_line_error(damage: dict[str, Any]) -> None:
+    checkpoint = stored()
+    checkpoint.spec.recipe = {**checkpoint.spec.recipe, **damage}
+    with pytest.raises(BadCheckpoint, match=r"manifest\.json is corrupt: recipe\.[^\n]*\Z"):
+        recipe_of(checkpoint, [], {})
+
+
+def test_checkpoint_of_a_custom_task_is_not_called_corrupt() -> None:
+    checkpoint = stored()
+    checkpoint.spec.recipe = {}
+    with pytest.raises(BadCheckpoint, match="has no recipe: if a custom Task wrote it"):
+        recipe_of(checkpoint, [], {})
+
+
+def test_microbatch_count_is_kept_when_resuming_with_more_workers() -> None:
+    layers = [{"units": 8}, {"type": "batch_norm"}, {"units": 10}]
+    plan = plan_of(small(model={"layers": layers}, train__batch_size=10))
+    before = plan.spec(workers=2, min_workers=2, min_shards=1)
+    checkpoint = SimpleNamespace(spec=before)
+    resume: Any = SimpleNamespace(checkpoint=checkpoint, attempt=2, batch_size=10, overrides=())
+    after = replace(plan, resume=resume).spec(workers=6, min_workers=6, min_shards=1)
+    assert (after.table.microbatches, after.min_workers) == (2, 6)
+
+
+def resumed_from(checkpoint: Path, attempt: int, *changed: str) -> Plan:
+    nothing: Any = None
+    resume: Any = SimpleNamespace(
+        checkpoint=SimpleNamespace(directory=checkpoint), overrides=changed, attempt=attempt
+    )
+    return Plan(nothing, "run", 60.0, 3, resume=resume)
+
+
+def test_resume_command_repeats_overrides_not_yet_checkpointed(tmp_path: Path) -> None:
+    first, second = (tmp_path / "checkpoints" / f"run-{one}-000000080" for one in (1, 2))
+    first.mkdir(parents=True)
+    plan = resumed_from(first, 2, "train.epochs=9", "train.learning_rate=900.0")
+    start = f"paramserver train --resume {tmp_path}"
+    again = plan.resume_command(tmp_path, "--set", "train.learning_rate=0.1")
+    assert again == f"{start} --set train.epochs=9 --set train.learning_rate=0.1"
+    second.mkdir()
+    assert plan.resume_command(tmp_path) == start
+
+
+def test_resume_command_repeats_the_auth_file(tmp_path: Path) -> None:
+    (tmp_path / "checkpoints" / "run-1-000000080").mkdir(parents=True)
+    recipe = small(cluster={"zookeeper": {"address": "zoo:2181", "auth_file": "/own"}})
+    plan = plan_of(recipe)
+    start = f"paramserver train --resume {tmp_path}"
+    assert plan.resume_command(tmp_path) == f"{start} --set cluster.zookeeper.auth_file=/own"
+
+
+def test_rolled_back_run_ignores_abandoned_checkpoints(tmp_path: Path) -> None:
+    folder = tmp_path / "checkpoints"
+    early, abandoned, own = (
+        folder / f"run-{one}" for one in ("1-000000080", "1-000000240", "2-000000120")
+    )
+    for one in (early, abandoned):
+        one.mkdir(parents=True)
+    plan = resumed_from(early, 2, "train.learning_rate=0.01")
+    assert plan.resume_command(tmp_path) == (
+        f"paramserver train --resume {early} --set train.learning_rate=0.01"
+    )
+    assert latest_resume(plan, tmp_path) is plan.resume
+    own.mkdir()
+    assert plan.resume_command(tmp_path) == f"paramserver train --resume {tmp_path}"
+    assert latest_resume(plan, tmp_path) is plan.resume, "this attempt's checkpoint is corrupt"

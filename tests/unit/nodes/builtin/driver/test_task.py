@@ -1,0 +1,51 @@
+"""The run specification of a recipe."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from nodes.builtin.driver.sanity_checks import check_schedule
+from paramserver.errors import ConfigurationError
+from tests.harness.cluster import plan_of, recipe_of
+
+RBM = {"model__layers": [{"units": 16, "activation": "sigmoid"}, {}], "pretrain__method": "rbm"}
+
+
+@pytest.mark.parametrize(
+    ("changes", "grows"),
+    [
+        ({}, True),
+        ({"train__microbatches": 2}, False),
+        ({"model__layers": [{"units": 16}, {"type": "batch_norm"}, {"units": 10}]}, False),
+        ({"mode": "delta", "train__local_steps": 2}, False),
+        ({"mode": "average", "train__local_steps": 2}, False),
+        ({"consistency": "asp"}, False),
+        ({"train": {"solver": "lbfgs"}}, False),
+        (RBM, True),
+        ({**RBM, "pretrain__persistent": True}, False),
+    ],
+)
+def test_microbatches_may_grow_only_if_that_changes_nothing_but_rounding(
+    changes: dict[str, Any], grows: bool
+) -> None:
+    assert plan_of(recipe_of(**changes)).task.spec("run", 2, None).elastic_microbatches is grows
+
+
+def test_accumulation_must_leave_batch_norm_two_examples() -> None:
+    layers = [{"units": 16}, {"type": "batch_norm"}, {}]
+    recipe = recipe_of(
+        model__layers=layers, train__batch_size=16, train__gradient_accumulation_steps=8
+    )
+    task = plan_of(recipe).task
+    task.spec("run", 1, None)
+    with pytest.raises(ConfigurationError, match="16 in 16 chunks is fewer: set 4 or less"):
+        task.spec("run", 2, None)
+
+
+def test_a_run_that_outlasts_its_schedule_is_told() -> None:
+    rate = {"kind": "cosine", "start": 0.1, "steps": 20}
+    train = recipe_of(train__learning_rate=rate).train
+    assert not check_schedule(train, 640)
+    assert "--set train.learning_rate.steps=200 " in check_schedule(train, 6400)[0]

@@ -1,0 +1,253 @@
+"""Local steps and gradient clipping match a step-by-step reference on every engine."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pytest
+
+from nodes.builtin.data import Dataset, load_dataset, permutation
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.models import Model, ModelConfig
+from nodes.builtin.worker import compute as computes
+from nodes.builtin.worker.compute import ModelCompute
+from nodes.builtin.worker.learner import Learner
+from nodes.builtin.worker.options import (
+    DEFAULT_POSITION,
+    BatchPosition,
+    GradientClip,
+    LocalTraining,
+)
+from nodes.errors import ModelError
+from paramserver.base.spans import Span
+from paramserver_kernels.device.discovery import devices, numpy_device
+from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.factory import open_engine
+from paramserver_kernels.ops import reductions, vectors
+from paramserver_kernels.optimizer import OptimizerSpec, Update, state_count
+from paramserver_kernels.reference.engine import HostArray, NumpyEngine
+from paramserver_kernels.reference.optimizer import ReferenceOptimizer
+
+RATE = 0.1
+SIZES = (32, 32, 17)
+
+
+@pytest.fixture(params=[*(str(info.index) for info in devices()), "numpy"])
+def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
+    opened = open_engine(request.param)
+    yield opened
+    opened.close()
+
+
+@pytest.fixture(scope="module")
+def digits() -> Dataset:
+    return load_dataset(DataConfig(source="digits"))
+
+
+@pytest.fixture(scope="module")
+def model(digits: Dataset) -> Model:
+    layers = [{"units": 16, "activation": "relu"}, {}]
+    return Model.for_dataset(ModelConfig.model_validate({"layers": layers}), digits)
+
+
+@pytest.fixture(scope="module")
+def normalized(digits: Dataset) -> Model:
+    """A model with batch norm, whose running statistics are not trainable."""
+    layers = [
+        {"units": 16, "activation": "identity"},
+        {"type": "batch_norm", "activation": "relu"},
+        {},
+    ]
+    return Model.for_dataset(ModelConfig.model_validate({"layers": layers}), digits)
+
+
+def minibatches(digits: Dataset) -> list[tuple[Any, Any, BatchPosition]]:
+    order, start, found = permutation(1, 0, len(digits.train_x)), 0, []
+    for rows in SIZES:
+        x, y = digits.buffers(rows)
+        digits.batch(order[start : start + rows], x, y)
+        found.append((x, y, DEFAULT_POSITION))
+        start += rows
+    return found
+
+
+def by_hand(
+    engine: Engine,
+    model: Model,
+    pairs: list[tuple[Any, Any, BatchPosition]],
+    spec: OptimizerSpec,
+    clip: GradientClip,
+) -> tuple[np.ndarray, float, int]:
+    """Run the steps on the host; return the weights, total loss and correct predictions."""
+    count = model.size - model.state
+    learner, reference, host = (
+        Learner(engine, model, 32),
+        ReferenceOptimizer(spec),
+        NumpyEngine(numpy_device()),
+    )
+    weights, gradient = model.initial_weights(1), np.empty(model.size, np.float32)
+    state = tuple(np.zeros(count, np.float32) for _ in range(state_count(spec.name)))
+    loss, correct = 0.0, 0
+    for step, (x, y, _) in enumerate(pairs, 1):
+        result = learner.gradient(weights, x, y, gradient)
+        if clip.value is not None:
+            vectors.clip_value(host, HostArray(gradient[:count]), clip.value * len(x))
+        if clip.norm is not None:
+            sums = reductions.workspace(host, model.size)
+            vectors.clip_norm(host, HostArray(gradient[:count]), clip.norm * len(x), sums)
+        first = weights[:count]
+        reference.apply(Update(first, first, state, gradient[:count], 1 / len(x), RATE, step))
+        weights[count:] -= gradient[count:] * np.float32(1 / len(x))
+        loss += result.sums["loss"]
+        correct += result.sums["accuracy"]
+    return weights, loss, correct
+
+
+@pytest.mark.parametrize("name", ["sgd", "momentum", "adamw"])
+@pytest.mark.parametrize(
+    ("clip", "which"),
+    [(GradientClip(), "model"), (GradientClip(value=0.02, norm=0.1), "normalized")],
+)
+def test_local_steps_match_the_reference(
+    engine: Engine,
+    digits: Dataset,
+    name: str,
+    clip: GradientClip,
+    which: str,
+    request: pytest.FixtureRequest,
+) -> None:
+    model: Model = request.getfixturevalue(which)
+    spec = OptimizerSpec(name, weight_decay=0.05)
+    pairs = minibatches(digits)
+    weights, loss, correct = by_hand(engine, model, pairs, spec, clip)
+    pulled, out = model.initial_weights(1), np.empty(model.size, np.float32)
+    results = {}
+    for key, average, weighted in (("w", True, False), ("d", False, False), ("n", False, True)):
+        local = LocalTraining(spec, local_steps=3, average=average, weighted=weighted)
+        learner = Learner(engine, model, 32, clip=clip, local=local)
+        # Twice from the same weights: the optimizer's state starts at zero each time.
+        for given in (pulled, None):
+            before = engine.waits
+            result = learner.local_steps(given, iter(pairs), RATE, out)
+            assert engine.waits == before + 1
+            assert (result.sums["loss"], result.sums["accuracy"], result.examples) == (
+                loss,
+                correct,
+                81,
+            )
+            assert result.finite
+            assert np.array_equal(results.setdefault(key, out.copy()), out)
+    cpu = engine.info.type in ("cpu", "numpy")
+    if cpu:
+        np.testing.assert_array_equal(results["w"], weights)
+    np.testing.assert_allclose(results["w"], weights, atol=1e-6)
+    np.testing.assert_array_equal(results["d"], pulled - results["w"])
+    np.testing.assert_array_equal(results["n"], results["d"] * np.float32(81))
+
+
+@pytest.mark.parametrize("clip", [GradientClip(), GradientClip(norm=0.1)])
+def test_accumulated_gradients_sum_over_local_steps(
+    engine: Engine, digits: Dataset, model: Model, clip: GradientClip
+) -> None:
+    local = LocalTraining(OptimizerSpec("sgd"), local_steps=3, accumulates=True)
+    learner, plain = Learner(engine, model, 32, clip=clip, local=local), Learner(engine, model, 32)
+    pairs, pulled = minibatches(digits), model.initial_weights(1)
+    weights, sums, gradient = pulled.copy(), [], np.empty(model.size, np.float32)
+    for x, y, _ in pairs * 2:
+        plain.gradient(weights, x, y, gradient)
+        mean = gradient.astype(float) / len(x)
+        if clip.norm is not None:
+            mean *= min(1.0, clip.norm / float(np.linalg.norm(mean)))
+        sums.append(mean)
+        weights = (weights - RATE * mean).astype(np.float32)
+    out = np.empty(model.size, np.float32)
+    result = learner.accumulate(pulled, iter(pairs), RATE, out, add=False)
+    assert (result.examples, result.finite) == (81, True)
+    np.testing.assert_allclose(out, sum(sums[:3]), rtol=1e-4, atol=1e-6)
+    learner.accumulate(None, pairs[:1], RATE, out, add=False)
+    np.testing.assert_allclose(out, sums[3], rtol=1e-4, atol=1e-6)
+    learner.accumulate(None, pairs[1:], RATE, out, add=True)
+    np.testing.assert_allclose(out, sum(sums[3:]), rtol=1e-4, atol=1e-6)
+    with pytest.raises(ModelError, match="more minibatches than local_steps \\(3\\)"):
+        learner.accumulate(None, pairs * 2, RATE, out, add=False)
+
+
+@pytest.mark.parametrize(
+    "clip", [GradientClip(value=0.003), GradientClip(norm=0.05), GradientClip(norm=100.0)]
+)
+def test_the_mean_gradient_is_clipped(
+    engine: Engine, digits: Dataset, model: Model, clip: GradientClip
+) -> None:
+    (x, y, _), *_ = minibatches(digits)
+    plain, found = np.empty(model.size, np.float32), np.empty(model.size, np.float32)
+    Learner(engine, model, 32).gradient(model.initial_weights(1), x, y, plain)
+    learner = Learner(engine, model, 32, clip=clip)
+    before = engine.waits
+    assert learner.gradient(model.initial_weights(1), x, y, found).finite
+    assert engine.waits == before + 1
+    mean = plain.astype(float) / 32
+    if clip.value is not None:
+        mean = np.clip(mean, -clip.value, clip.value)
+        assert np.count_nonzero(np.abs(mean) == clip.value) > 100
+    elif clip.norm is not None:
+        mean *= min(1.0, clip.norm / float(np.linalg.norm(mean)))
+    np.testing.assert_allclose(found / 32, mean, rtol=1e-5, atol=1e-9)
+    x[3, 5] = np.inf
+    with np.errstate(invalid="ignore"):
+        assert not learner.gradient(None, x, y, found).finite
+
+
+def test_local_steps_report_overflow_and_too_many_minibatches(
+    digits: Dataset, model: Model
+) -> None:
+    pairs = minibatches(digits)
+    weights, out = model.initial_weights(1), np.empty(model.size, np.float32)
+    learner = Learner(
+        NumpyEngine(numpy_device()), model, 32, local=LocalTraining(OptimizerSpec("sgd"), 3)
+    )
+    with np.errstate(all="ignore"):
+        assert not learner.local_steps(weights, pairs, 1e38, out).finite
+    with pytest.raises(ModelError, match="more minibatches than local_steps \\(3\\)"):
+        learner.local_steps(weights, pairs * 2, RATE, out)
+
+
+def test_staging_limits_do_not_change_the_result(
+    digits: Dataset, model: Model, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = open_engine("auto")
+    local = LocalTraining(OptimizerSpec("momentum"), local_steps=40)
+    pieces = [Span(at, at + 30) for at in range(0, 1200, 30)] + [Span(1200, 1200)]
+    seen, waits = [], []
+    monkeypatch.setattr(computes, "EVAL_BATCH_SIZE", 20)
+    for held, ahead, largest in ((16 << 20, 64, 30), (1, 64, 30), (16 << 20, 7, 30), (1, 64, 3)):
+        monkeypatch.setattr(computes, "MAX_STAGED_BYTES", held)
+        monkeypatch.setattr(computes, "MAX_ENQUEUED_STEPS", ahead)
+        one = ModelCompute(engine, model, digits, seed=1, max_batch=largest, local=local)
+        before, out = engine.waits, np.empty(model.size, np.float32)
+        result = one.train_locally(one.initial_weights(1), 0, pieces, RATE, out)
+        assert (result.examples, result.finite) == (1200, True)
+        seen.append((result, out.tobytes()))
+        waits.append(engine.waits - before)
+    assert seen[1:] == seen[:1] * 3
+    assert waits == [1, 40, 6, 42]
+    engine.close()
+
+
+def test_weights_passed_with_an_empty_batch_are_used_by_later_calls(
+    digits: Dataset, model: Model
+) -> None:
+    engine = NumpyEngine(numpy_device())
+    local = LocalTraining(OptimizerSpec("sgd"), local_steps=2)
+    first, second = model.initial_weights(1), model.initial_weights(2)
+    out, wanted = np.empty(model.size, np.float32), np.empty(model.size, np.float32)
+    one = ModelCompute(engine, model, digits, seed=1, max_batch=32, local=local)
+    one.gradient(second, 0, 0, 32, wanted)
+    for empty in (
+        lambda: one.gradient(second, 0, 7, 7, out),
+        lambda: one.train_locally(second, 0, [Span(7, 7)], RATE, out),
+    ):
+        one.gradient(first, 0, 0, 32, out)
+        assert empty().examples == 0
+        assert not out.any()
+        one.gradient(None, 0, 0, 32, out)
+        np.testing.assert_array_equal(out, wanted)

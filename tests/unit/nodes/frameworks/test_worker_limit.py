@@ -1,0 +1,36 @@
+"""A run says when BatchNorm, and not the user, limits its number of workers."""
+
+from typing import Any
+
+from nodes.frameworks.description import DataInfo, Description, TensorInfo
+from nodes.frameworks.task import ScriptTask
+from paramserver.config.sections import ClusterConfig
+from paramserver.config.spec.table import Optimizer
+
+
+def task(option: int | None = None, **fields: Any) -> ScriptTask:
+    description = Description(
+        framework="torch",
+        tensors=(TensorInfo(names=("bias",), shape=(3,)),),
+        optimizer=Optimizer(name="sgd"),
+        data=DataInfo(length=10, batch_size=4),
+        epochs=1,
+        **fields,
+    )
+    return ScriptTask(description, ClusterConfig(), option)
+
+
+def test_the_limit_is_that_of_the_run() -> None:
+    script = task(uses_batch_statistics=True)
+    for workers in (2, 9):
+        spec = script.spec("run", workers, None)
+        assert not spec.elastic_microbatches
+        assert f"{spec.table.microbatches} microbatches" in str(
+            script.explain_worker_limit(workers)
+        )
+
+
+def test_no_limit_or_a_chosen_one_needs_no_explanation() -> None:
+    assert task().explain_worker_limit(2) is None
+    assert task(2, uses_batch_statistics=True).explain_worker_limit(2) is None
+    assert task(uses_batch_statistics=True, microbatches=2).explain_worker_limit(2) is None

@@ -1,0 +1,35 @@
+"""A ZooKeeper connection that closed before its reader task noticed."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from aiozk import protocol
+
+from paramserver.cluster.coordination.store.zookeeper_connection import (
+    SessionRecord,
+    ZooKeeperConnection,
+)
+from paramserver.errors import ConnectionLost
+from tests.harness.wire import both_loops
+
+
+@both_loops
+async def test_request_on_a_just_closed_connection_raises_connection_lost() -> None:
+    async def hang_up(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.transport.abort()
+
+    async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as server:
+        host, port = server.sockets[0].getsockname()
+        reader, writer = await asyncio.open_connection(host, port)
+        connection = ZooKeeperConnection(
+            reader, writer, host, SessionRecord(), on_event=lambda _: None, on_end=lambda: None
+        )
+        writer.close()
+        await writer.wait_closed()
+        asked = asyncio.create_task(connection.call(protocol.SyncRequest(path="/"), "/"))
+        await asyncio.sleep(0)
+        connection.start()
+        with pytest.raises(ConnectionLost, match="connection closed"):
+            await asked

@@ -1,0 +1,255 @@
+"""Prometheus metrics derived from a status document: names, values, and missing values."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import pytest
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.openmetrics.exposition import generate_latest as generate_openmetrics
+from prometheus_client.openmetrics.parser import (
+    text_string_to_metric_families as parse_openmetrics,
+)
+from prometheus_client.parser import text_string_to_metric_families
+
+from paramserver.base.histogram import Histogram
+from paramserver.base.identity import PeerId
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.table import TableSpec
+from paramserver.monitor.status.metrics import StatusCollector
+from paramserver.scheduler.handlers import handle
+from paramserver.scheduler.messages import Report, StepProgress
+from paramserver.scheduler.report import describe
+from paramserver.scheduler.run import Run
+
+Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
+
+
+def registry(document: dict[str, Any], ready: tuple[str, str] = ("ok", "ok")) -> CollectorRegistry:
+    collectors = CollectorRegistry()
+    collectors.register(StatusCollector(lambda: document, lambda: ready))
+    return collectors
+
+
+def samples(document: dict[str, Any], ready: tuple[str, str] = ("ok", "ok")) -> Samples:
+    text = generate_latest(registry(document, ready)).decode()
+    return {
+        (sample.name, tuple(sorted(sample.labels.items()))): sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    }
+
+
+def labeled(**labels: str) -> tuple[tuple[str, str], ...]:
+    return tuple(sorted(labels.items()))
+
+
+def run_document() -> dict[str, Any]:
+    """Return a real run's document: one worker trained a step, and the other was evicted."""
+    run = Run(
+        RunSpec(
+            name="mnist",
+            table=TableSpec(size=10, consistency="bsp", microbatches=2),
+            examples=64,
+            batch_size=32,
+            epochs=2,
+        ),
+        0.0,
+    )
+    one, two = PeerId("peer-0", 1), PeerId("peer-1", 1)
+    for who in (one, two):
+        handle(run, Report("mnist", who.name, who.incarnation, "numpy", "", True, 1), 0.0)
+    handle(run, Report("mnist", one.name, 1, "numpy", "", True, 2, initialized=True), 0.0)
+    run.evict(two, "left", 1.0)
+    handle(
+        run,
+        Report(
+            "mnist",
+            one.name,
+            1,
+            "numpy",
+            "",
+            True,
+            3,
+            microbatches=[
+                (0, 0, 16, {"loss": 8.0, "accuracy": 12}, None, None),
+                (0, 1, 16, {"loss": 24.0, "accuracy": 4}, None, None),
+            ],
+            progress=StepProgress(step=1, committed=1, plan=None),
+            pushes=(0, 1, 0),
+        ),
+        2.0,
+    )
+    return describe(run, 4.0)
+
+
+def document(**other: Any) -> dict[str, Any]:
+    return {
+        "version": 2,
+        "cluster": "local",
+        "peer": {
+            "name": "peer-0",
+            "incarnation": 7,
+            "uptime": 12.5,
+            "sent": {"frames": 3, "bytes": 200},
+            "replication": {"sent_bytes": 120, "replayed_rounds": 5, "mismatched_rounds": 1},
+            "device": "pocl",
+        },
+        "coordinator": {"state": "connected", "leader": "peer-0", "is_leader": True},
+        "members": {
+            "peer-0": {"roles": ["shard", "worker"]},
+            "peer-1": {"roles": ["worker"]},
+            "spare": {"roles": []},
+        },
+        "map": {
+            "revision": 3,
+            "tables": {
+                "mnist/model": {
+                    "size": 1000,
+                    "slices": 17,
+                    "local_slices": 9,
+                    "step": 12,
+                    "applied": 100,
+                    "duplicate": 1,
+                    "rejected": 2,
+                    "staleness": {"mean": 0.25, "max": 3},
+                }
+            },
+        },
+        "run": None,
+        **other,
+    }
+
+
+def test_peer_and_cluster_metrics() -> None:
+    values = samples(document())
+    assert values["paramserver_uptime_seconds", ()] == 12.5
+    assert values["paramserver_sent_frames_total", ()] == 3
+    assert values["paramserver_sent_bytes_total", ()] == 200
+    assert values["paramserver_replication_sent_bytes_total", ()] == 120
+    assert values["paramserver_replication_replayed_rounds_total", ()] == 5
+    assert values["paramserver_replication_mismatched_rounds_total", ()] == 1
+    assert values["paramserver_is_leader", ()] == 1
+    assert values["paramserver_coordinator_connected", ()] == 1
+    assert values["paramserver_members", ()] == 3
+    assert values["paramserver_members_by_role", labeled(role="shard")] == 1
+    assert values["paramserver_members_by_role", labeled(role="worker")] == 2
+    assert values["paramserver_map_revision", ()] == 3
+    info = labeled(cluster="local", name="peer-0", incarnation="7", address="", device="pocl")
+    assert values["paramserver_peer_info", info] == 1
+
+
+@pytest.mark.parametrize("state", ["ok", "degraded", "not ready"])
+def test_readiness(state: str) -> None:
+    values = samples(document(), (state, "why"))
+    for option in ("ok", "degraded", "not ready"):
+        label = labeled(paramserver_ready_state=option)
+        assert values["paramserver_ready_state", label] == (option == state)
+
+
+def test_tables() -> None:
+    values = samples(document())
+    label = labeled(table="mnist/model")
+    assert values["paramserver_table_values", label] == 1000
+    assert values["paramserver_table_local_slices", label] == 9
+    assert values["paramserver_table_updates_applied_total", label] == 100
+    assert values["paramserver_table_updates_duplicate_total", label] == 1
+    assert values["paramserver_table_updates_rejected_total", label] == 2
+    assert values["paramserver_table_staleness_mean_updates", label] == 0.25
+
+
+def test_run_metrics() -> None:
+    status = run_document()
+    values = samples(document(run=status))
+    run, attempt = labeled(run="mnist"), labeled(run="mnist", attempt="1")
+    assert values["paramserver_run_examples_total", attempt] == 32
+    assert values["paramserver_run_target_examples", run] == 128
+    assert values["paramserver_run_steps_total", attempt] == 1
+    assert values["paramserver_run_loss", run] == 1.0
+    assert (
+        values["paramserver_run_metric", (("metric", "accuracy"), *run, ("split", "train"))] == 0.5
+    )
+    assert values["paramserver_run_training_seconds_total", attempt] == 4.0
+    assert values["paramserver_run_examples_per_second", run] == 8.0
+    assert values["paramserver_run_workers", run] == 1
+    assert values["paramserver_run_workers_straggling", run] == 0
+    assert values["paramserver_run_workers_evicted", run] == 1
+    for outcome, count in (("applied", 2), ("duplicate", 1)):
+        label = labeled(run="mnist", attempt="1", outcome=outcome)
+        assert values["paramserver_run_pushes_total", label] == count
+    worker = labeled(run="mnist", worker="peer-0")
+    assert values["paramserver_run_worker_examples_total", worker] == 32
+    assert values["paramserver_run_worker_last_contact_seconds", worker] == 2.0
+    train = labeled(run="mnist", paramserver_run_phase="train")
+    assert values["paramserver_run_phase", train] == 1
+    # There are no test metrics before the final evaluation.
+    assert not any(("split", "test") in labels for _, labels in values)
+
+
+def test_time_is_a_counter_by_worker_and_kind() -> None:
+    status, seconds = run_document(), {"compute": 3.0, "network": 2.0, "waiting": 0.5}
+    status["time_breakdown"]["workers"]["peer-1"] = seconds
+    values = samples(document(run=status))
+    for kind, expected in seconds.items():
+        label = labeled(run="mnist", attempt="1", worker="peer-1", kind=kind)
+        assert values["paramserver_run_worker_seconds_total", label] == expected
+
+
+def test_staleness_is_a_histogram() -> None:
+    staleness = Histogram()
+    for value in (0, 0, 1, 3, 63, 64, 100, 127, 128, 500):
+        staleness.add(value)
+    status = run_document()
+    status["staleness"] = {"mean": staleness.mean, "steps": staleness.dump()}
+    values = samples(document(run=status))
+
+    def bucket(bound: str) -> float:
+        label = labeled(run="mnist", attempt="1", le=bound)
+        return values["paramserver_run_staleness_steps_bucket", label]
+
+    counts = {"0.0": 2, "1.0": 3, "2.0": 3, "4.0": 4, "32.0": 4, "63.0": 5, "127.0": 8, "+Inf": 10}
+    assert {bound: bucket(bound) for bound in counts} == counts
+    attempt = labeled(run="mnist", attempt="1")
+    assert values["paramserver_run_staleness_steps_count", attempt] == 10
+    assert values["paramserver_run_staleness_steps_sum", attempt] == 986
+
+
+@pytest.mark.parametrize(
+    "incomplete",
+    [
+        {"version": 2},
+        dict.fromkeys(("version", "cluster", "peer", "coordinator", "members", "map", "run")),
+        document(run={"run": "mnist", "at": "peer-1"}),
+        document(
+            peer={},
+            coordinator={},
+            members={"a": None, "b": {"roles": None}},
+            map={"revision": None, "tables": {"t": {"size": None, "local_slices": 0}}},
+            run={"run": "mnist", "phase": "initialize", "loss": None, "staleness": None},
+        ),
+    ],
+)
+def test_missing_values_are_omitted(incomplete: dict[str, Any]) -> None:
+    values = samples(incomplete)
+    assert ("paramserver_members", ()) in values
+    assert not any(name == "paramserver_run_loss" for name, _ in values)
+
+
+def test_nan_is_preserved() -> None:
+    values = samples(document(run={"run": "r", "phase": "train", "loss": math.nan}))
+    assert math.isnan(values["paramserver_run_loss", labeled(run="r")])
+
+
+def test_label_values_are_escaped() -> None:
+    name = 'a"} 1\nforged 2\\\udc80'
+    tables = {name: {"size": 1}}
+    values = samples(document(map={"tables": tables}))
+    assert ("forged", ()) not in values
+    assert values["paramserver_table_values", labeled(table='a"} 1\nforged 2\\?')] == 1
+
+
+def test_openmetrics_output_parses() -> None:
+    text = generate_openmetrics(registry(document(run=run_document()))).decode()
+    names = {family.name for family in parse_openmetrics(text)}
+    assert {"paramserver_run_examples", "paramserver_peer", "paramserver_run_phase"} <= names

@@ -1,0 +1,77 @@
+"""The causes that the leader gives for missing replicas, and the bounds of its report."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from paramserver.base.identity import ChainOwner
+from paramserver.base.timing import PROBLEM_GRACE
+from paramserver.cluster.health import PeerHealth, Problem
+from paramserver.cluster.leader.failover import repair_chains
+from paramserver.cluster.leader.view import LeaderView
+from paramserver.cluster.map import ClusterMap
+from paramserver.config.spec.table import TableSpec
+from paramserver.monitor.health.assessment import (
+    MAX_PROBLEMS_PER_KIND,
+    Evidence,
+    HealthTracker,
+    merge_problems,
+)
+from tests.unit.paramserver.cluster.leader.test_decisions import member, present
+
+
+def view_of(*tables: str, **roles: str) -> LeaderView:
+    """Return a cluster whose tables should have two replicas, but are only on shard "a"."""
+    cluster_map = ClusterMap()
+    for name in tables:
+        cluster_map = cluster_map.with_table(name, TableSpec(size=4), [member("a")], replicas=2)
+    return LeaderView(present(a="shard", **roles), cluster_map, {})
+
+
+def messages(evidence: Evidence) -> list[str]:
+    tracker = HealthTracker()
+    assert tracker.assess(evidence, 0.0) == []
+    return [problem["message"] for problem in tracker.assess(evidence, PROBLEM_GRACE)]
+
+
+def test_one_shard_is_too_few_unless_a_run_asked_for_it() -> None:
+    evidence = Evidence(view_of(*"tuvwx", driver=""), "a")
+    assert messages(evidence) == [
+        "table t, table u, table v and 2 more: only 1 of 2 replicas, because the cluster has "
+        "1 shard: start another, or lower cluster.replicas"
+    ]
+    owner = PeerHealth([], [], {}, owns_cluster=True)
+    assert messages(replace(evidence, reports={"driver": owner})) == []
+
+
+def test_slow_copy_failing_copy_and_blocked_copy_are_told_apart() -> None:
+    view = view_of("t", b="shard")
+    copying = Evidence(replace(view, map=repair_chains(view)), "b")
+    assert messages(copying)[0].endswith("because a new replica is still being copied to b")
+    failing = replace(copying, snapshot_rejects={(member("b").id, ChainOwner("table", "t"))})
+    assert "because copying to b fails" in messages(failing)[0]
+    blocked = replace(failing, reports={"a": PeerHealth(["b:7000"], [], {})})
+    assert messages(blocked)[0].endswith("because a cannot reach b at b:7000")
+
+
+def test_draining_shard_is_named() -> None:
+    view = view_of("t", b="shard")
+    draining = {**view.present, "b": replace(view.present["b"], leaving=True)}
+    (message,) = messages(Evidence(replace(view, present=draining), "a"))
+    assert message.endswith("because b cannot hold slices while draining")
+
+
+def test_problem_that_ends_within_the_grace_period_starts_over() -> None:
+    tracker, short = HealthTracker(), Evidence(view_of("t"), "a")
+    for now, evidence in enumerate([short, short, Evidence(view_of(), "a"), short, short]):
+        assert tracker.assess(evidence, now * PROBLEM_GRACE * 0.9) == []
+
+
+def test_report_is_bounded_ordered_and_printable() -> None:
+    many = [Problem(kind="peer_unreachable", message=f"{n}", peers=[f"p{n}"]) for n in range(999)]
+    worst = Problem(kind="unavailable", message="a\nb\x1b" + "c" * 99_999, peers=[])
+    merged = merge_problems(many, [worst], many)
+    assert len(merged) == 1 + MAX_PROBLEMS_PER_KIND
+    assert merged[0]["message"].startswith("a b c")
+    assert merged[-1]["message"] == "992 more problems of kind peer_unreachable"
+    assert len(str(merged)) < 2500

@@ -1,0 +1,194 @@
+"""The codecs, error feedback, and the views behind compressed pulls."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+from paramserver.config.spec.table import RESERVED_COPIES, Compression, TableSpec
+from paramserver.errors import BadMessage, NonFinite, ViewLost
+from paramserver.shard.compression import views
+from paramserver.shard.compression.slices import ErrorFeedback, SliceCodec
+from paramserver.shard.compression.views import NO_VIEW, SliceViews
+
+CODECS = ["bf16", "int8", "int4", "top_k"]
+
+
+def codec_of(name: Any, size: int, **table: Any) -> SliceCodec:
+    return SliceCodec(
+        TableSpec(size=size, compression=Compression(codec=name, density=0.05), **table)
+    )
+
+
+def round_trip(codec: SliceCodec, values: Any) -> Any:
+    return codec.decode([0], codec.encode(0, values))
+
+
+@pytest.mark.parametrize(
+    ("name", "ratio", "error"),
+    [("bf16", 2, 1 / 256), ("int8", 3.95, 1 / 128), ("int4", 7.5, 1 / 8)],
+)
+def test_size_and_rounding_error(
+    name: str, ratio: float, error: float, rng: np.random.Generator
+) -> None:
+    assert codec_of(name, 100_000).sizes[0] <= 400_000 / ratio
+    for size in 1, 63, 257, 5001:
+        for scale in 0, 1e-20, 1, 3e38:
+            values = (rng.uniform(-1, 1, size) * scale).astype(np.float32)
+            errors = np.abs(round_trip(codec_of(name, size), values) - values.astype(float))
+            assert errors.max() <= 1.001 * error * np.abs(values).max()
+            assert errors.mean() <= 0.3 * error * np.abs(values).max() or size < 5000
+
+
+def test_bfloat16_rounds_ties_to_even() -> None:
+    values = np.array([1 + 2**-8, 1 + 3 * 2**-8, -1 - 2**-8 - 2**-20], np.float32)
+    assert round_trip(codec_of("bf16", 3), values).tolist() == [1, 1 + 2**-6, -1 - 2**-7]
+
+
+def test_top_k_keeps_the_largest_of_each_chunk(rng: np.random.Generator) -> None:
+    values = rng.permutation(np.arange(-100, 100)).astype(np.float32) + np.float32(0.5)
+    assert (
+        round_trip(codec_of("top_k", 200), values) == np.where(abs(values) > 95, values, 0)
+    ).all()
+    ties = round_trip(codec_of("top_k", 200), np.tile(np.array([0, -1, 1, 0], np.float32), 50))
+    assert np.flatnonzero(ties).tolist() == [1, 2, 5, 6, 9, 10, 13, 14, 17, 18]
+    assert codec_of("top_k", 9001).sizes == [4 * 3 * 151]
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_state_is_exact_and_feedback_loses_nothing(name: str, rng: np.random.Generator) -> None:
+    codec = codec_of(name, 5000, state=1100, min_slice_bytes=4096)
+    feedback, indices = ErrorFeedback(codec), range(len(codec.sizes))
+    gradient, total = rng.uniform(0.5, 1, 5000).astype(np.float32), np.zeros(5000)
+    for _ in range(400):
+        sent = codec.decode(indices, np.asarray(feedback.encode(gradient).of(indices)))
+        assert (sent[-1100:] == gradient[-1100:]).all()
+        total += sent
+    assert np.abs(total - 400 * gradient).max() < (20 if name == "top_k" else 0.2)
+
+
+def test_feedback_keeps_the_residual_of_unused_elements_until_they_are_used() -> None:
+    codec = codec_of("top_k", 200)
+    feedback, values = ErrorFeedback(codec), np.arange(200, dtype=np.float32)
+
+    def send(values: Any) -> Any:
+        return codec.decode([0], np.asarray(feedback.encode(values).of([0])))
+
+    total = send(values)
+    with feedback.withholding([(0, 200)]):
+        assert not send(0 * values).any()
+    assert (total + sum(send(0 * values) for _ in range(200)) == values).all()
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_malformed_payloads_are_refused(name: str, rng: np.random.Generator) -> None:
+    codec = codec_of(name, 300)
+    with pytest.raises(BadMessage, match="bytes, expected"):
+        codec.decode([0], np.zeros(codec.sizes[0] + 4, np.uint8))
+    with pytest.raises((BadMessage, NonFinite)):
+        codec.decode([0], np.full(codec.sizes[0], 255, np.uint8))
+    feedback = ErrorFeedback(codec)
+    with pytest.raises(NonFinite):
+        feedback.encode(np.full(300, np.inf, np.float32))
+    feedback.encode(np.ones(300, np.float32))
+    with_state = codec_of(name, 300, state=1)
+    payload = with_state.encode(0, np.ones(300, np.float32))
+    payload[-4:] = 255
+    with pytest.raises(NonFinite):
+        with_state.decode([0], payload)
+
+
+@pytest.mark.parametrize("indices", [(3, 3), (4, 3), (3, 40)])
+def test_top_k_indices_must_ascend_within_their_block(indices: tuple[int, int]) -> None:
+    with pytest.raises(BadMessage, match="indices"):
+        codec_of("top_k", 40).decode([0], np.array(indices, np.uint32).view(np.uint8))
+
+
+class Holder:
+    """A worker's side of its view."""
+
+    def __init__(self, name: str, codec: SliceCodec, shard: SliceViews) -> None:
+        self.name, self.codec, self.shard = name, codec, shard
+        self.view, self.weights = NO_VIEW, np.zeros(300, np.float32)
+
+    def pull(self, weights: Any, n: int, *, lost: bool = False, spare: float = 99) -> None:
+        view, payload = self.shard.pull(self.name, self.view, weights, n, spare=spare)
+        if not lost and self.view == NO_VIEW:
+            self.view, self.weights = view, np.frombuffer(payload, np.float32)
+        elif not lost:
+            self.view, self.weights = (
+                view,
+                self.codec.advance(0, self.weights, np.asarray(payload)),
+            )
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_views_do_not_drift_when_replies_are_lost(name: str, rng: np.random.Generator) -> None:
+    codec = codec_of(name, 300)
+    shard = SliceViews(codec, 0)
+    holders, weights = [Holder(name, codec, shard) for name in "abc"], np.ones(300, np.float32)
+    for n in range(400):
+        weights = weights + rng.standard_normal(300, np.float32) * np.float32(n < 200)
+        holders[rng.integers(3)].pull(weights, n, lost=rng.random() < 0.1)
+    for holder in holders * 40:
+        holder.pull(weights, 400)
+    for holder in holders:
+        np.testing.assert_allclose(holder.weights, weights, rtol=0, atol=1e-5)
+
+
+def test_workers_in_step_share_a_view_and_others_are_bounded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(views, "MAX_VIEWS", 2)
+    codec = codec_of("int4", 300)
+    shard = SliceViews(codec, 0)
+    holders, weights = (
+        [Holder(str(at), codec, shard) for at in range(9)],
+        np.arange(300, dtype="f4"),
+    )
+    for n in range(9):
+        for holder in holders[: n + 1]:
+            holder.pull(weights * n, n)
+    assert len({holder.view for holder in holders}) == 1
+    for n, holder in enumerate(holders[:5], 9):
+        holder.pull(weights * n, n)
+    assert [shard.knows(holder.view) for holder in holders[:5]] == [False, False, True, True, True]
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_reserved_memory_suffices_for_workers_in_step(name: str, rng: np.random.Generator) -> None:
+    codec = codec_of(name, 300)
+    shard = SliceViews(codec, 0)
+    holders = [Holder(str(at), codec, shard) for at in range(5)]
+    for n in range(6):
+        weights = rng.standard_normal(300, np.float32)
+        for holder in holders:
+            holder.pull(weights, n, spare=0)
+            assert all(shard.knows(other.view) for other in holders)
+
+
+@pytest.mark.parametrize(("spare", "kept"), [(0, 2), (4, 5)])
+def test_views_stay_within_their_memory(spare: int, kept: int, rng: np.random.Generator) -> None:
+    codec = codec_of("int8", 1024)
+    shard = SliceViews(codec, 0)
+    holders = [Holder(str(at), codec, shard) for at in range(9)]
+    for n in range(18):
+        holders[n // 2].pull(rng.standard_normal(1024, np.float32), n, spare=spare)
+        assert shard.nbytes <= (RESERVED_COPIES + spare) * 4096
+    assert [shard.knows(holder.view) for holder in holders] == [False] * (9 - kept) + [True] * kept
+    shard.release("7")
+    holders[8].pull(np.zeros(1024, np.float32), 18, spare=99)
+    assert not shard.knows(holders[7].view)
+
+
+def test_view_has_the_exact_state_and_is_lost_if_a_difference_overflows() -> None:
+    codec = codec_of("int4", 300, state=2)
+    holder = Holder("a", codec, SliceViews(codec, 0))
+    for n, value in enumerate([3e38, 1e-3]):
+        holder.pull(np.full(300, value, np.float32), n)
+    assert (holder.weights[-2:] == np.float32(1e-3)).all()
+    holder.pull(np.full(300, 3e38, np.float32), 2)
+    with pytest.raises(ViewLost):
+        holder.pull(np.full(300, -3e38, np.float32), 3)

@@ -1,0 +1,279 @@
+"""The storage of a detached run: fencing, cleanup, and untrusted names."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import pytest
+
+from paramserver.checkpoint.storage.directory import Content, LocalDirectory
+from paramserver.config.sections import PeerConfig
+from paramserver.errors import InvalidDocument, LockLost, StorageFailed, UserError
+from paramserver.peer.driver_process import DriverJob
+from paramserver.training.detached.stored import (
+    Claim,
+    Index,
+    RunState,
+    StoredRun,
+    Submission,
+    open_runs,
+    parse,
+    part_of,
+    recent_states,
+)
+from paramserver.training.detached.writer import RunWriter
+
+SUBMISSION = part_of(b"submission", 0)
+
+
+class Freezing(LocalDirectory):
+    """A storage whose user is frozen before each call, for as long as ``meanwhile`` runs."""
+
+    meanwhile: Callable[[], None] = staticmethod(lambda: None)
+
+    def write(self, key: str, *parts: Content) -> None:
+        self.meanwhile()
+        super().write(key, *parts)
+
+    def list(self, prefix: str) -> dict[str, int]:
+        self.meanwhile()
+        return super().list(prefix)
+
+    def delete(self, keys: Sequence[str]) -> None:
+        self.meanwhile()
+        super().delete(keys)
+
+
+def take_over(stored: StoredRun, directory: Path) -> RunWriter:
+    state = stored.claim(stored.latest_term()[0] + 1, Claim(owner=("shard", 1)))
+    assert state is not None
+    stored.write_state(state)
+    directory.mkdir()
+    writer = RunWriter(stored, state, directory)
+    writer.restore()
+    return writer
+
+
+def save_checkpoint(writer: RunWriter, step: int) -> None:
+    shutil.rmtree(writer.directory / "checkpoints", ignore_errors=True)
+    (folder := writer.directory / f"checkpoints/run-1-{step:09d}").mkdir(parents=True)
+    (folder / "model").write_text(f"step {step}")
+
+
+def checkpoints(writer: RunWriter) -> list[str]:
+    return [path.read_text() for path in writer.directory.glob("checkpoints/*/model")]
+
+
+def freeze_at(call: int, root: Path, *, trains: bool) -> bool:
+    """Replace a driver before one call of its second sync; return False if it has no such call."""
+    storage, stored = Freezing(root / "storage"), StoredRun(LocalDirectory(root / "storage"), "run")
+    stored.submit(SUBMISSION, None, 0.0)
+    old = take_over(StoredRun(storage, "run"), root / "old")
+    save_checkpoint(old, 1)
+    old.sync({})
+    calls, successors = itertools.count(), list[RunWriter]()
+
+    def meanwhile() -> None:
+        if next(calls) == call:
+            successors.append(take_over(stored, root / "new"))
+            if trains:
+                save_checkpoint(successors[0], 3)
+                successors[0].sync({})
+
+    storage.meanwhile = meanwhile
+    save_checkpoint(old, 2)
+    with contextlib.suppress(LockLost):
+        old.sync({"steps": 2})
+    if successors:
+        with pytest.raises(LockLost):
+            old.sync({"status": "done"}, final=True)
+        assert stored.state() == successors[0].state
+        assert checkpoints(take_over(stored, root / "third")) == checkpoints(successors[0]) != []
+    return bool(successors)
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_a_driver_frozen_at_any_point_cannot_harm_its_successor(
+    tmp_path: Path, trains: bool
+) -> None:
+    calls = next(n for n in itertools.count() if not freeze_at(n, tmp_path / str(n), trains=trains))
+    assert calls >= 6
+
+
+def test_only_one_peer_gets_a_term_and_old_parts_are_deleted(tmp_path: Path) -> None:
+    storage = LocalDirectory(tmp_path / "storage")
+    stored = StoredRun(storage, "run")
+    stored.submit(SUBMISSION, None, 0.0)
+    writer = take_over(stored, tmp_path / "driver")
+    with pytest.raises(LockLost):
+        stored.claim(writer.state.term, Claim(owner=("other", 1)))
+    for step in range(1, 4):
+        save_checkpoint(writer, step)
+        writer.sync({})
+    assert len(storage.list("detached/outputs")) == 2  # the model, and the index
+
+
+def test_submitting_is_idempotent_and_a_late_release_changes_nothing(tmp_path: Path) -> None:
+    storage = LocalDirectory(tmp_path / "storage")
+    stored = StoredRun(storage, "run.part")
+    state = stored.submit(SUBMISSION, ("submitter", 1), 0.0)
+    assert stored.submit(SUBMISSION, ("submitter", 1), 1.0) == state
+    with pytest.raises(UserError, match="already training"):
+        stored.submit(part_of(b"another", 0), None, 2.0)
+    writer = take_over(stored, tmp_path / "driver")
+    with pytest.raises(LockLost):
+        stored.release(state.term)
+    assert (open_runs(storage), recent_states(storage)) == (["run.part"], [writer.state])
+    stored.release(writer.state.term)
+    assert [*storage.list("")] == ["detached/terms/run.part/3"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [(None, ("b", 1)), (("a", 1), ("b", 1)), (("a", 1), None)]
+)
+def test_another_submitter_of_the_same_inputs_is_refused(
+    tmp_path: Path, first: tuple[str, int] | None, second: tuple[str, int] | None
+) -> None:
+    stored = StoredRun(LocalDirectory(tmp_path), "run")
+    stored.submit(SUBMISSION, first, 0.0)
+    with pytest.raises(UserError, match="already training"):
+        stored.submit(SUBMISSION, second, 1.0)
+
+
+def test_a_deleted_run_leaves_one_term_that_fences_its_drivers(tmp_path: Path) -> None:
+    storage = LocalDirectory(tmp_path / "storage")
+    other = StoredRun(storage, "run-2").submit(SUBMISSION, None, 0.0)
+    before, stored = storage.list(""), StoredRun(storage, "run")
+    stored.write_part(SUBMISSION, b"submission")
+    stored.submit(SUBMISSION, None, 0.0)
+    writer = take_over(stored, tmp_path / "driver")
+    save_checkpoint(writer, 1)
+    writer.sync({})
+    stored.request_stop()
+    with pytest.raises(UserError, match="has not ended"):
+        stored.delete()
+    writer.sync({"status": "stopped"}, final=True)
+    stored.delete()
+    assert storage.list("").keys() == {*before, "detached/terms/run/3"}
+    assert recent_states(storage) == [other]
+    with pytest.raises(UserError, match="has no run"):
+        stored.delete()
+    stored.submit(SUBMISSION, None, 1.0)
+    with pytest.raises(LockLost):
+        writer.sync({"steps": 2})
+
+
+@pytest.mark.parametrize("key", ["inputs/run/abc", "states/run/1"])
+def test_an_interrupted_submission_or_a_damaged_run_can_be_deleted(
+    tmp_path: Path, key: str
+) -> None:
+    (storage := LocalDirectory(tmp_path)).write(f"detached/{key}", b"damaged")
+    StoredRun(storage, "run").delete()
+    assert [*storage.list("")] == ["detached/terms/run/1"]
+
+
+@pytest.mark.parametrize("call", range(12))
+def test_a_late_deletion_spares_the_next_run_of_that_name(tmp_path: Path, call: int) -> None:
+    storage, stored = Freezing(tmp_path), StoredRun(LocalDirectory(tmp_path), "run")
+    stored.write_state(stored.submit(SUBMISSION, None, 0.0).updated(status="done"))
+    stored.close(1)
+    calls, submitted = itertools.count(), list[RunState]()
+    storage.meanwhile = lambda: submitted.extend(
+        [stored.submit(SUBMISSION, None, 1.0)] if next(calls) == call else []
+    )
+    with contextlib.suppress(UserError):
+        StoredRun(storage, "run").delete()
+    assert ([stored.state()], open_runs(storage)) == (submitted, ["run"])
+    with pytest.raises(LockLost):
+        stored.close(1)
+
+
+def test_a_checkpoint_stays_inheritable_until_a_later_write_is_confirmed(tmp_path: Path) -> None:
+    storage = Freezing(tmp_path / "storage")
+    (stored := StoredRun(storage, "run")).submit(SUBMISSION, None, 0.0)
+    writer = take_over(stored, tmp_path / "driver")
+    for step in (1, 2):
+        save_checkpoint(writer, step)
+        writer.sync({})
+    assert writer.inheritable == {"run-1-000000002"}
+
+    def fail_after_the_write() -> None:
+        if b"run-1-000000003" in (storage.read("detached/states/run/2", 1 << 16) or b""):
+            raise StorageFailed("the reply was lost")
+
+    storage.meanwhile = fail_after_the_write
+    save_checkpoint(writer, 3)
+    with pytest.raises(StorageFailed):
+        writer.sync({})
+    assert writer.inheritable == {"run-1-000000002", "run-1-000000003"}
+
+
+@pytest.mark.parametrize(("suffix", "kept"), [("", [9]), (".stored", [5, 9])])
+def test_an_ended_run_keeps_only_the_slices_that_can_be_resumed(
+    tmp_path: Path, suffix: str, kept: list[int]
+) -> None:
+    storage, keys = LocalDirectory(tmp_path), {}
+    for term, step in ((1, 3), (1, 5), (0, 9)):  # the submitter had got further
+        keys[step] = f"runs/run/slices/{term}-1-{step:09d}-writer/0000.safetensors"
+        storage.write(keys[step], b"slice")
+    stored = StoredRun(storage, "run")
+    state = stored.submit(SUBMISSION, None, 0.0)
+    stored.write_state(state.updated(status="stopped", checkpoint=f"run-1-000000005{suffix}"))
+    stored.close(1)
+    assert storage.list("runs").keys() == {keys[step] for step in kept}
+    stored.delete()
+    assert [*storage.list("runs")] == [keys[9]]
+    stored.delete()
+    assert not storage.list("runs")
+
+
+def test_a_submission_needs_all_its_inputs(tmp_path: Path) -> None:
+    stored, data = StoredRun(LocalDirectory(tmp_path), "run"), part_of(b"data", 0)
+    document = Submission(recipe={}, files={"data/x": (data,)}).model_dump_json().encode()
+    for content in (document, b"data"):
+        assert not stored.has_inputs(part_of(document, 0))
+        stored.write_part(part_of(content, 0), content)
+    assert stored.has_inputs(part_of(document, 0))
+
+
+def test_a_driver_outlasts_a_storage_that_is_not_mounted(tmp_path: Path) -> None:
+    stored = StoredRun(LocalDirectory(mounted := tmp_path / "storage"), "run")
+    stored.submit(SUBMISSION, None, 0.0)
+    writer = take_over(stored, tmp_path / "driver")
+    away = mounted.rename(tmp_path / "away")
+    with pytest.raises(StorageFailed, match="has lost the files"):
+        writer.sync({"steps": 1})
+    assert not mounted.exists()
+    away.rename(mounted)
+    writer.sync({"steps": 1})
+    assert stored.state() == writer.state
+
+
+def test_stray_files_hide_no_run(tmp_path: Path) -> None:
+    storage = LocalDirectory(tmp_path)
+    state = StoredRun(storage, "run").submit(SUBMISSION, None, 0.0)
+    for key in (".DS_Store", "run/2.abc.part", "copy of run/1"):
+        storage.write(f"detached/states/{key}", state.model_dump_json().encode())
+    assert recent_states(storage) == [state]
+
+
+def test_a_driver_can_read_the_paths_in_its_shards_configuration(tmp_path: Path) -> None:
+    tls = dict.fromkeys(("ca_file", "cert_file", "key_file"), "~/pem")
+    zookeeper = {"address": "zk:2181", "auth_file": "auth", "tls": True, **tls}
+    cluster = {"host": "0.0.0.0", "secret_file": "/secret", "tls": tls, "zookeeper": zookeeper}
+    config = PeerConfig.model_validate({"cluster": cluster, "status": {"token_file": "/token"}})
+    state = RunState(run="run", term=1, submitted=0.0, submission=SUBMISSION)
+    job = DriverJob(name="driver", config=config, state=state, log=tmp_path)
+    assert DriverJob.model_validate_json(job.model_dump_json()).model_dump() == job.model_dump()
+
+
+@pytest.mark.parametrize(
+    "name", ["/etc/passwd", "../x", "checkpoints/../x", "a/b", ".lock", "x\\n"]
+)
+def test_a_file_name_cannot_leave_the_directory(name: str) -> None:
+    with pytest.raises(InvalidDocument):
+        parse(Index, f'{{"files": {{"{name}": []}}}}', "the index")
