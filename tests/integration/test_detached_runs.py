@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.minio import BUCKET
 from tests.harness.process import Hold
-from tests.process.test_detach import OFTEN, PATIENCE, RECIPE, sha256, standing
+from tests.system.process.test_detach import OFTEN, PATIENCE, RECIPE, sha256, standing
 
 pytestmark = [pytest.mark.usefixtures("minio", "no_orphans"), pytest.mark.timeout(400)]
 

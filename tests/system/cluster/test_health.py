@@ -12,12 +12,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from paramserver.cluster.health import PROBLEM_KINDS
 from paramserver.monitor.status.metrics import scrape
 from paramserver.peer.peer import Peer
-from tests.cluster.test_corrupt_metadata import Training
 from tests.harness.cluster import cluster, until
 from tests.harness.simulation.durability import DurableCluster
 from tests.simulation.test_durability import create, play
+from tests.system.cluster.test_corrupt_metadata import Training
 
-DEPLOY = Path(__file__).resolve().parents[2] / "deploy" / "prometheus"
+DEPLOY = Path(__file__).resolve().parents[3] / "deploy" / "prometheus"
 RULES = (DEPLOY / "alerts.yaml").read_text()
 SELECTOR = re.compile(r"\b(paramserver_\w+)(?:\{([^}]*)\})?")
 

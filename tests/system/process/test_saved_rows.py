@@ -13,8 +13,8 @@ from paramserver.checkpoint.rows import MappedRows, add_rows
 from paramserver.config.spec.rows import coalesce
 from tests.harness.process import Hold, run
 from tests.harness.row_runs import sha256
-from tests.process.test_detach import standing
-from tests.process.test_sparse_models import write_clicks
+from tests.system.process.test_detach import standing
+from tests.system.process.test_sparse_models import write_clicks
 
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.long]
 

@@ -17,14 +17,14 @@ from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.peer.peer import Peer
 from paramserver_kernels.factory import open_optimizer_device
-from tests.cluster.test_corrupt_metadata import (
+from tests.harness.cluster import SECRET, cluster, until
+from tests.system.cluster.test_corrupt_metadata import (
     BASE,
     Training,
     raw_store,
     value_of,
     zookeeper_address,
 )
-from tests.harness.cluster import SECRET, cluster, until
 
 __all__ = ["zookeeper_address"]
 

@@ -19,7 +19,7 @@ from paramserver_kernels.engine.device_info import POCL, DeviceInfo
 from paramserver_kernels.errors import DeviceError
 from tests.harness.process import run
 
-UNKNOWN_CPU = str(Path(__file__).parents[1] / "harness" / "unknown_cpu")
+UNKNOWN_CPU = str(Path(__file__).parents[2] / "harness" / "unknown_cpu")
 PIP_POCL = next((info for info in devices() if "PoCL 3.0-rc2" in info.software), None)
 HOST_LEVEL = host_isa_level()
 

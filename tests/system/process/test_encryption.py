@@ -13,7 +13,7 @@ from tests.harness.certificates import Authority, invalid_certificates
 from tests.harness.machines import FAR_ADDRESS, NEAR_ADDRESS, two_machines
 from tests.harness.process import Running
 from tests.harness.wire import SECRET
-from tests.process.intercepted_client import PORT, STATUS_PORT
+from tests.system.process.intercepted_client import PORT, STATUS_PORT
 
 
 @pytest.mark.parametrize("kind", ["secret", pytest.param("certificates", marks=pytest.mark.long)])
@@ -53,7 +53,7 @@ def test_man_in_the_middle_learns_and_changes_nothing(kind: str, tmp_path: Path)
         else:
             (token,) = re.findall(r"/\?token=(\w+)", shard.stderr)
         job = {"valid": valid, "invalid": invalid, "token": token, "pid": shard.process.pid}
-        arguments = ["tests.process.intercepted_client", json.dumps(job, default=str)]
+        arguments = ["tests.system.process.intercepted_client", json.dumps(job, default=str)]
         with Running(*arguments, cwd=tmp_path, prefix=near) as client:
             assert client.process.wait(100) == 0, client.stderr + shard.stderr
         assert "Traceback" not in shard.stderr

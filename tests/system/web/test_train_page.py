@@ -10,7 +10,7 @@ import pytest
 from playwright.async_api import Browser, expect
 
 from tests.harness.process import Hold
-from tests.process.test_progress import BOTTLENECK, InTerminal
+from tests.system.process.test_progress import BOTTLENECK, InTerminal
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

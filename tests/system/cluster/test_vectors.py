@@ -26,8 +26,8 @@ from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.wire.frames import HEADER_SIZE
 from paramserver.rpc.wire.registry import encode
 from paramserver.shard.vectors.messages import Compute
-from tests.cluster.test_replication import is_fully_replicated, start_shard
 from tests.harness.cluster import SECRET, cluster, until
+from tests.system.cluster.test_replication import is_fully_replicated, start_shard
 
 SIZE = 50_000
 PLAIN = Optimizer(name="sgd", learning_rate=1.0)

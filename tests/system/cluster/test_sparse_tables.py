@@ -19,8 +19,8 @@ from paramserver.shard.replication import rows as replication_rows
 from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.rows import scan
 from paramserver.shard.rows.partition import RowMemory
-from tests.cluster.test_replication import is_fully_replicated, start_shard
 from tests.harness.cluster import SECRET, Cluster, cluster, until
+from tests.system.cluster.test_replication import is_fully_replicated, start_shard
 
 SUMS: dict[str, Any] = {
     "optimizer": SparseOptimizer(name="sgd", learning_rate=1.0),

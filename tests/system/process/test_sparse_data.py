@@ -18,7 +18,7 @@ from nodes.builtin.inference.serving.predictor import Predictor
 from paramserver.config.documents import to_toml
 from tests.harness.process import environment, run
 from tests.harness.tables import csv_text
-from tests.process.test_documents import code_blocks
+from tests.system.process.test_documents import code_blocks
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 

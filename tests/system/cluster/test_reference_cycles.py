@@ -15,11 +15,11 @@ import pytest
 import paramserver
 from paramserver.client.connect import Client, open_client
 from paramserver.errors import DeadlineExceeded, NonFinite, RequestFailed, UserError
-from tests.cluster.test_replication import is_fully_replicated, start_shard
-from tests.cluster.test_tables import behind_proxy
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
 from tests.harness.cycles import no_buffers_in_cycles
 from tests.harness.shard_thread import shard_thread
+from tests.system.cluster.test_replication import is_fully_replicated, start_shard
+from tests.system.cluster.test_tables import behind_proxy
 
 SIZE = 50_000
 HUGE_STEPS = paramserver.Optimizer(learning_rate=1e30)

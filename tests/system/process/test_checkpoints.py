@@ -151,7 +151,7 @@ def test_copied_checkpoint_includes_its_best_model(tmp_path: Path) -> None:
     assert f"continue with --resume {directory}" in twice.stderr
 
 
-@pytest.mark.long  # tests/cluster/test_drain.py covers the drain
+@pytest.mark.long  # tests/system/cluster/test_drain.py covers the drain
 def test_sigterm_shuts_a_worker_down_gracefully(tmp_path: Path) -> None:
     arguments = [
         *("train", "digits", "--json", "--consistency", "asp", "--epochs", "10"),

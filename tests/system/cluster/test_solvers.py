@@ -24,7 +24,6 @@ from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.driver import Driver
 from paramserver.training.task import Compute, StepResult
 from paramserver_kernels.factory import open_engine
-from tests.cluster.test_resume import resume_run
 from tests.harness.cluster import (
     cluster,
     create_run_directory,
@@ -34,6 +33,7 @@ from tests.harness.cluster import (
     train,
     until,
 )
+from tests.system.cluster.test_resume import resume_run
 
 SOLVER = {"epochs": 12, "microbatches": 3, "solver": "lbfgs", "l2": 0.1}
 
