@@ -169,6 +169,26 @@ def _fail(program: str, text: str, code: int) -> None:
     raise SystemExit(code)
 
 
+def confirm_deletion(what: str, *, yes: bool) -> None:
+    """Ask on the terminal before a command deletes data that cannot be recovered.
+
+    Args:
+        what: The data, as the object of "delete": "table 'weights' and its checkpoints".
+        yes: True if the user has already confirmed with ``--yes``.
+
+    Raises:
+        UserError: The user declined, or there is no terminal to ask on.
+    """
+    if yes:
+        return
+    if not (sys.stdin and sys.stdin.isatty() and sys.stderr and sys.stderr.isatty()):
+        raise UserError(f"this would delete {what} permanently: pass --yes to confirm")
+    prompt = f"Delete {escape_controls(what)} permanently? [y/N] "
+    print(prompt, end="", file=sys.stderr, flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise UserError("not confirmed, so nothing was deleted")
+
+
 def start_logging(verbose: bool, *, root: bool = True) -> None:
     """Log to stderr: operator-level messages, plus debug messages if ``verbose``.
 
