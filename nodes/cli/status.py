@@ -153,13 +153,13 @@ def _avoided_lines(document: dict[str, Any]) -> list[str]:
 
 
 def _memory_lines(document: dict[str, Any]) -> list[str]:
-    """Describe each shard that has row tables: its primary rows, and how full it is."""
-    row_tables = [
+    """Describe each shard that has sparse tables: its primary rows, and how full it is."""
+    sparse_tables = [
         rows for table in document["tables"].values() for rows in table.get("rows", {}).values()
     ]
     lines = []
     for name, memory in sorted(document["shard_memory"].items()):
-        rows = sum(one["shards"][name]["rows"] for one in row_tables if name in one["shards"])
+        rows = sum(one["shards"][name]["rows"] for one in sparse_tables if name in one["shards"])
         used = f"{format_bytes(memory['used'])} of {format_bytes(memory['limit'])}"
         full = f"{100 * memory['used'] / max(memory['limit'], 1):.0f} % full"
         lines.append((f"shard {name}", pluralize(rows, "primary row"), used, full))

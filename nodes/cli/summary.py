@@ -61,7 +61,7 @@ def summary(
         rows_text = pluralize(sum(map(len, tables.values())), "row")
         weights = sum(len(table) * table.dim for table in tables.values())
         total += f", and {rows_text} with {pluralize(weights, 'weight')}"
-    elif network.row_tables:
+    elif network.sparse_tables:
         total += ", and a row for each id"
     print(total, flush=True)
 

@@ -14,7 +14,7 @@ from xxhash import xxh32_intdigest
 from paramserver.checkpoint.rows import ROWS_PREFIX
 from paramserver.config.sections import MAX_MICROBATCHES
 from paramserver.config.spec.models import FrozenModel
-from paramserver.config.spec.rows import MAX_ROW_TABLES, RowsSpec, RowTableName
+from paramserver.config.spec.rows import MAX_SPARSE_TABLES, RowsSpec, SparseTableName
 from paramserver.config.spec.run import MAX_EPOCHS, MAX_EXAMPLES, Count, EarlyStoppingSpec
 from paramserver.config.spec.slicing import MAX_SLICES
 from paramserver.config.spec.table import Optimizer
@@ -138,8 +138,8 @@ class Description(FrozenModel):
         tensors: The model's tensors.
         optimizer: The table's optimizer. A worker's parameter groups override its hyperparameters.
             None in DiLoCo, where the script's own takes the local steps.
-        rows: The row tables by name. `row_tables` adds their seeds.
-        row_slices: The number of the table's slices, if it has row tables.
+        rows: The sparse tables by name. `sparse_tables` adds their seeds.
+        row_slices: The number of the table's slices, if it has sparse tables.
         counts_steps: True if the table records how many steps each parameter has skipped.
         settings: Further settings on which the copies must agree, such as parameter groups.
         data: The training set.
@@ -155,7 +155,9 @@ class Description(FrozenModel):
     framework: Name
     tensors: Annotated[tuple[TensorInfo, ...], Field(max_length=MAX_TENSORS)]
     optimizer: Optimizer | None
-    rows: dict[RowTableName, RowsSpec] = Field(default_factory=dict, max_length=MAX_ROW_TABLES)
+    rows: dict[SparseTableName, RowsSpec] = Field(
+        default_factory=dict, max_length=MAX_SPARSE_TABLES
+    )
     row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = ROW_SLICES
     counts_steps: bool = False
     settings: dict[Name, Name] = Field(default_factory=dict, max_length=MAX_TENSORS)
@@ -176,11 +178,13 @@ class Description(FrozenModel):
             raise ValueError(f"the model has {self.size:,} weights: the limit is 2^40")
         for name in (name for tensor in self.tensors for name in tensor.names if self.rows):
             if name.startswith(ROWS_PREFIX) and name.endswith((".keys", ".weights", ".checksums")):
-                raise ValueError(f"model files reserve the name {name} for a row table: rename it")
+                raise ValueError(
+                    f"model files reserve the name {name} for a sparse table: rename it"
+                )
         if self.rows and self.optimizer is None:
             raise ValueError(
-                f"the mode diloco cannot train the row table {min(self.rows)}, because a worker does "
-                "not hold it: use torch.nn.Embedding, or train.compression alone"
+                f"the mode diloco cannot train the sparse table {min(self.rows)}, because a worker "
+                "does not hold it: use torch.nn.Embedding, or train.compression alone"
             )
         if not self.data.examples:
             raise ValueError("drop_last leaves no batch, because the dataset is smaller than one")
@@ -230,8 +234,8 @@ class Description(FrozenModel):
         """The number of table elements."""
         return int(self.step_counts.stop)
 
-    def row_tables(self) -> dict[str, RowsSpec]:
-        """Return the row tables, each with its own seed: equal rows might stay equal for ever."""
+    def sparse_tables(self) -> dict[str, RowsSpec]:
+        """Return the sparse tables, each with its own seed: equal rows might stay equal for ever."""
         return {
             name: rows.model_copy(update={"seed": xxh32_intdigest(f"{self.seed} {name}".encode())})
             for name, rows in self.rows.items()
@@ -267,7 +271,7 @@ class Description(FrozenModel):
         fixed: dict[str, object] = {
             "optimizer": optimizer.name if optimizer else "the script's own"
         }
-        fixed["the list of row tables"] = sorted(self.rows)
+        fixed["the list of sparse tables"] = sorted(self.rows)
         fixed["row_slices"] = self.row_slices if self.rows else None
         for name, rows in self.rows.items():
             own: dict[str, object] = {"the width": rows.dim, "the optimizer": rows.optimizer.name}

@@ -54,7 +54,7 @@ class ScriptTask:
     """Trains what a script has described; implements `paramserver.training.task.Task`.
 
     The model file is a plain safetensors file with the model's own names: float32 master weights,
-    buffers, and int64 counters. It lacks the frozen tensors. The driver adds the row tables.
+    buffers, and int64 counters. It lacks the frozen tensors. The driver adds the sparse tables.
 
     Args:
         description: From the first copy of the script.
@@ -113,7 +113,7 @@ class ScriptTask:
                     **table,
                     "state": script.size - script.trainable_size,
                     "compression": self._compression,
-                    "rows": script.row_tables(),
+                    "rows": script.sparse_tables(),
                     "row_slices": script.row_slices if script.rows else DEFAULT_ROW_SLICES,
                 },
             ),

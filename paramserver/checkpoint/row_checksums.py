@@ -1,4 +1,4 @@
-"""The checksums of a row table in a file: one for each page of rows, so a lookup checks few."""
+"""The checksums of a sparse table in a file: one for each page of rows, so a lookup checks few."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The rows of sparse tables in a model file, which is a plain safetensors file.
 
-Beside its dense tensors, the file has these for each row table:
+Beside its dense tensors, the file has these for each sparse table:
 
     rows.<name>.keys       uint64 [rows], ascending: `paramserver.config.spec.rows.keys_of` the ids
     rows.<name>.weights    float32 [rows, dim]
@@ -44,22 +44,22 @@ _Check = Callable[[Positions], None]
 
 
 def keys_tensor(table: str) -> str:
-    """Return the name of the tensor with a row table's keys."""
+    """Return the name of the tensor with a sparse table's keys."""
     return f"{ROWS_PREFIX}{table}.keys"
 
 
 def weights_tensor(table: str) -> str:
-    """Return the name of the tensor with a row table's weights."""
+    """Return the name of the tensor with a sparse table's weights."""
     return f"{ROWS_PREFIX}{table}.weights"
 
 
 def checksums_tensor(table: str) -> str:
-    """Return the name of the tensor with the checksums of a row table's pages."""
+    """Return the name of the tensor with the checksums of a sparse table's pages."""
     return f"{ROWS_PREFIX}{table}.checksums"
 
 
 def row_tensors(table: str, rows: int, dim: int) -> dict[str, TensorInfo]:
-    """Return the tensors that store a row table."""
+    """Return the tensors that store a sparse table."""
     return {
         keys_tensor(table): TensorInfo("U64", (rows,)),
         weights_tensor(table): TensorInfo("F32", (rows, dim)),
@@ -114,12 +114,12 @@ def _find(keys: Keys, ids: Ids, check: _Check | None) -> tuple[Positions, Positi
 
 
 class MappedRows:
-    """A row table in a model file. It is memory-mapped, so only the rows that are used are read.
+    """A sparse table in a model file. It is memory-mapped, so only the rows that are used are read.
 
     Thread-safe. `open` creates it.
 
     Attributes:
-        name: The row table's name.
+        name: The sparse table's name.
         dim: The number of weights in a row.
     """
 
@@ -143,14 +143,14 @@ class MappedRows:
 
     @classmethod
     def open(cls, path: Path, *, writable: bool = False) -> dict[str, MappedRows]:
-        """Map the row tables of a model file.
+        """Map the sparse tables of a model file.
 
         Args:
             path: A safetensors file.
             writable: Makes `arrays` copy-on-write instead of read-only.
 
         Returns:
-            The row tables by name; empty if the model is dense.
+            The sparse tables by name; empty if the model is dense.
 
         Raises:
             BadCheckpoint: The file cannot be read, or its row tensors are malformed.
@@ -240,7 +240,7 @@ class MappedRows:
         return rows
 
     def _corrupt(self, reason: str) -> BadCheckpoint:
-        return BadCheckpoint(f"{self._file.path}: row table {self.name!r} is corrupt: {reason}")
+        return BadCheckpoint(f"{self._file.path}: sparse table {self.name!r} is corrupt: {reason}")
 
 
 @contextlib.contextmanager
@@ -257,7 +257,7 @@ def dense_part(model: Path) -> Iterator[Path]:
 def add_rows(
     path: Path, tables: Mapping[str, RowBlock | MappedRows], target: Path | None = None
 ) -> None:
-    """Atomically add row tables to a model file, replacing those of the same names.
+    """Atomically add sparse tables to a model file, replacing those of the same names.
 
     Args:
         path: A safetensors file, such as one that `paramserver.training.task.Task.save` wrote.

@@ -15,12 +15,12 @@ from paramserver.base.wording import echo, format_bytes, format_columns, plurali
 from paramserver.cli.operate import operator
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.errors import UserError
-from paramserver.monitor.status.summary import describe_row_table, is_only_rows
+from paramserver.monitor.status.summary import describe_sparse_table, is_only_rows
 
 if TYPE_CHECKING:
     from paramserver.cluster.health import ShardRows
     from paramserver.cluster.map import ClusterMap, Member
-    from paramserver.cluster.row_usage import RowTableDocument
+    from paramserver.cluster.row_usage import SparseTableDocument
 
 
 def tables(
@@ -73,7 +73,7 @@ class TableDocument(TypedDict):
     Attributes:
         size: Number of dense values; 0 in a sparse table.
         optimizer: Name of the server-side optimizer.
-        rows: The row tables by name.
+        rows: The sparse tables by name.
         slices: Number of slices.
         replicas: Smallest replica count of any slice.
         checkpoint_age: Seconds since a durable table's last checkpoint, otherwise None.
@@ -82,7 +82,7 @@ class TableDocument(TypedDict):
 
     size: int
     optimizer: str
-    rows: dict[str, RowTableDocument]
+    rows: dict[str, SparseTableDocument]
     slices: int
     replicas: int
     checkpoint_age: float | None
@@ -104,7 +104,7 @@ def describe(cluster_map: ClusterMap, rows: Mapping[str, ShardRows]) -> dict[str
         spec = entry.spec
         documents[name] = {
             "size": spec.size,
-            "optimizer": (spec if spec.size else spec.row_tables[0][1]).optimizer.name,
+            "optimizer": (spec if spec.size else spec.sparse_tables[0][1]).optimizer.name,
             "rows": describe_rows(cluster_map, name, rows),
             "slices": entry.slices,
             "replicas": min(len(chain.members) for chain in cluster_map.chains_of(name)),
@@ -123,7 +123,7 @@ def describe(cluster_map: ClusterMap, rows: Mapping[str, ShardRows]) -> dict[str
 
 
 def _print(documents: dict[str, TableDocument]) -> None:
-    """Print one line for each table, in columns, and below it the sizes of its row tables."""
+    """Print one line for each table, in columns, and below it the sizes of its sparse tables."""
     rows = []
     for name, table in documents.items():
         where = ", ".join(
@@ -142,7 +142,7 @@ def _print(documents: dict[str, TableDocument]) -> None:
         print(line)
         for name, entry in table["rows"].items():
             title = "" if is_only_rows(table) else f"{name} ({entry['optimizer']}): "
-            print(f"  {title}{describe_row_table(entry)}")
+            print(f"  {title}{describe_sparse_table(entry)}")
             parts = [
                 (f"    {shard}", pluralize(part["rows"], "row"), format_bytes(part["bytes"]))
                 for shard, part in entry["shards"].items()

@@ -79,7 +79,7 @@ class Operator(Client):
         return status.state
 
     async def health(self) -> GetHealthReply:
-        """Return the cluster's problems, and what its shards hold of row tables."""
+        """Return the cluster's problems, and what its shards hold of sparse tables."""
         return await self._maps.request(GetHealth(), self._timeout)
 
     async def checkpoint(self, report: Callable[[str], None] = lambda _: None) -> str:

@@ -27,7 +27,7 @@ class PulledRows:
     """The outcome of `pull_rows`.
 
     Attributes:
-        weights: For each row table, float32 [keys, dim].
+        weights: For each sparse table, float32 [keys, dim].
         versions: The oldest version that was read of each slice, by slice index.
     """
 
@@ -46,7 +46,7 @@ async def pull_rows(
     in_step: bool,
     timeout: float,
 ) -> PulledRows:
-    """Pull the rows of ascending distinct ``keys``, given for each row table.
+    """Pull the rows of ascending distinct ``keys``, given for each sparse table.
 
     See `PullRows` for the options. A large pull takes several requests per shard, between which an
     asynchronous table may change.
@@ -56,7 +56,7 @@ async def pull_rows(
         ShardFull, StepNotOpen: Only with ``in_step``.
     """
     spec = router.route()[0].spec
-    dims = [rows.dim for _, rows in spec.row_tables]
+    dims = [rows.dim for _, rows in spec.sparse_tables]
     offsets = [slice_offsets(own, spec.slices) for own in keys]
     weights = [np.empty((len(own), dim), np.float32) for own, dim in zip(keys, dims, strict=True)]
     pulled = PulledRows(weights, {})
@@ -118,7 +118,7 @@ class RowPayload:
         return [part for half in groups for part in self.split(half, bounds)]
 
     def of(self, group: SliceGroup) -> tuple[tuple[int, ...], list[memoryview]]:
-        """Return a group's number of rows in each row table, and their bytes."""
+        """Return a group's number of rows in each sparse table, and their bytes."""
         first, last = group.indices[0], group.indices[-1]
         parts = [block.part(offsets[first], offsets[last + 1]) for block, offsets in self._rows]
         buffers = [buffer for part in parts if len(part.keys) for buffer in part.buffers()]

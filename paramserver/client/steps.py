@@ -43,7 +43,7 @@ class PartialSum(NamedTuple):
         encoded: What is sent instead of ``values``, if the table has compression.
         weight: The sum of their weights, added in the same order; None means ``examples``.
         unused: The trainable elements to which none of them gave a gradient.
-        rows: Their sum for each row table, added in the same order.
+        rows: Their sum for each sparse table, added in the same order.
     """
 
     microbatches: Span

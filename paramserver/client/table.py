@@ -329,7 +329,7 @@ class TableClient:
     async def pull_rows(
         self, keys: Sequence[Keys], *, step: int | None, zeros: bool, in_step: bool = False
     ) -> PulledRows:
-        """Pull from the table's row tables; see `paramserver.client.rows.pull_rows`."""
+        """Pull from the table's sparse tables; see `paramserver.client.rows.pull_rows`."""
         pulled = await pull_rows(
             self._pool,
             self._router,
@@ -398,7 +398,7 @@ class TableClient:
             finite: True if the caller has already checked the gradient for NaN and infinity.
             learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
-            rows: The gradients of the row tables, if the table has any.
+            rows: The gradients of the sparse tables, if the table has any.
             slices: If given, only these slices are pushed.
             terms: If given, the push joins a DiLoCo round, and the call waits for it.
 
@@ -531,7 +531,7 @@ class TableClient:
             step: The step, counted from 0.
             microbatch: The index of the microbatch within the step, counted from 0.
             examples: The number of examples in the microbatch.
-            rows: The gradients of the row tables, if the table has any.
+            rows: The gradients of the sparse tables, if the table has any.
 
         Returns:
             The outcome, summed over slices.

@@ -58,7 +58,7 @@ class PrimaryRows(TypedDict):
 
     Attributes:
         slices: The number of these slices.
-        rows: The rows of each row table, in the order of `TableSpec.row_tables`.
+        rows: The rows of each sparse table, in the order of `TableSpec.sparse_tables`.
         bytes: The memory of each, with its admission counters.
     """
 
@@ -68,7 +68,7 @@ class PrimaryRows(TypedDict):
 
 
 class ShardRows(TypedDict):
-    """What a shard with row tables holds.
+    """What a shard with sparse tables holds.
 
     Attributes:
         used: The bytes of all its replicas, including dense ones.
@@ -89,7 +89,7 @@ class PeerHealth(NamedTuple):
         problems: The problems of the slices and schedulers that it serves.
         checkpoints: The checkpoint of each run whose scheduler it serves.
         owns_cluster: True for a driver that started the cluster for its own run.
-        rows: Set by a shard that holds slices with row tables.
+        rows: Set by a shard that holds slices with sparse tables.
     """
 
     unreachable: list[str]
@@ -105,7 +105,7 @@ class GetHealthReply:
 
     Attributes:
         problems: The most serious first; none if the cluster is healthy.
-        rows: What each shard with row tables held a few seconds ago, by name.
+        rows: What each shard with sparse tables held a few seconds ago, by name.
         avoided_hosts: The hosts that chains avoid, each with the reason.
     """
 
@@ -116,7 +116,7 @@ class GetHealthReply:
 
 @message(150)
 class GetHealth(RequestMessage[GetHealthReply]):
-    """Ask any peer for the cluster's problems, and for the sizes of its row tables."""
+    """Ask any peer for the cluster's problems, and for the sizes of its sparse tables."""
 
 
 @message(153)

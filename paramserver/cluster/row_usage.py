@@ -1,4 +1,4 @@
-"""The sizes of row tables, from what the shards have reported to the leader. No I/O."""
+"""The sizes of sparse tables, from what the shards have reported to the leader. No I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paramserver.cluster.health import PrimaryRows, ShardRows
 from paramserver.cluster.map import ClusterMap
 
 MAX_COUNTS = 4096
-"""The most pairs of a shard and a row table in the leader's report, which must stay small."""
+"""The most pairs of a shard and a sparse table in the leader's report, which must stay small."""
 
 
 class RowCount(TypedDict):
@@ -19,8 +19,8 @@ class RowCount(TypedDict):
     bytes: int
 
 
-class RowTableDocument(TypedDict):
-    """A row table in status documents. Each row counts once, on its primary.
+class SparseTableDocument(TypedDict):
+    """A sparse table in status documents. Each row counts once, on its primary.
 
     Attributes:
         dim: The number of weights in a row.
@@ -42,12 +42,12 @@ class RowTableDocument(TypedDict):
 
 def describe_rows(
     cluster_map: ClusterMap, table: str, reports: Mapping[str, ShardRows]
-) -> dict[str, RowTableDocument]:
-    """Describe the row tables of a table, by name, given each shard's report."""
+) -> dict[str, SparseTableDocument]:
+    """Describe the sparse tables of a table, by name, given each shard's report."""
     entry = cluster_map.tables[table]
-    if not (row_tables := entry.spec.row_tables):
+    if not (sparse_tables := entry.spec.sparse_tables):
         return {}
-    nothing = PrimaryRows(slices=0, rows=[0] * len(row_tables), bytes=[0] * len(row_tables))
+    nothing = PrimaryRows(slices=0, rows=[0] * len(sparse_tables), bytes=[0] * len(sparse_tables))
     holders = {member.name for chain in cluster_map.chains_of(table) for member in chain.members}
     parts = {
         shard: part
@@ -55,18 +55,18 @@ def describe_rows(
         # A report may be about an earlier table of that name.
         if len((part := reports[shard]["tables"].get(table, nothing))["rows"])
         == len(part["bytes"])
-        == len(row_tables)
+        == len(sparse_tables)
     }
     complete = sum(part["slices"] for part in parts.values()) == entry.slices
     documents = {}
-    for index, (name, spec) in enumerate(row_tables):
+    for index, (name, spec) in enumerate(sparse_tables):
         shards = {
             shard: RowCount(rows=part["rows"][index], bytes=part["bytes"][index])
             for shard, part in parts.items()
         }
         rows = [count["rows"] for count in shards.values()]
         total = sum(rows)
-        documents[name] = RowTableDocument(
+        documents[name] = SparseTableDocument(
             dim=spec.dim,
             optimizer=spec.optimizer.name,
             rows=total if complete else None,

@@ -1,8 +1,9 @@
 """Messages between clients and shards: pulls, pushes and checkpoints. Kinds 64 to 94.
 
 A request lists each slice that it touches with that slice's chain version. A body concatenates the
-slices' float32 data in the order of ``slices``; in a push, a block of rows for each row table follows
-(`paramserver.config.spec.rows.read_blocks`). Out-of-range values are rejected during decoding.
+slices' float32 data in the order of ``slices``; in a push, a block of rows for each sparse table
+follows (`paramserver.config.spec.rows.read_blocks`). Out-of-range values are rejected during
+decoding.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from pydantic import Field
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.groups import BoundedGroups, BoundedRanges
 from paramserver.config.spec.rates import RateValue
-from paramserver.config.spec.rows import MAX_ROW_TABLES
+from paramserver.config.spec.rows import MAX_SPARSE_TABLES
 from paramserver.rpc.wire.handshake import MAX_NAME
 from paramserver.rpc.wire.registry import Count, RequestMessage, Seconds, message
 
@@ -27,8 +28,8 @@ LeaseId = Annotated[str, Field(max_length=400)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 Magnitude = Annotated[float, Field(ge=0, le=1e200)]
 """A norm or a sum of squares of float32 values, or a sum of weights."""
-RowCounts = Annotated[tuple[Count, ...], Field(max_length=MAX_ROW_TABLES)]
-"""The number of rows of each row table, in the order of `TableSpec.row_tables`."""
+RowCounts = Annotated[tuple[Count, ...], Field(max_length=MAX_SPARSE_TABLES)]
+"""The number of rows of each sparse table, in the order of `TableSpec.sparse_tables`."""
 
 
 class SliceRef(NamedTuple):
@@ -139,7 +140,7 @@ class Pull(RequestMessage[PullReply]):
 
 @message(78)
 class PullRowsReply:
-    """Reply to `PullRows`: the version of each slice. Body: the weights of each row table."""
+    """Reply to `PullRows`: the version of each slice. Body: the weights of each sparse table."""
 
     versions: list[SliceVersion]
 

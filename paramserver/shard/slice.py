@@ -126,7 +126,7 @@ class Slice:
         squares: With global-norm clipping, the sums of squares of the retained steps' gradients,
             newest first. Slices that have to repeat such a step need them for its norm.
         vectors: The solver vectors.
-        rows: The slice's part of the row tables, if any. It is updated just before `publish`.
+        rows: The slice's part of the sparse tables, if any. It is updated just before `publish`.
         round: In DiLoCo, the open round, if any.
         applied_round: The round behind ``current``, until the successor has it.
         past_rounds: The examples of the latest rounds that this primary applied, newest first.

@@ -50,7 +50,7 @@ class Result:
         output: The run directory, or its URL in an object store.
         model_file: Path of the saved model, or None. The run directory may still contain the
             model of an earlier attempt.
-        rows: The number of rows in each row table of that model; empty for a dense model.
+        rows: The number of rows in each sparse table of that model; empty for a dense model.
         checkpoint: Directory of the final checkpoint, or None.
         resume: Command that resumes an unfinished run, or None without a checkpoint.
         stopped_because: Why training ended before the last epoch, or None.

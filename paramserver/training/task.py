@@ -3,10 +3,12 @@
 The driver and the worker loop see a model as one flat float32 vector, and a dataset as a number of
 examples. A kind of model plugs in by implementing three protocols:
 
-- `Task`, on the driver: describes the run, and saves and loads model files. If the run has row tables,
+- `Task`, on the driver: describes the run, and saves and loads model files. If the run has sparse
+tables,
   it may also be a `SparseTask`.
 - `Backend`, on each worker: owns the device, and builds a `Compute` for each run.
-- `Compute`, on each worker: computes gradients and evaluates. If the run has row tables, it is also a
+- `Compute`, on each worker: computes gradients and evaluates. If the run has sparse tables, it is
+also a
   `SparseCompute`. If it has its own optimizer for DiLoCo, it is also an `InPlaceCompute`.
 
 Data travels as blobs, immutable files named by content hash: `Task.blobs` offers them, and each
@@ -92,7 +94,7 @@ class StepResult:
             zero in the output. The optimizer skips those that no microbatch of the step used.
         groups: The step's hyperparameters, the same in all its microbatches. Empty means the table's
             optimizer and schedule.
-        rows: The gradient of each row table that has one, by name, summed like the dense gradient.
+        rows: The gradient of each sparse table that has one, by name, summed like the dense gradient.
         learning_rate: The rate of the last local step, if the `Compute` chose it.
 
     In training, ``weight``, ``unused`` and ``groups`` require BSP with an optimizer on the shards.
@@ -242,7 +244,7 @@ class InPlaceCompute(Protocol):
 
 
 class RowReader(Protocol):
-    """A worker's access to the row tables, during `Compute.gradient` or `Compute.evaluate`."""
+    """A worker's access to the sparse tables, during `Compute.gradient` or `Compute.evaluate`."""
 
     def read(self, table: str, ids: Ids) -> Floats:
         """Return rows as of the weights of the current call. Blocks; for one thread at a time.
@@ -252,7 +254,7 @@ class RowReader(Protocol):
         the call's result.
 
         Args:
-            table: The name of a row table.
+            table: The name of a sparse table.
             ids: int64 [n]; they may repeat. The very array that `SparseCompute.row_ids` returned needs
                 no pull.
 
@@ -262,7 +264,7 @@ class RowReader(Protocol):
 
 
 class SparseCompute(Compute, Protocol):
-    """The numerical work of a run with row tables. `gradient` returns `StepResult.rows`."""
+    """The numerical work of a run with sparse tables. `gradient` returns `StepResult.rows`."""
 
     def use_rows(self, reader: RowReader) -> None:
         """Keep the reader for later calls. Called before the first one, and after a rejoin."""
@@ -275,7 +277,7 @@ class SparseCompute(Compute, Protocol):
         stop: int,
         info: MicrobatchInfo,
     ) -> Mapping[str, Ids]:
-        """Return the ids that the following `gradient` or `evaluate` will read, by row table.
+        """Return the ids that the following `gradient` or `evaluate` will read, by sparse table.
 
         The worker pulls them all in one request per shard. Tables whose ids are not known in advance
         are left out. In evaluation, ``epoch`` is 0 and ``info`` is `FULL_BATCH`. In BSP it is called
@@ -439,7 +441,7 @@ class Task(Protocol):
 
 @runtime_checkable
 class SparseTask(Protocol):
-    """What a `Task` with row tables adds if its divergence depends on them."""
+    """What a `Task` with sparse tables adds if its divergence depends on them."""
 
     def has_diverged_with_rows(self, weights: Floats, rows: RowReader) -> bool:
         """Like `Task.has_diverged`, which it replaces.

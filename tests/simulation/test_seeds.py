@@ -39,13 +39,13 @@ def test_invariants_hold_for_many_more_seeds(first: int) -> None:
     assert failures_of(range(first, first + 50)) == ""
 
 
-def test_invariants_hold_with_row_tables() -> None:
+def test_invariants_hold_with_sparse_tables() -> None:
     assert failures_of(range(DEFAULT_SEEDS, DEFAULT_SEEDS + SEEDS_PER_TEST), rows=True) == ""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(2000, 2500, 50))
-def test_invariants_hold_for_many_more_seeds_with_row_tables(first: int) -> None:
+def test_invariants_hold_for_many_more_seeds_with_sparse_tables(first: int) -> None:
     assert failures_of(range(first, first + 50), rows=True) == ""
 
 

@@ -55,8 +55,8 @@ def untrained_loss(
     return found if math.isfinite(found) else None
 
 
-class _RowTable(NamedTuple):
-    """One row table of a reader; it is empty if there is no reader."""
+class _SparseTable(NamedTuple):
+    """One sparse table of a reader; it is empty if there is no reader."""
 
     reader: RowReader | None
     name: str
@@ -73,13 +73,15 @@ def sample_loss(
 ) -> float:
     """Return the mean loss of ``weights`` on `SAMPLE_ROWS` rows of the first training block.
 
-    Without a `reader`, row tables count as empty.
+    Without a `reader`, sparse tables count as empty.
     """
     available = dataset.train.blocks[0].rows
     rows = np.linspace(0, available - 1, min(SAMPLE_ROWS, available))
     x, y = dataset.buffers(len(rows))
     ids = dataset.batch(rows.astype(np.int64), x, y)
-    tables = {name: _RowTable(reader, name, spec.dim) for name, spec in model.row_tables.items()}
+    tables = {
+        name: _SparseTable(reader, name, spec.dim) for name, spec in model.sparse_tables.items()
+    }
     with np.errstate(all="ignore"):
         outputs = HostForward(model, weights, tables)(x, ids)
         if dataset.task == "classification":

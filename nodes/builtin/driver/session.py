@@ -433,7 +433,11 @@ class TrainingSession(Session[RecipeTask]):
         before, epochs = pretraining.epochs, pretraining.epochs + recipe.train.epochs
         echo(
             f"run {result.run}: {pluralize(model.size - model.state, 'parameter')}"
-            + (f" and {pluralize(len(model.row_tables), 'row table')}" if model.row_tables else "")
+            + (
+                f" and {pluralize(len(model.sparse_tables), 'sparse table')}"
+                if model.sparse_tables
+                else ""
+            )
             + f", {'diloco' if recipe.mode == 'diloco' else recipe.consistency}"
             + (f" with {recipe.train.compression}" if recipe.train.compression else "")
             + f", {pluralize(epochs, 'epoch')}"
@@ -479,7 +483,7 @@ class TrainingSession(Session[RecipeTask]):
         if diverged and stream.run is not None:
             found = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)
             self._remedy = ("--set", found)
-            if task.model.row_tables and result.error and "train.learning_rate" in result.error:
+            if task.model.sparse_tables and result.error and "train.learning_rate" in result.error:
                 result.error += (
                     "; that applies only to dense weights: for the rows, lower the sparse layers' "
                     "optimizer.learning_rate in a new run"
@@ -496,7 +500,7 @@ class TrainingSession(Session[RecipeTask]):
 
 
 def _count_rows(model: Path) -> dict[str, int]:
-    """Return the number of rows in each row table of a model file, if the file is still there."""
+    """Return the number of rows in each sparse table of a model file, if the file is still there."""
     try:
         return {name: len(rows) for name, rows in MappedRows.open(model).items()}
     except BadCheckpoint:

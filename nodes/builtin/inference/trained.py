@@ -126,7 +126,7 @@ class TrainedModel:
         model: The network architecture.
         schema: The input shape, columns, preprocessing and class names.
         weights: All dense parameters as a flat float32 vector, in the order of `model.layout`.
-        rows: The row table of each sparse layer; `lookup(ids)` returns rows, and `len` their number.
+        rows: The sparse table of each sparse layer; `lookup(ids)` returns rows, and `len` their number.
         data_fingerprint: Identifies the data that it was trained on; None if that is unknown.
     """
 

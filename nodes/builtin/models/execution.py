@@ -95,7 +95,7 @@ class Activations:
         )
         self._rng_state = engine.staging((4,), np.int32)
         self.sparse: RowBuffers | None = None
-        if model.row_tables:
+        if model.sparse_tables:
             self.sparse = RowBuffers(engine, model, plan.rows, training=plan.training)
 
     def set_rng_stream(self, state: npt.NDArray[np.int32]) -> None:

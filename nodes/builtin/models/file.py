@@ -236,21 +236,23 @@ def read_model(path: Path) -> SavedModel:
 
 
 def map_rows(path: Path, model: Model) -> dict[str, MappedRows]:
-    """Map the row tables of a model file, without reading them.
+    """Map the sparse tables of a model file, without reading them.
 
     Raises:
         ModelError: They are corrupt, or are not those of the file's `model`.
     """
-    if not model.row_tables:
+    if not model.sparse_tables:
         return {}
     try:
         tables = MappedRows.open(path)
     except BadCheckpoint as error:
         raise ModelError(str(error)) from None
     found = {name: table.dim for name, table in tables.items()}
-    expected = {name: spec.dim for name, spec in model.row_tables.items()}
+    expected = {name: spec.dim for name, spec in model.sparse_tables.items()}
     if found != expected:
-        raise ModelError(f"{path}: corrupt: its row tables have the widths {found}, not {expected}")
+        raise ModelError(
+            f"{path}: corrupt: its sparse tables have the widths {found}, not {expected}"
+        )
     return tables
 
 

@@ -31,7 +31,7 @@ class Forward(Protocol):
 
 
 class RowSource(Protocol):
-    """A row table for inference, such as `paramserver.checkpoint.rows.MappedRows`."""
+    """A sparse table for inference, such as `paramserver.checkpoint.rows.MappedRows`."""
 
     def lookup(self, ids: npt.NDArray[np.int64], /) -> Floats:
         """Return the rows [ids, dim]; zeros for an id that has none."""
@@ -46,7 +46,7 @@ class HostForward:
     Args:
         model: The model to run.
         weights: float32 [model.size].
-        tables: The model's row tables by name.
+        tables: The model's sparse tables by name.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class EngineForward:
         engine: The engine to compute on.
         model: The model to run.
         weights: float32 [model.size].
-        tables: The model's row tables by name. Only the rows of one batch are on the device.
+        tables: The model's sparse tables by name. Only the rows of one batch are on the device.
     """
 
     def __init__(

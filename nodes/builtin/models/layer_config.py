@@ -39,7 +39,7 @@ LayerType = Literal[
 SPARSE_TYPES: frozenset[LayerType] = frozenset(
     {"sparse_linear", "factorization_machine", "embedding_bag", "sparse_embedding"}
 )
-"""The layers that read an example's ids. Each has one row table."""
+"""The layers that read an example's ids. Each has one sparse table."""
 ROW_KEYS = {"optimizer", "init_scale", "admit_after", "max_candidates", "expire_after"}
 """The keys of a sparse layer that are those of its table's `RowsSpec`."""
 
@@ -206,8 +206,9 @@ class LayerConfig(Section):
     | `block` | **`layers`**, `repeat`, `time_distributed` | A group of layers, optionally repeated. |
 
     The sparse layers read all of an example's ids `i`, with their values `x`, instead of an earlier
-    layer. Each keeps one row per id in a row table of its name, and accepts `optimizer`, `init_scale`,
-    `admit_after`, `max_candidates` and `expire_after`. An id without a row counts as zeros.
+    layer. Each keeps one row per id in a sparse table of its name, and accepts `optimizer`,
+    `init_scale`, `admit_after`, `max_candidates` and `expire_after`. An id without a row counts as
+    zeros.
 
     | `type` | Keys | Output |
     |---|---|---|

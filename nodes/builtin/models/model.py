@@ -81,8 +81,8 @@ class Model:
         heads: The outputs and their losses.
         backward_plan: How gradients flow through `vertices`.
         vertex_tensors: The tensors of each vertex, followed by one group for `extras`.
-        row_tables: The row table of each sparse layer, by name; see also `row_specs`.
-        trainable_row_tables: The names of those that are not frozen.
+        sparse_tables: The sparse table of each sparse layer, by name; see also `row_specs`.
+        trainable_sparse_tables: The names of those that are not frozen.
         size: The length of the flat vector.
         state: The number of non-trainable elements at its end: frozen weights and state tensors.
 
@@ -129,8 +129,8 @@ class Model:
         self.backward_plan = BackwardPlan.build(self.vertices, self.output_vertices)
         self.vertex_tensors, self.size, self.state = _pack_tensors(self.vertices, self.extras)
         sparse = [(v.layer, v.frozen) for v in self.vertices if isinstance(v.layer, SparseLayer)]
-        self.row_tables = {layer.table: layer.spec for layer, _ in sparse}
-        self.trainable_row_tables = tuple(layer.table for layer, frozen in sparse if not frozen)
+        self.sparse_tables = {layer.table: layer.spec for layer, _ in sparse}
+        self.trainable_sparse_tables = tuple(layer.table for layer, frozen in sparse if not frozen)
         if ids is not None:
             check_inputs(self.vertices, self.inputs)
         if sparse and self.size == self.state:
@@ -289,11 +289,11 @@ class Model:
         return flat
 
     def row_specs(self, seed: int) -> dict[str, RowsSpec]:
-        """Return `row_tables` for a run with this seed: each has its own initial rows."""
-        seeds = np.random.SeedSequence(seed).generate_state(len(self.row_tables), np.uint32)
+        """Return `sparse_tables` for a run with this seed: each has its own initial rows."""
+        seeds = np.random.SeedSequence(seed).generate_state(len(self.sparse_tables), np.uint32)
         return {
             name: spec.model_copy(update={"seed": int(own)})
-            for (name, spec), own in zip(self.row_tables.items(), seeds, strict=True)
+            for (name, spec), own in zip(self.sparse_tables.items(), seeds, strict=True)
         }
 
     def _split_inputs(self, builder: GraphBuilder) -> dict[str, Source]:

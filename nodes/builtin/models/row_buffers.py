@@ -23,7 +23,7 @@ class SparseInput(NamedTuple):
 
     Attributes:
         batch: The examples' ids.
-        rows: For each row table, the rows of `batch.ids`: float32 [distinct ids, dim].
+        rows: For each sparse table, the rows of `batch.ids`: float32 [distinct ids, dim].
     """
 
     batch: IdBatch
@@ -43,15 +43,15 @@ class RowBuffers:
 
     Args:
         engine: The engine that holds them.
-        model: A model with row tables.
+        model: A model with sparse tables.
         examples: The largest minibatch.
         training: Whether to allocate gradients.
     """
 
     def __init__(self, engine: Engine, model: Model, examples: int, *, training: bool) -> None:
         self._engine = engine
-        self._dims = {name: spec.dim for name, spec in model.row_tables.items()}
-        self._trained = model.trainable_row_tables if training else ()
+        self._dims = {name: spec.dim for name, spec in model.sparse_tables.items()}
+        self._trained = model.trainable_sparse_tables if training else ()
         self._indptr = engine.staging((examples + 1,), np.int32)
         self._used = engine.staging((1,), np.int32)
         self._distinct = 0

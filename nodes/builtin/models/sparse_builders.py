@@ -8,7 +8,7 @@ from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.merging import ElementwiseMerge
 from nodes.builtin.models.layers.sparse import EmbeddingBag, Interactions, SparseEmbedding
 from nodes.builtin.models.layers.wrappers import WithoutWeights
-from paramserver.config.spec.rows import MAX_DIM, MAX_ROW_TABLES, RowsSpec, SparseOptimizer
+from paramserver.config.spec.rows import MAX_DIM, MAX_SPARSE_TABLES, RowsSpec, SparseOptimizer
 from paramserver_kernels.ops.sparse import BagSpec
 
 DEFAULT_RANK = 8
@@ -69,8 +69,8 @@ def _rows_spec(scope: LayerScope, config: LayerConfig, dim: int, init_scale: flo
         )
     if dim > MAX_DIM:
         raise scope.error(f"a row would have {dim:,} weights, more than {MAX_DIM:,}")
-    if sum(not vertex.sources for vertex in scope.builder.vertices) == MAX_ROW_TABLES:
-        raise scope.error(f"a model can have at most {MAX_ROW_TABLES} sparse layers")
+    if sum(not vertex.sources for vertex in scope.builder.vertices) == MAX_SPARSE_TABLES:
+        raise scope.error(f"a model can have at most {MAX_SPARSE_TABLES} sparse layers")
     if scope.frozen:  # its rows stay as loaded; other ids are zeros, in training as in inference
         return RowsSpec(dim=dim, optimizer=SparseOptimizer(name="sgd"), init_scale=0.0)
     return config.rows_spec(dim, init_scale)

@@ -36,7 +36,7 @@ class LayerSummary(NamedTuple):
 
 def summarize(model: Model, tables: Mapping[str, Sized] | None = None) -> list[LayerSummary]:
     """Return a summary of each layer of `model`, in order; `tables` are its trained rows."""
-    widths = {name: spec.dim for name, spec in model.row_tables.items()}
+    widths = {name: spec.dim for name, spec in model.sparse_tables.items()}
     counts = {name: len(table) for name, table in (tables or {}).items()}
 
     def describe(source: Source) -> tuple[str, Shape]:

@@ -121,8 +121,8 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
         f"warm start from {path}; randomly initialized: {_format_layers(missing)}; frozen: "
         f"{_format_layers(frozen)}"
     )
-    if model.row_tables:
-        counts = [f"{len(rows.get(name, ())):,} in layer {name}" for name in model.row_tables]
+    if model.sparse_tables:
+        counts = [f"{len(rows.get(name, ())):,} in layer {name}" for name in model.sparse_tables]
         text += f"; rows: {join_first(counts, MAX_LISTED_NAMES)}"
     if moved := _moved_fields(model, path, schema):
         text += (
@@ -146,16 +146,16 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
 
 
 def matching_rows(model: Model, path: Path) -> dict[str, MappedRows]:
-    """Map the row tables of a file that match the model's by name and dimension.
+    """Map the sparse tables of a file that match the model's by name and dimension.
 
     Raises:
         ModelError: The file is unreadable, or its row tensors are malformed.
     """
     try:
-        tables = MappedRows.open(path) if model.row_tables else {}
+        tables = MappedRows.open(path) if model.sparse_tables else {}
     except BadCheckpoint as error:
         raise ModelError(f"model.weights: {error}") from None
-    dims = {name: spec.dim for name, spec in model.row_tables.items()}
+    dims = {name: spec.dim for name, spec in model.sparse_tables.items()}
     return {name: rows for name, rows in tables.items() if dims.get(name) == rows.dim}
 
 

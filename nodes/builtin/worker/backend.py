@@ -87,7 +87,7 @@ class RecipeBackend:
                 f"the recipe's model has {model.size:,} weights, the run's table {spec.table.size:,}"
             )
         microbatch = -(-spec.batch_size * spec.local_steps // spec.table.microbatches)
-        compute = (SparseModelCompute if model.row_tables else ModelCompute)(
+        compute = (SparseModelCompute if model.sparse_tables else ModelCompute)(
             self._engine,
             model,
             with_augmentation(dataset, recipe.data.augment),

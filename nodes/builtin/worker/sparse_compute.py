@@ -29,7 +29,7 @@ class _Gathered(NamedTuple):
 
 
 class SparseModelCompute(ModelCompute):
-    """A `ModelCompute` for a model with row tables; see `paramserver.training.task.SparseCompute`."""
+    """A `ModelCompute` with sparse tables; see `paramserver.training.task.SparseCompute`."""
 
     _reader: RowReader
     _gathered: _Gathered | None = None
@@ -51,7 +51,7 @@ class SparseModelCompute(ModelCompute):
         if stop <= start:
             return {}
         return dict.fromkeys(
-            self._model.row_tables, self._gather((split, epoch, start, stop)).ids.ids
+            self._model.sparse_tables, self._gather((split, epoch, start, stop)).ids.ids
         )
 
     def gradient(
@@ -88,7 +88,7 @@ class SparseModelCompute(ModelCompute):
         *_, start, stop = wanted
         if start < stop:
             batch = self._gather(wanted).ids
-            rows = {name: self._reader.read(name, batch.ids) for name in self._model.row_tables}
+            rows = {name: self._reader.read(name, batch.ids) for name in self._model.sparse_tables}
             self._sparse = SparseInput(batch, rows)
 
     def _examples(self, split: Split | Literal["train"], epoch: int, span: Span) -> Examples:

@@ -234,7 +234,9 @@ class ScriptSession(Session[ScriptTask]):
         steps = description.epochs * description.data.steps
         steps = min(steps, description.max_steps or steps)
         parameters = sum(slot.tensor.size for slot in description.parameters)
-        rows = f" and {pluralize(len(description.rows), 'row table')}" if description.rows else ""
+        rows = (
+            f" and {pluralize(len(description.rows), 'sparse table')}" if description.rows else ""
+        )
         method = "bsp" if spec.diloco is None else "diloco"
         method += f" with {config.train.compression}" if config.train.compression else ""
         echo(

@@ -47,7 +47,7 @@ class RowModule(torch.nn.Module):
     Attributes:
         embedding_dim: The number of weights in a row.
         padding_idx: The id that has no row, or None.
-        spec: The row table's settings. A run derives its seed from the module's name.
+        spec: The sparse table's settings. A run derives its seed from the module's name.
         anchor: An empty parameter that stands for the rows in ``parameters()``. It has the device
             and the type of the output, and ``requires_grad_(False)`` freezes the rows.
         source: Where the rows are now.
@@ -278,7 +278,7 @@ class EmbeddingBag(RowModule):
 
 
 def row_modules(model: torch.nn.Module) -> dict[str, RowModule]:
-    """Return a model's embedding modules by the names of their row tables, a shared one once."""
+    """Return a model's embedding modules by the names of their sparse tables, a shared one once."""
     return {
         path or "embedding": module
         for path, module in model.named_modules()

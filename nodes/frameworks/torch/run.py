@@ -17,8 +17,8 @@ from nodes.frameworks.torch.local import InnerOptimizer, LocalParameters, check_
 from nodes.frameworks.torch.model import ModelTensors
 from nodes.frameworks.torch.optimizer import ShardSchedule, parameter_groups
 from nodes.frameworks.torch.parameters import Parameters
-from nodes.frameworks.torch.row_tables import RowTables
 from nodes.frameworks.torch.schedule import Schedule
+from nodes.frameworks.torch.sparse_tables import SparseTables
 from nodes.frameworks.torch.surroundings import Surroundings
 from nodes.frameworks.torch.switches import Positions, Switches
 from nodes.frameworks.worker.loop import ScriptRun
@@ -221,7 +221,7 @@ class TorchRun(ScriptRun[Any]):
         interval = data.steps if self._per_epoch else 1
         optimizer, settings = self._describe_optimizer(max(interval, 1))
         self._tensors = tensors = ModelTensors(self._model, self._optimizer)
-        self._rows = RowTables(self._model, self._optimizer, tensors.names, self._pull_rows)
+        self._rows = SparseTables(self._model, self._optimizer, tensors.names, self._pull_rows)
         if self._rows.specs and not any(parameter.numel() for parameter in tensors.parameters):
             self._check_no_dense_options()
         description = Description(

@@ -77,7 +77,7 @@ class ScriptBackend:
             and "left" if it has ended the loop in any other way.
         final_weights: The argument of `finish`, once `requests` has ended.
         final_rows: Likewise.
-        rows: Reads the run's row tables during a call, if it has any.
+        rows: Reads the run's sparse tables during a call, if it has any.
         on_close: Called when the loop ends, before the open call fails.
     """
 
@@ -96,7 +96,7 @@ class ScriptBackend:
     # Any thread
 
     def finish(self, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
-        """End the script's loop with the final weights, float32 [table size], and row tables."""
+        """End the script's loop with the final weights, float32 [table size], and sparse tables."""
         self.final_rows = rows
         self._queue.put(weights)
 

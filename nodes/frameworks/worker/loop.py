@@ -127,7 +127,7 @@ class ScriptRun(ABC, Generic[T]):
         return self._backend.rows.read(table, ids)
 
     def _final_rows(self) -> Mapping[str, MappedRows]:
-        """Return the row tables that belong to the final weights."""
+        """Return the sparse tables that belong to the final weights."""
         return self._backend.final_rows
 
     @abstractmethod

@@ -161,7 +161,7 @@ class Checkpoint:
         """Map the records of each store of rows, which stay readable if the checkpoint is deleted.
 
         Raises:
-            BadCheckpoint: The tensors do not match the run's row tables.
+            BadCheckpoint: The tensors do not match the run's sparse tables.
         """
         return saved_rows(self.spec.table, self.directory / MODEL_FILE, self.directory / STATE_FILE)
 

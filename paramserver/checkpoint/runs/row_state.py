@@ -41,7 +41,7 @@ def _candidate_tensors(table: str) -> tuple[str, str]:
 
 
 def _with_admission(spec: TableSpec) -> list[str]:
-    return [name for name, rows in spec.row_tables if rows.admit_after > 1]
+    return [name for name, rows in spec.sparse_tables if rows.admit_after > 1]
 
 
 async def write_rows(
@@ -60,7 +60,7 @@ async def write_rows(
         RequestFailed: A shard has failed, or has let the lease expire.
         NotReady: A file cannot be written.
     """
-    loop, tables = asyncio.get_running_loop(), spec.row_tables
+    loop, tables = asyncio.get_running_loop(), spec.sparse_tables
     counters = [*enumerate(_with_admission(spec), len(tables))] if state is not None else []
     counts = [await lease.count(store) for store in range(len(tables) + len(counters))]
     in_model: dict[str, TensorInfo] = {}
@@ -162,24 +162,24 @@ def saved_rows(spec: TableSpec, model: Path, state: Path) -> list[RowSource]:
     if not spec.rows:
         return []
     tables, rest = MappedRows.open(model), MappedTensors(state)
-    if {n: rows.dim for n, rows in tables.items()} != {n: r.dim for n, r in spec.row_tables}:
-        raise BadCheckpoint(f"{model}: its row tables do not match the run's")
+    if {n: rows.dim for n, rows in tables.items()} != {n: r.dim for n, r in spec.sparse_tables}:
+        raise BadCheckpoint(f"{model}: its sparse tables do not match the run's")
     sources: list[RowSource] = []
-    for name, rows in spec.row_tables:
+    for name, rows in spec.sparse_tables:
         expected = TensorInfo("F32", (len(tables[name]), rows.width - rows.dim))
         if rest.tensors.get(_state_tensor(name)) != expected:
-            raise BadCheckpoint(f"{state} does not match row table {name!r}")
+            raise BadCheckpoint(f"{state} does not match sparse table {name!r}")
         sources.append(_SavedRecords(tables[name], rows.width, rest))
     for name in _with_admission(spec):
         candidates = MappedRows(rest, name, *_candidate_tensors(name))
         if candidates.dim != COUNTER_WIDTH:
-            raise BadCheckpoint(f"{state} does not match row table {name!r}")
+            raise BadCheckpoint(f"{state} does not match sparse table {name!r}")
         sources.append(_SavedRecords(candidates, COUNTER_WIDTH, rest))
     return sources
 
 
 def warm_rows(spec: TableSpec, tables: Mapping[str, MappedRows]) -> list[RowSource | None]:
-    """Return the records of each store for a warm start from a model's row tables.
+    """Return the records of each store for a warm start from a model's sparse tables.
 
     Only those with the name and the dimension of one of ``spec`` are used.
     """
@@ -187,6 +187,6 @@ def warm_rows(spec: TableSpec, tables: Mapping[str, MappedRows]) -> list[RowSour
         _WarmRecords(tables[name], rows)
         if name in tables and tables[name].dim == rows.dim
         else None
-        for name, rows in spec.row_tables
+        for name, rows in spec.sparse_tables
     ]
     return sources + [None] * (len(store_widths(spec)) - len(sources))

@@ -162,7 +162,7 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
 
 
 def _flatten_spec(spec: TableSpec) -> dict[str, object]:
-    """Flatten a table spec, its optimizer settings, array shapes and row tables into one dict."""
+    """Flatten a table spec, its optimizer settings, array shapes and sparse tables into one dict."""
     values = spec.model_dump(mode="json", exclude={"size", "shapes"})
     optimizer = {f"optimizer.{key}": value for key, value in values.pop("optimizer").items()}
     rows: dict[str, object] = {}

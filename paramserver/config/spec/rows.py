@@ -1,8 +1,8 @@
-"""Row tables: their specification, the keys of their ids, and blocks of rows.
+"""Sparse tables: their specification, the keys of their ids, and blocks of rows.
 
-A row table maps any 64-bit id to a vector. Clients, shards and files order rows by *key*, a bijective
-hash of the id. Each slice owns an equal range of keys, so one sort removes duplicates, groups the rows
-by slice, and fixes the order of sums. See `docs/concepts/sparse-tables.md`.
+A sparse table maps any 64-bit id to a vector. Clients, shards and files order rows by *key*, a
+bijective hash of the id. Each slice owns an equal range of keys, so one sort removes duplicates,
+groups the rows by slice, and fixes the order of sums. See `docs/concepts/sparse-tables.md`.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from paramserver.errors import BadMessage, UserError
 Ids = npt.NDArray[np.int64]
 Keys = npt.NDArray[np.uint64]
 SparseOptimizerName = Literal["sgd", "adagrad", "rowwise_adagrad", "adam", "ftrl"]
-RowTableName = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,100}$")]
+SparseTableName = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,100}$")]
 
 LIBRARY_ROWS = "rows"
-"""The name of the only row table of a table that `Client.create_sparse_table` creates."""
+"""The key in `TableSpec.rows` of a sparse table that `Client.create_sparse_table` creates."""
 DEFAULT_ROW_SLICES = 16
-MAX_ROW_TABLES = 64
+MAX_SPARSE_TABLES = 64
 MAX_DIM = 1 << 16
 MAX_EXPIRY = 1 << 26
 KEY_BYTES = 8
@@ -49,7 +49,7 @@ _USED_BY = {
 
 
 class SparseOptimizer(FrozenModel):
-    """The optimizer of a row table. It updates only the rows that have a gradient.
+    """The optimizer of a sparse table. It updates only the rows that have a gradient.
 
     Schedules and Adam's bias correction count the table's updates, not those of a row.
 
@@ -117,7 +117,7 @@ class SparseOptimizer(FrozenModel):
 
 
 class RowsSpec(FrozenModel):
-    """The specification of a row table.
+    """The specification of a sparse table.
 
     Attributes:
         dim: The number of float32 weights in a row.
@@ -229,7 +229,7 @@ class RowBlock(NamedTuple):
 
 
 Rows = tuple[RowBlock, ...]
-"""One block for each row table of a table, in the order of `TableSpec.row_tables`."""
+"""One block for each sparse table of a table, in the order of `TableSpec.sparse_tables`."""
 
 
 def read_blocks(body: memoryview, shapes: Iterable[tuple[int, int]]) -> list[RowBlock]:

@@ -239,7 +239,7 @@ class RunSpec(FrozenModel):
     def _check_rows(self) -> Self:
         if self.table.rows and (self.mode != "gradient" or self.pretraining or not self.table.size):
             raise ValueError(
-                'row tables require mode "gradient", a dense weight, and no pretraining'
+                'sparse tables require mode "gradient", a dense weight, and no pretraining'
             )
         return self
 

@@ -22,7 +22,12 @@ from paramserver.config.spec.rates import (
     piecewise_value_at,
     rate_at,
 )
-from paramserver.config.spec.rows import DEFAULT_ROW_SLICES, MAX_ROW_TABLES, RowsSpec, RowTableName
+from paramserver.config.spec.rows import (
+    DEFAULT_ROW_SLICES,
+    MAX_SPARSE_TABLES,
+    RowsSpec,
+    SparseTableName,
+)
 from paramserver.config.spec.shapes import Shape, check_shapes, shapes_by_path
 from paramserver.config.spec.slicing import (
     ITEMSIZE,
@@ -44,7 +49,7 @@ MAX_PHASES = 100
 """The maximum number of phases of an optimizer, which is stored in every cluster map."""
 MAX_TABLE_MICROBATCHES = 65536
 MAX_EMPTY_ROWS_BYTES, EMPTY_STORE_BYTES = 256 << 20, 2048
-"""What a table's row tables may take before they have a row; each has one record and this overhead
+"""What a table's sparse tables may take before they have a row; each has one record and this overhead
 in every slice.
 """
 DEFAULT_DENSITY = 0.02
@@ -230,7 +235,7 @@ class Compression(FrozenModel):
 
 
 class TableSpec(FrozenModel):
-    """The specification of a table: a flat float32 vector, any row tables, and how they are updated.
+    """The specification of a table: a flat float32 vector, any sparse tables, and how they are updated.
 
     Attributes:
         size: The number of dense elements; 0 only if the table has ``rows``.
@@ -247,7 +252,7 @@ class TableSpec(FrozenModel):
         shapes: The shapes of the arrays that clients see; see `paramserver.config.spec.shapes`.
         min_slice_bytes: The minimum size of a slice, from 4 KiB to 4 MiB; None means 500 kB or more.
             Smaller slices spread a small table over more shards.
-        rows: The row tables, by name. Each slice holds a range of their keys beside its dense
+        rows: The sparse tables, by name. Each slice holds a range of their keys beside its dense
             elements, and updates both together. Clipping applies only to the dense elements.
         row_slices: With ``rows``, the number of slices, unless the dense elements need more.
         compression: If set, workers push the dense elements encoded, and train on approximate weights.
@@ -261,7 +266,9 @@ class TableSpec(FrozenModel):
     state: Annotated[int, Field(ge=0)] = 0
     shapes: Any = None
     min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
-    rows: dict[RowTableName, RowsSpec] = Field(default_factory=dict, max_length=MAX_ROW_TABLES)
+    rows: dict[SparseTableName, RowsSpec] = Field(
+        default_factory=dict, max_length=MAX_SPARSE_TABLES
+    )
     row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = DEFAULT_ROW_SLICES
     compression: Compression | None = None
 
@@ -273,8 +280,8 @@ class TableSpec(FrozenModel):
         return slice_bounds(self.size, self.min_slice_bytes)
 
     @property
-    def row_tables(self) -> list[tuple[str, RowsSpec]]:
-        """The row tables with their names, in the order in which messages and shards list them."""
+    def sparse_tables(self) -> list[tuple[str, RowsSpec]]:
+        """The sparse tables with their names, in the order in which messages and shards list them."""
         return sorted(self.rows.items())
 
     @property
@@ -292,7 +299,7 @@ class TableSpec(FrozenModel):
         if not self.size and not self.rows:
             raise ValueError("size: a table needs at least one element")
         if self.rows and self.combine != "update":
-            raise ValueError(f"combine={self.combine!r} cannot update row tables")
+            raise ValueError(f"combine={self.combine!r} cannot update sparse tables")
         empty = sum([EMPTY_STORE_BYTES + 4 * rows.width for rows in self.rows.values()])
         if self.rows and empty * self.slices > MAX_EMPTY_ROWS_BYTES:
             raise ValueError(

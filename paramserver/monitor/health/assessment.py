@@ -29,7 +29,7 @@ MAX_NAMES = 3
 MAX_PEERS = 16
 MAX_MESSAGE_LENGTH = 1000
 NEARLY_FULL = 0.9
-"""The fraction of its memory from which a shard with row tables has a problem."""
+"""The fraction of its memory from which a shard with sparse tables has a problem."""
 
 
 class HealthReport(BaseModel):
@@ -38,7 +38,7 @@ class HealthReport(BaseModel):
     Attributes:
         problems: The cluster's problems, the most serious first.
         checkpoints: The checkpoint of each active run, by name.
-        rows: What each shard with row tables holds, by name.
+        rows: What each shard with sparse tables holds, by name.
         verdict: The hosts that chains avoid.
     """
 

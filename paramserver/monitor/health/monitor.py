@@ -2,7 +2,7 @@
 
 Each peer reports what only it knows in its replies to the leader's probes. The leader assesses the
 cluster (see `paramserver.monitor.health.assessment`) and writes the result to the coordinator when it
-changes. It also holds the sizes of row tables, which change all the time, and so are written less
+changes. It also holds the sizes of sparse tables, which change all the time, and so are written less
 often. Every peer watches that document, so even one that nobody can connect to learns of its problem.
 """
 
@@ -112,7 +112,7 @@ class HealthMonitor:
         return self._published.verdict
 
     def rows(self) -> dict[str, ShardRows]:
-        """Return what each shard with row tables held when the leader last published it, by name."""
+        """Return what each shard with sparse tables held when the leader last published it, by name."""
         return self._published.rows
 
     def problems(self) -> list[Problem]:

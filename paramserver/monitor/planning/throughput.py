@@ -140,7 +140,7 @@ def predict(spec: RunSpec, cluster: Cluster, link: Link, timings: Timings) -> Pr
 
 
 def is_predictable(spec: RunSpec) -> bool:
-    """Return True unless a run has row tables, a solver, or local steps in SSP or ASP but DiLoCo's."""
+    """Return False for sparse tables, solvers, and local steps in SSP or ASP other than DiLoCo's."""
     local = spec.mode not in ("gradient", "diloco") and spec.table.consistency != "bsp"
     return not (local or spec.table.rows or spec.uses_solver)
 

@@ -39,10 +39,11 @@ any other key being missing or null.
   the number for which this peer is the primary. If it has any, also ``step applied duplicate
   rejected staleness``, and ``stopped``: why the table accepts no more updates, or null.
   ``checkpoint_age`` is null unless the table is durable: the seconds since the storage was last
-  known to have all acknowledged pushes, or since the table's creation. ``rows`` has its row tables by
-  name, each a `paramserver.cluster.row_usage.RowTableDocument`.
-- ``shard_memory``: by name, the bytes that each shard with row tables has ``used``, and its ``limit``.
-  Like the sizes of row tables, they are the same on all peers, and some seconds old.
+  known to have all acknowledged pushes, or since the table's creation. ``rows`` has its sparse tables
+  by name, each a `paramserver.cluster.row_usage.SparseTableDocument`.
+- ``shard_memory``: by name, the bytes that each shard with sparse tables has ``used``, and its
+``limit``.
+  Like the sizes of sparse tables, they are the same on all peers, and some seconds old.
 - ``avoided_hosts``: the reason for each host whose shards get slices only if the others do not suffice.
 - ``run``: null without a run. On the scheduler's peer and on the driver it is a
   `paramserver.scheduler.run_document.RunDocument`; other peers have only ``run`` (the name)

@@ -103,14 +103,18 @@ TABLES = (
         "Maximum number of updates between a pull and the push that followed it.",
     ),
 )
-ROW_TABLES = (
-    MetricSpec("paramserver_row_table_rows", "rows", "Rows of the whole row table."),
-    MetricSpec("paramserver_row_table_bytes", "bytes", "Memory of one replica of the row table."),
-    MetricSpec("paramserver_row_table_skew", "skew", "Rows of the largest shard over the mean."),
+SPARSE_TABLES = (
+    MetricSpec("paramserver_sparse_table_rows", "rows", "Rows of the whole sparse table."),
+    MetricSpec(
+        "paramserver_sparse_table_bytes", "bytes", "Memory of one replica of the sparse table."
+    ),
+    MetricSpec("paramserver_sparse_table_skew", "skew", "Rows of the largest shard over the mean."),
 )
 LOCAL_ROWS = (
-    MetricSpec("paramserver_row_table_local_rows", "rows", "Rows in this peer's primary slices."),
-    MetricSpec("paramserver_row_table_local_bytes", "bytes", "Memory of those rows."),
+    MetricSpec(
+        "paramserver_sparse_table_local_rows", "rows", "Rows in this peer's primary slices."
+    ),
+    MetricSpec("paramserver_sparse_table_local_bytes", "bytes", "Memory of those rows."),
 )
 SHARD_MEMORY = (
     MetricSpec(
@@ -287,13 +291,13 @@ def _health(health: dict[str, object], document: dict[str, object]) -> Iterator[
 
 def _rows(tables: dict[str, object], document: dict[str, object]) -> Iterator[Metric]:
     """Yield only this shard's own part: all parts from all peers would be quadratically many."""
-    me, labels = _as_label(_lookup(document, "peer.name")), ["table", "row_table"]
+    me, labels = _as_label(_lookup(document, "peer.name")), ["table", "sparse_table"]
     whole = [
         ([table, name], rows)
         for table, entry in tables.items()
         for name, rows in _as_dict(_lookup(entry, "rows")).items()
     ]
-    yield from _families(ROW_TABLES, labels, whole)
+    yield from _families(SPARSE_TABLES, labels, whole)
     own = [(names, _as_dict(_lookup(rows, "shards")).get(me)) for names, rows in whole]
     yield from _families(LOCAL_ROWS, labels, own)
     yield from _families(SHARD_MEMORY, [], [([], _as_dict(document.get("shard_memory")).get(me))])

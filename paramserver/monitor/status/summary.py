@@ -1,4 +1,4 @@
-"""Summarizes a status document's runs, checkpoints and row tables in lines, for logs and probes."""
+"""Summarizes a status document's runs, checkpoints and sparse tables in lines, for logs and probes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def describe_checkpoint(age: float, *, saved: bool) -> str:
 
 
 def summarize(document: Mapping[str, Any]) -> list[str]:
-    """Return a line for each run, durable table and row table of a status document."""
+    """Return a line for each run, durable table and sparse table of a status document."""
     checkpoints = (document.get("health") or {}).get("checkpoints") or {}
     runs = []
     for run in document.get("runs") or ():
@@ -38,25 +38,25 @@ def summarize(document: Mapping[str, Any]) -> list[str]:
 
 
 def summarize_tables(tables: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """Return a line for each durable table, the oldest checkpoint first, and for each row table."""
+    """Return a line for each durable table, the oldest checkpoint first, and for each sparse table."""
     ages = {name: table.get("checkpoint_age") for name, table in tables.items()}
     durable = sorted(((age, name) for name, age in ages.items() if age is not None), reverse=True)
     lines = [f"table {name}: {describe_checkpoint(age, saved=True)}" for age, name in durable]
     sparse = [
-        f"table {name}{'' if is_only_rows(table) else f', rows {inner}'}: {describe_row_table(rows)}"
+        f"table {name}{'' if is_only_rows(table) else f', rows {inner}'}: {describe_sparse_table(rows)}"
         for name, table in tables.items()
         for inner, rows in (table.get("rows") or {}).items()
     ]
-    return [*_limit(lines, "tables"), *_limit(sparse, "row tables")]
+    return [*_limit(lines, "tables"), *_limit(sparse, "sparse tables")]
 
 
 def is_only_rows(table: Mapping[str, Any]) -> bool:
-    """Return True for a library's sparse table, whose one row table needs no name of its own."""
+    """Return True for a library's sparse table, which has the name of its table."""
     return not table["size"] and len(table["rows"]) == 1
 
 
-def describe_row_table(rows: Mapping[str, Any]) -> str:
-    """Describe the size of a `paramserver.cluster.row_usage.RowTableDocument`."""
+def describe_sparse_table(rows: Mapping[str, Any]) -> str:
+    """Describe the size of a `paramserver.cluster.row_usage.SparseTableDocument`."""
     if rows["rows"] is None:
         return f"rows of width {rows['dim']}, not all counted yet"
     size = f"{pluralize(rows['rows'], 'row')} of width {rows['dim']}, {format_bytes(rows['bytes'])}"

@@ -102,7 +102,7 @@ class SequencedPush(Work):
             message: The request.
             slices: The target slices.
             gradient: The slices' concatenated gradient ranges.
-            rows: The gradients of each slice's rows, if the table has row tables.
+            rows: The gradients of each slice's rows, if the table has sparse tables.
 
         Raises:
             Evicted: The worker was evicted.

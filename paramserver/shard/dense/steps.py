@@ -57,7 +57,7 @@ def accept_sums(
         values: For each subtree in turn, the slices' concatenated ranges of its sum.
         norm: The Euclidean norm of ``values``.
         body: The memory of ``values``; each sum that is kept takes a reference.
-        rows: For each subtree, the sum for each slice's rows, if the table has row tables.
+        rows: For each subtree, the sum for each slice's rows, if the table has sparse tables.
 
     Returns:
         The slices to which some of the push was new.

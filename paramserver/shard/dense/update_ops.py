@@ -122,7 +122,7 @@ def plan_rows(
     *,
     may_refuse: bool,
 ) -> RowUpdate | None:
-    """Compute the next update of the slices' rows; return None if the table has no row tables.
+    """Compute the next update of the slices' rows; return None if the table has no sparse tables.
 
     Args:
         table: The table.

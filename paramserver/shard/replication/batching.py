@@ -252,7 +252,7 @@ def _previous_needed(batch: Batch[Change]) -> int:
 
 
 def _row_delta(source: Slice | BackupState, batch: Batch[Change]) -> OutgoingRows | None:
-    """Return the rows that the successor may lack, if the table has row tables."""
+    """Return the rows that the successor may lack, if the table has sparse tables."""
     if source.rows is None:
         return None
     lacks = None if batch.prev_index is None else count_updates(batch.changes)

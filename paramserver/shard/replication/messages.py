@@ -133,7 +133,7 @@ class SliceBatch(NamedTuple):
         step: The BSP step that the weights are for.
         vectors: The solver vectors' metadata, or None if they are unchanged.
         squares: See `paramserver.shard.slice.Slice`; valid if the payload has weights.
-        rows: The changes of its rows, if the table has row tables and the payload has weights.
+        rows: The changes of its rows, if the table has sparse tables and the payload has weights.
         round: If given, the only update among the changes. The payload is then the round's.
     """
 

@@ -36,7 +36,7 @@ def require_rounds(table: ShardTable) -> None:
     if not has_rounds(table.spec):
         raise Rejected(
             f"table {table.name!r} has no rounds: they require ASP and plain SGD or Nesterov "
-            "momentum, without row tables"
+            "momentum, without sparse tables"
         )
 
 

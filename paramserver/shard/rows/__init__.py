@@ -1,1 +1,1 @@
-"""Row tables on a shard: their storage, versions and optimizers."""
+"""Sparse tables on a shard: their storage, versions and optimizers."""

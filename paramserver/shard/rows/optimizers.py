@@ -43,7 +43,7 @@ def optimize(spec: RowsSpec, records: Floats, gradient: Floats, rate: float, ste
     """Take one step in place. An overflow leaves NaN or infinity, without a warning.
 
     Args:
-        spec: The row table.
+        spec: The sparse table.
         records: float32 [n, width].
         gradient: float32 [n, dim]; it is overwritten.
         rate: The learning rate.

@@ -32,8 +32,8 @@ MIN_SWEEP, SWEEP_RATE = 256, 8
 
 
 def store_widths(spec: TableSpec) -> list[int]:
-    """Return the columns of each store: the row tables, then the counters of those with admission."""
-    tables = [rows for _, rows in spec.row_tables]
+    """Return the columns of each store: the sparse tables, then their admission counters."""
+    tables = [rows for _, rows in spec.sparse_tables]
     return [t.width for t in tables] + [COUNTER_WIDTH for t in tables if t.admit_after > 1]
 
 
@@ -115,14 +115,14 @@ class LoggedUpdate(NamedTuple):
 
 
 class RowPartition:
-    """The rows of all row tables of a table that fall into one slice.
+    """One slice's rows, from all of the sparse tables in a `TableSpec`.
 
     Args:
         spec: The table.
         memory: The shard's memory, which counts this partition for as long as it exists.
 
     Attributes:
-        tables: The row tables, in the order of `TableSpec.row_tables`.
+        tables: The sparse tables, in the order of `TableSpec.sparse_tables`.
         stores: The records, in the order of `store_widths`.
         n: The number of updates applied.
         log: The latest updates, oldest first; the last one brought the count to ``n``.
@@ -130,7 +130,7 @@ class RowPartition:
     """
 
     def __init__(self, spec: TableSpec, memory: RowMemory) -> None:
-        self.tables = [rows for _, rows in spec.row_tables]
+        self.tables = [rows for _, rows in spec.sparse_tables]
         self.stores = [*map(RowStore, store_widths(spec))]
         self.n = 0
         self.log: deque[LoggedUpdate] = deque()
@@ -149,7 +149,7 @@ class RowPartition:
 
     @property
     def counts(self) -> list[int]:
-        """The number of rows of each row table, including expired ones that are not freed yet."""
+        """The number of rows of each sparse table, including expired ones that are not freed yet."""
         return [len(store) for store in self.stores[: len(self.tables)]]
 
     @property
@@ -159,7 +159,7 @@ class RowPartition:
 
     @property
     def table_bytes(self) -> list[int]:
-        """The part of `nbytes` of each row table, with its counters."""
+        """The part of `nbytes` of each sparse table, with its counters."""
         sizes = iter([len(store) * store.row_bytes for store in self.stores])
         rows = [next(sizes) for _ in self.tables]
         pairs = zip(rows, self.tables, strict=True)

@@ -16,9 +16,9 @@ from paramserver_kernels.engine.magnitude import is_finite
 def _dims(table: ShardTable, counts: Sequence[int]) -> list[int]:
     if len(counts) != len(table.spec.rows) or not counts:
         raise Rejected(
-            f"table {table.name!r} has {len(table.spec.rows)} row tables, the request {len(counts)}"
+            f"table {table.name!r} has {len(table.spec.rows)} sparse tables, the request {len(counts)}"
         )
-    return [rows.dim for _, rows in table.spec.row_tables]
+    return [rows.dim for _, rows in table.spec.sparse_tables]
 
 
 def parse_push(
@@ -29,7 +29,7 @@ def parse_push(
     Args:
         table: The table.
         slices: The request's slices.
-        counts: For each gradient in the push, its number of rows in each row table.
+        counts: For each gradient in the push, its number of rows in each sparse table.
         body: What follows the dense parts.
 
     Raises:
@@ -87,7 +87,7 @@ def pull(
     keys: Sequence[Rows],
     uncommitted: bool,
 ) -> tuple[list[SliceVersion], list[memoryview]]:
-    """Return the version of each slice, and the weights of each row table that has keys.
+    """Return the version of each slice, and the weights of each sparse table that has keys.
 
     Raises:
         ShardFull: A worker's open step would add rows that do not fit.

@@ -1,4 +1,4 @@
-"""The records of one row table in one slice, by key. No I/O.
+"""The records of one sparse table in one slice, by key. No I/O.
 
 A record is a float32 vector. One whose first value is NaN stands for "no row", in the store and in
 every block that is read from it or written to it. No stored weight is ever NaN.

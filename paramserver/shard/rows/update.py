@@ -62,7 +62,7 @@ def read_rows(
     """Read weights without storing a row.
 
     Args:
-        table: The position of the row table in `TableSpec.row_tables`.
+        table: The position of the sparse table in `TableSpec.sparse_tables`.
         parts: Each slice's partition, its ascending keys, and the update count to read at.
         zeros: True if a key without a row reads as zeros even where it would be admitted at once.
 
@@ -153,7 +153,7 @@ class RowUpdate:
         n: int,
         scale: float,
     ) -> None:
-        """Compute the new records of one row table, in slices that are all at update count ``n``."""
+        """Compute the new records of one sparse table, in slices that are all at update count ``n``."""
         found = []
         for partition, block in blocks:
             slots = partition.stores[index].find(block.keys)

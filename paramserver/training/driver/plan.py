@@ -86,7 +86,8 @@ class Plan(Generic[T]):
         keep_checkpoints: Number of checkpoints to retain.
         resume: The checkpoint to resume from, if any.
         weights: Initial weights of a new run, shape [table size]; None lets a worker create them.
-        rows: With ``weights``, the initial rows by row table. Those of another dimension are ignored.
+        rows: With ``weights``, the initial rows by sparse table. Those of another dimension are
+            ignored.
         cluster_options: Command-line options that a resume command needs to reach the cluster.
         url: Where the run's directory is uploaded to, if anywhere.
         script: The path and arguments of the run's script, as its user gave them; empty for a recipe.
@@ -198,13 +199,13 @@ def _with_optimizers(checkpoint: Checkpoint, new: TableSpec) -> TableSpec:
     def layout(table: TableSpec) -> object:
         return [
             (name, rows.dim, rows.optimizer.name, rows.admit_after > 1, rows.expire_after is None)
-            for name, rows in table.row_tables
+            for name, rows in table.sparse_tables
         ]
 
     old = checkpoint.spec.table
     if layout(old) != layout(new):
         raise BadCheckpoint(
-            f"checkpoint {checkpoint.directory}: its row tables have other names, dimensions or "
+            f"checkpoint {checkpoint.directory}: its sparse tables have other names, dimensions or "
             "optimizers, or differ in admission or expiry: resume with the same, or start a new run"
         )
     rows = {n: one.model_copy(update={"seed": old.rows[n].seed}) for n, one in new.rows.items()}

@@ -87,7 +87,7 @@ class ComputeThread:
             info: The microbatch's position within its BSP step.
 
         Returns:
-            None if the run has no row tables.
+            None if the run has no sparse tables.
 
         Raises:
             StepPassed, ParamserverError: See `RowFetcher.prefetch`.
@@ -176,7 +176,7 @@ class ComputeThread:
             call: What `pull_rows` returned for the same examples.
 
         Returns:
-            The metrics, and the gradient of each row table.
+            The metrics, and the gradient of each sparse table.
 
         Raises:
             UserError: The result's weight, unused ranges, groups or rows are invalid in this run.

@@ -42,8 +42,8 @@ class RowCall:
     Attributes:
         step: The BSP step whose rows it reads; None for the newest.
         training: False in evaluation.
-        wanted: By row table: the ids that are known in advance, their distinct keys, and the position
-            of each id among those.
+        wanted: By sparse table: the ids that are known in advance, their distinct keys, and the
+            position of each id among those.
         pulled: The weights of these keys.
         error: Why a read has failed, which makes the call's result worthless.
         abandoned: True once nobody waits for the result.
@@ -61,7 +61,7 @@ class RowFetcher:
     """Implements `paramserver.training.task.RowReader`. Create it on the event loop."""
 
     def __init__(self, spec: TableSpec, table: TableClient) -> None:
-        self._dims = {name: rows.dim for name, rows in spec.row_tables}
+        self._dims = {name: rows.dim for name, rows in spec.sparse_tables}
         self._table = table
         self._loop = asyncio.get_running_loop()
         self._current: RowCall | None = None
@@ -148,7 +148,7 @@ class RowFetcher:
         """Sum the gradients of repeated ids; return None if a sum is not finite. Call it in `run`.
 
         Raises:
-            UserError: The run has no such row table, or an array has the wrong type or shape.
+            UserError: The run has no such sparse table, or an array has the wrong type or shape.
         """
         blocks = {name: RowBlock.empty(dim) for name, dim in self._dims.items()}
         for name, (ids, values) in gradients.items():
@@ -169,8 +169,8 @@ class RowFetcher:
 
     def _check_ids(self, table: str, ids: Ids) -> None:
         if table not in self._dims:
-            raise UserError(f"the run has no row table {table!r:.100}")
+            raise UserError(f"the run has no sparse table {table!r:.100}")
         if ids.dtype != np.int64 or ids.ndim != 1:
             raise UserError(
-                f"the ids of row table {table!r} must be int64[n], not {ids.dtype}{[*ids.shape]}"
+                f"the ids of sparse table {table!r} must be int64[n], not {ids.dtype}{[*ids.shape]}"
             )

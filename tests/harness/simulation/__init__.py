@@ -5,7 +5,7 @@ trace         the event log and its hash
 network       the simulated network, with latency, loss and partitions
 links         simulated connections
 arithmetic    a `Compute` with exactly predictable results
-rows          the row tables of a run, and the rows that must result
+rows          the sparse tables of a run, and the rows that must result
 cluster       peers that start, crash and restart
 training      the simulated task, and a handle on the driver
 faults        fault injection

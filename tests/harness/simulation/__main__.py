@@ -46,7 +46,7 @@ def simulate(
     detached: Annotated[
         bool, typer.Option("--detached", help="Simulate a run whose drivers fail over.")
     ] = False,
-    rows: Annotated[bool, typer.Option("--rows", help="Use row tables in every seed.")] = False,
+    rows: Annotated[bool, typer.Option("--rows", help="Use sparse tables in every seed.")] = False,
     storage: Annotated[
         bool, typer.Option("--storage", help="Let the shards write the runs' checkpoints.")
     ] = False,

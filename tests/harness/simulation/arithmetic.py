@@ -180,7 +180,7 @@ class Arithmetic:
 
 
 class RowArithmetic(Arithmetic):
-    """The `SparseCompute` of a run with row tables. It verifies every row that it reads."""
+    """The `SparseCompute` of a run with sparse tables. It verifies every row that it reads."""
 
     def __init__(self, spec: RunSpec, cache: BlobCache) -> None:
         super().__init__(spec, cache)
@@ -251,7 +251,7 @@ class RowArithmetic(Arithmetic):
 
 
 def row_history(spec: RunSpec, name: str) -> list[rows.Version]:
-    """Return a row table of a BSP run before each step, and after the last."""
+    """Return a sparse table of a BSP run before each step, and after the last."""
     weight = spec.batch_size * (2 if spec.table.optimizer.learning_rate == OVERRIDDEN_RATE else 1)
     sizes = spec.examples, spec.batch_size, spec.epochs, weight
     return rows.history(name, spec.table.rows[name], *sizes)

@@ -58,7 +58,7 @@ class DetachedScenario:
 
     @classmethod
     def generate(cls, seed: int, *, rows: bool = False) -> DetachedScenario:
-        """Return the scenario of a seed; with ``rows``, its run always has row tables."""
+        """Return the scenario of a seed; with ``rows``, its run always has sparse tables."""
         rng, spec = Random(-seed - 1), generate_scenario(seed, rows=rows).spec
         spec = spec.model_copy(update={"epochs": 3, "min_workers": 1, "min_shards": 1})
         faults = tuple(

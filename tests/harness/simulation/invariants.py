@@ -204,7 +204,7 @@ def _check_rows(outcome: RunOutcome, applied: Floats) -> None:
     """Check the rows in the model file; ``applied`` is how often each element's example was."""
     spec, numbers = outcome.spec, np.arange(rows.VOCABULARY)
     if outcome.rows.keys() != spec.table.rows.keys():
-        raise InvariantViolation(f"the model has the row tables {[*outcome.rows]}")
+        raise InvariantViolation(f"the model has the sparse tables {[*outcome.rows]}")
     for name, (count, found) in outcome.rows.items():
         if spec.table.consistency == "bsp":
             *steps, last = row_history(spec, name)

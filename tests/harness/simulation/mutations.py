@@ -3,7 +3,7 @@
 A mutation is a TOML file in ``tests/mutations``. Its ``bug`` describes the defect, and each of its
 ``edits`` replaces the text ``old``, which must occur exactly once in ``file``, with ``new``. With
 ``durable = true``, the seeds simulate a durable table instead of a run; with ``rows = true``, every
-run has row tables; with ``slow-network = true``, compression or DiLoCo.
+run has sparse tables; with ``slow-network = true``, compression or DiLoCo.
 """
 
 from __future__ import annotations

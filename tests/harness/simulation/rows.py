@@ -1,4 +1,4 @@
-"""Row tables for simulated runs: the ids of each example, and the rows that must result.
+"""Sparse tables for simulated runs: the ids of each example, and the rows that must result.
 
 In BSP, a gradient is a hash of the rows that were read, and `history` computes every step's rows one
 after another, so each read and the result must match bit for bit.
@@ -63,7 +63,7 @@ SMALL_LIMITS = {
 
 
 def draw_rows(rng: Random, table: TableSpec) -> TableSpec:
-    """Add one or two row tables to a table; some have admission or expiry."""
+    """Add one or two sparse tables to a table; some have admission or expiry."""
     rows = {}
     for name in rng.choice((["words"], ["words"], ["words", "rare"])):
         spec = RowsSpec(
@@ -84,10 +84,10 @@ def draw_rows(rng: Random, table: TableSpec) -> TableSpec:
 
 
 def describe_rows(table: TableSpec) -> str:
-    """Describe the row tables in a few words."""
+    """Describe the sparse tables in a few words."""
     return f"{table.slices} slices with " + " and ".join(
         f"{name} ({rows.optimizer.name}, admit {rows.admit_after}, expire {rows.expire_after})"
-        for name, rows in table.row_tables
+        for name, rows in table.sparse_tables
     )
 
 
@@ -133,7 +133,7 @@ def counting_gradient(numbers: Numbers) -> Floats:
 
 
 class Version(NamedTuple):
-    """A row table before a step: which rows are stored, and what training reads for each."""
+    """A sparse table before a step: which rows are stored, and what training reads for each."""
 
     stored: npt.NDArray[np.bool_]
     weights: Floats
@@ -148,7 +148,7 @@ class Version(NamedTuple):
 def history(
     table: str, spec: RowsSpec, examples: int, batch: int, epochs: int, divisor: int
 ) -> list[Version]:
-    """Return a BSP row table before each step, and after the last.
+    """Return a BSP sparse table before each step, and after the last.
 
     Only the optimizers' arithmetic is that of the shards. Steps divide gradients by ``divisor``.
     """
@@ -180,7 +180,7 @@ def history(
 
 
 class Counter:
-    """Checks the rows of one row table in SSP or ASP against the dense elements of their slices."""
+    """Checks the rows of one sparse table in SSP or ASP against the dense elements of their slices."""
 
     def __init__(self, spec: RunSpec, table: str) -> None:
         self._spec, self._table, self._rows = spec, table, spec.table.rows[table]
@@ -248,4 +248,4 @@ def check_version(table: str, step: int, numbers: Numbers, found: Floats, wanted
 
 
 SavedRows = Mapping[str, tuple[int, Floats]]
-"""For each row table of a model file: its number of rows, and the rows of all `IDS`."""
+"""For each sparse table of a model file: its number of rows, and the rows of all `IDS`."""

@@ -91,7 +91,7 @@ def simulate(
 ) -> SeedResult:
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
-    With ``rows``, the run always has row tables, or the table is sparse. With ``storage``, the
+    With ``rows``, the run always has sparse tables, or the table is sparse. With ``storage``, the
     shards have one. With ``slow_network``, the run has compression or DiLoCo.
     """
     if seed % GC_INTERVAL == 0:

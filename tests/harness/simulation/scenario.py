@@ -50,9 +50,9 @@ GROUPS_EVERY = 3
 SHARED_EVERY = 5
 """In one of this many seeds, several runs share the cluster."""
 ROWS_RATE = 0.2
-"""Fraction of the runs that get row tables, unless they have a solver or local steps."""
+"""Fraction of the runs that get sparse tables, unless they have a solver or local steps."""
 SMALL_LIMITS_RATE = 0.4
-"""Fraction of the scenarios with row tables in which even small transfers take several messages."""
+"""Fraction of the scenarios with sparse tables in which even small transfers take several messages."""
 MOVES_DURATION = 1.5
 """Seconds after a shard joins or starts to drain in which faults are likely to hit a move."""
 MAX_WORK = 0.3
@@ -175,7 +175,7 @@ class Scenario:
 
 
 def generate_scenario(seed: int, *, rows: bool = False) -> Scenario:
-    """Generate the scenario of a seed; with ``rows``, its run always has row tables."""
+    """Generate the scenario of a seed; with ``rows``, its run always has sparse tables."""
     rng = Random(seed)
     scenario = generate_dense(rng, seed, plain=rows)
     if scenario.spec.uses_solver or scenario.spec.mode != "gradient":
@@ -184,7 +184,7 @@ def generate_scenario(seed: int, *, rows: bool = False) -> Scenario:
 
 
 def generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
-    """Generate a scenario without row tables; if ``plain``, also without a solver or local steps."""
+    """Generate a scenario without sparse tables; if ``plain``, also without a solver or local steps."""
     scenario = _draw_scenario(rng)
     if rng.random() < SERIAL_CRASH_RATE:
         scenario = _with_serial_crashes(rng, scenario)
@@ -217,7 +217,7 @@ def generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
 
 
 def with_rows(rng: Random, scenario: Scenario) -> Scenario:
-    """Give every run row tables."""
+    """Give every run sparse tables."""
 
     def add_rows(spec: RunSpec) -> RunSpec:
         return spec.model_copy(update={"table": draw_rows(rng, spec.table)})

@@ -1,4 +1,4 @@
-"""Embedding modules on row tables train as those of ``torch.nn`` do, or are refused."""
+"""Embedding modules on sparse tables train as those of ``torch.nn`` do, or are refused."""
 
 # ruff: noqa: E402
 import asyncio
@@ -66,7 +66,7 @@ OPTIMIZERS: dict[str, tuple[SparseOptimizer, Callable[..., Any]]] = {
 def initial_weights(model: nn.Module) -> dict[str, torch.Tensor]:
     """Return what each word's row starts as, in a run of a model's embedding modules."""
     specs = {name: module.spec for name, module in row_modules(model).items()}
-    tables = Description.model_construct(rows=specs, seed=SEED).row_tables()
+    tables = Description.model_construct(rows=specs, seed=SEED).sparse_tables()
     keys = keys_of(IDS.numpy())
     return {name: torch.from_numpy(initial_rows(spec, keys)) for name, spec in tables.items()}
 

@@ -1,4 +1,4 @@
-"""A model with embeddings, on row tables or on ``torch.nn``'s modules. As a script, it trains."""
+"""A model with embeddings, on sparse tables or on ``torch.nn``'s modules. As a script, it trains."""
 
 from __future__ import annotations
 

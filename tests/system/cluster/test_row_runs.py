@@ -306,12 +306,12 @@ async def test_a_warm_start_has_the_rows_of_its_model(
     assert not tables["wide"].lookup(ids).any()  # it has another dimension
 
 
-def test_a_checkpoint_does_not_resume_with_other_row_tables(
+def test_a_checkpoint_does_not_resume_with_other_sparse_tables(
     undisturbed: Result, tmp_path: Path
 ) -> None:
     assert undisturbed.checkpoint is not None
     task = RowTask(rows={**ROWS, "users": RowsSpec(dim=3)})
-    with pytest.raises(BadCheckpoint, match="its row tables have other"):
+    with pytest.raises(BadCheckpoint, match="its sparse tables have other"):
         resuming(Path(undisturbed.checkpoint), tmp_path, task).spec(
             workers=1, min_workers=1, min_shards=1
         )

@@ -1,4 +1,4 @@
-"""Models with row tables, trained on a cluster."""
+"""Models with sparse tables, trained on a cluster."""
 
 from pathlib import Path
 from typing import Any

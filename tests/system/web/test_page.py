@@ -479,7 +479,7 @@ async def test_health_is_at_the_top(tab: Tab) -> None:
     assert not tab.errors
 
 
-async def test_row_tables(tab: Tab) -> None:
+async def test_sparse_tables(tab: Tab) -> None:
     await tab.open()
     await expect(tab.page.locator("#rows-section")).to_be_hidden()
     shards = {
@@ -493,7 +493,7 @@ async def test_row_tables(tab: Tab) -> None:
     tab.document["shard_memory"] = {"peer-0": {"used": 15 << 29, "limit": 8 << 30}}
     await expect(tab.page.locator("#rows-section")).to_be_visible()
     await tab.page.locator("#rows-section summary").click()
-    assert await tab.rows("row-tables") == [
+    assert await tab.rows("sparse-tables") == [
         ["mnist-mlp/model: users", "adam", "16", "4,000", "4.0 MiB", "1.50"],
         ["other", "ftrl", "1", "–", "–", "–"],
     ]

@@ -32,7 +32,7 @@ def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
     """
     if trained.rows:
         raise ModelError(
-            f"{trained.path}: ONNX cannot express the row table of layer {next(iter(trained.rows))}: "
+            f"{trained.path}: ONNX cannot express layer {next(iter(trained.rows))}'s sparse table: "
             "serve the model with `paramserver predict --listen`"
         )
     if trained.weights.nbytes > MAX_WEIGHT_BYTES:

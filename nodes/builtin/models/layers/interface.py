@@ -85,7 +85,7 @@ class LayerContext:
         rng_state: The minibatch's random state; see `paramserver_kernels.ops.random`.
         stream_id: The layer's own random stream.
         training: False in inference mode: no dropout, and batch norm uses its running statistics.
-        rows: The arrays of each row table, by name.
+        rows: The arrays of each sparse table, by name.
     """
 
     engine: Engine

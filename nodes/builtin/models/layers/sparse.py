@@ -1,4 +1,4 @@
-"""Layers that read an example's ids, and whose weights are the rows of a row table."""
+"""Layers that read an example's ids, and whose weights are the rows of a sparse table."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class SparseLayer(Layer):
     """A layer without input arrays: it reads `LayerContext.rows`.
 
     Attributes:
-        table: The name of its row table.
+        table: The name of its sparse table.
         spec: That table's width, optimizer and limits. The run replaces its seed.
     """
 

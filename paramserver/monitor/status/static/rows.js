@@ -1,22 +1,22 @@
-// Renders the row tables, and how full the shards that hold them are.
+// Renders the sparse tables, and how full the shards that hold them are.
 
 import { byId, show, table } from "/static/dom.js";
 import { DASH, bytes, count, entries, isNumber, map, percent, statusUrl, text } from "/static/text.js";
 
-// Returns the row tables of all tables as [label, entry]. A library's sparse table has only "rows".
-function rowTables(status) {
+// Returns the sparse tables of all tables as [label, entry]. A library's is named "rows".
+function sparseTables(status) {
   return entries(map(status.map).tables).flatMap(([name, entry]) =>
     entries(entry.rows).map(([inner, rows]) => [entry.size === 0 && inner === "rows" ? name : `${name}: ${inner}`, rows]),
   );
 }
 
 export function renderRows(status) {
-  const tables = rowTables(status);
+  const tables = sparseTables(status);
   show(byId("rows-section"), tables.length > 0);
   table(
-    "row-tables",
+    "sparse-tables",
     [
-      ["Row table", ([label]) => label],
+      ["Sparse table", ([label]) => label],
       ["Optimizer", ([, entry]) => text(entry.optimizer)],
       ["Width", ([, entry]) => count(entry.dim), true],
       ["Rows", ([, entry]) => count(entry.rows), true],
@@ -40,7 +40,7 @@ export function renderRows(status) {
   table(
     "rows-by-shard",
     [
-      ["Row table", ([label]) => label],
+      ["Sparse table", ([label]) => label],
       ["Primary", ([, shard]) => shard],
       ["Rows", ([, , part]) => count(part.rows), true],
       ["Memory", ([, , part]) => bytes(part.bytes), true],

@@ -1,4 +1,4 @@
-"""Row tables in model files."""
+"""Sparse tables in model files."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_a_flipped_bit_never_gives_a_wrong_row(
                 assert (table.lookup(ids[id_ : id_ + 1]) == values[id_]).all()
                 served += 1
         assert 0 < served < len(ids)
-        with pytest.raises(BadCheckpoint, match="row table 'a' is corrupt"):
+        with pytest.raises(BadCheckpoint, match="sparse table 'a' is corrupt"):
             table.verify()
 
 

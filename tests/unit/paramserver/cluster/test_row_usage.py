@@ -1,4 +1,4 @@
-"""The sizes of row tables from the shards' reports, and how commands and metrics show them."""
+"""The sizes of sparse tables from the shards' reports, and how commands and metrics show them."""
 
 from __future__ import annotations
 
@@ -115,9 +115,9 @@ def test_commands(capsys: pytest.CaptureFixture[str]) -> None:
 def test_each_shard_exports_the_totals_and_its_own_part() -> None:
     own = document()
     values = samples({"peer": {"name": "b"}, "map": {"tables": own["tables"]}, **own})
-    users = labeled(table="r/model", row_table="users")
+    users = labeled(table="r/model", sparse_table="users")
     found = {
-        name.removeprefix("paramserver_row_table_"): v
+        name.removeprefix("paramserver_sparse_table_"): v
         for (name, at), v in values.items()
         if at == users
     }
@@ -129,8 +129,8 @@ def test_each_shard_exports_the_totals_and_its_own_part() -> None:
         "local_bytes": 100_000,
     }
     assert (
-        "paramserver_row_table_local_rows",
-        labeled(table="words", row_table="rows"),
+        "paramserver_sparse_table_local_rows",
+        labeled(table="words", sparse_table="rows"),
     ) not in values
     assert values["paramserver_shard_memory_used_bytes", ()] == 1 << 18
     assert values["paramserver_shard_memory_limit_bytes", ()] == 1 << 20

@@ -40,7 +40,7 @@ def save(directory: Path, text: str, layers: list[dict[str, Any]], **data: Any) 
     rng = np.random.default_rng(0)
     rows = {
         name: coalesce(batch.ids, rng.normal(size=(len(batch.ids), spec.dim)).astype(np.float32))
-        for name, spec in model.row_tables.items()
+        for name, spec in model.sparse_tables.items()
     }
     add_rows(file, rows)
     return paramserver.load(file)

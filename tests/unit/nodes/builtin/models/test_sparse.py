@@ -1,4 +1,4 @@
-"""Models with row tables: gradients, agreement across devices, model files, and refusals."""
+"""Models with sparse tables: gradients, agreement across devices, model files, and refusals."""
 
 import pickle
 from collections.abc import Iterator
@@ -73,7 +73,7 @@ def minibatch(
     batch = IdBatch.of(indptr, ids, rng.normal(size=len(ids)))
     rows = {
         name: rng.uniform(-0.5, 0.5, (len(batch.ids), spec.dim)).astype(np.float32)
-        for name, spec in model.row_tables.items()
+        for name, spec in model.sparse_tables.items()
     }
     x = rng.standard_normal((examples, model.inputs), np.float32)
     return x, rng.integers(model.outputs, size=examples, dtype=np.int32), SparseInput(batch, rows)
@@ -90,7 +90,7 @@ def test_gradients_match_finite_differences(name: str) -> None:
     x, y, sparse = minibatch(model, np.random.default_rng(1), 5)
     dense = np.empty_like(weights)
     result = learner.gradient(weights, x, y, dense, sparse=sparse)
-    assert result.rows.keys() == model.row_tables.keys()
+    assert result.rows.keys() == model.sparse_tables.keys()
     pairs = [(weights, dense), *((sparse.rows[t], one.values) for t, one in result.rows.items())]
     for values, gradient in pairs:
         expected = np.empty(values.shape)
@@ -155,7 +155,7 @@ def test_each_layer_has_its_own_table() -> None:
 
 def test_frozen_layer_gets_no_gradient_and_no_new_values(rng: np.random.Generator) -> None:
     model = build([BAG | {"frozen": True, "expire_after": 2}, {}])
-    assert (model.row_tables["0"].init_scale, model.row_tables["0"].expire_after) == (0, None)
+    assert (model.sparse_tables["0"].init_scale, model.sparse_tables["0"].expire_after) == (0, None)
     x, y, sparse = minibatch(model, rng, 4)
     weights, learner = model.initial_weights(0), Learner(open_engine("numpy"), model, 4)
     assert not learner.gradient(weights, x, y, np.empty_like(weights), sparse=sparse).rows
@@ -198,7 +198,7 @@ def test_saved_model_maps_its_rows(
     x, y, sparse = minibatch(model, np.random.default_rng(3), 1100)  # more than one batch
     weights, known = model.initial_weights(0), sparse.batch.ids[1:]
     write_model(file, weights, model, Schema("classification", (0,), 2, ids=IdSchema(3)), "")
-    with pytest.raises(ModelError, match=r"its row tables have the widths \{\}, not"):
+    with pytest.raises(ModelError, match=r"its sparse tables have the widths \{\}, not"):
         paramserver.load(file)
     add_rows(file, {name: coalesce(known, rows[1:]) for name, rows in sparse.rows.items()})
     for rows in sparse.rows.values():
@@ -210,7 +210,7 @@ def test_saved_model_maps_its_rows(
     shown = " ".join(capsys.readouterr().out.split())
     assert "fm factorization_machine ids 2 11 rows of 1 + 1" in shown
     assert shown.endswith("93 trainable parameters, and 22 rows with 55 weights")
-    with pytest.raises(ModelError, match="ONNX cannot express the row table of layer fields"):
+    with pytest.raises(ModelError, match="ONNX cannot express the sparse table of layer fields"):
         paramserver.export_onnx(file, tmp_path / "model.onnx")
     trained = paramserver.load(file)
     file.unlink()

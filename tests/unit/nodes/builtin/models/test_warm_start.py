@@ -108,7 +108,7 @@ def test_reordered_classes_are_matched_or_reported(tmp_path: Path, is_dense: boo
     np.testing.assert_array_equal(weights, saved.reshape(3, 2)[:, ::-1].flat if is_dense else saved)
 
 
-def test_row_tables_are_matched_by_name_and_dimension(tmp_path: Path) -> None:
+def test_sparse_tables_are_matched_by_name_and_dimension(tmp_path: Path) -> None:
     path, schema = tmp_path / "old.safetensors", Schema("regression", (0,), 1, ids=IdSchema(3))
     config = ModelConfig.model_validate({"layers": deepfm(1)})
     model = Model(config, (0,), 1, ids=schema.ids)

@@ -48,7 +48,7 @@ def test_the_data_decides_unless_a_key_does(
     assert (line in printed) == announced
     assert ("needs a dense model" in printed) == ("mode" in flags)
     assert recipe.data.sparse == recipe.model.reads_ids == sparse
-    assert bool(RecipeTask(recipe, load_dataset(recipe.data)).model.row_tables) == sparse
+    assert bool(RecipeTask(recipe, load_dataset(recipe.data)).model.sparse_tables) == sparse
 
 
 def test_analyze_shows_the_same_choice(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -70,7 +70,7 @@ def test_dense_features_get_a_network_beside_the_linear_model(tmp_path: Path, ta
     table = {"city": rng.choice(list("abc"), 90), "fee": rng.random(90), "y": np.arange(90) % 3}
     recipe = infer(tmp_path, csv_text(table), data__sparse=True, data__task=task)
     model = RecipeTask(recipe, load_dataset(recipe.data)).model
-    assert list(model.row_tables) == ["linear", "embeddings"]
+    assert list(model.sparse_tables) == ["linear", "embeddings"]
 
 
 def test_a_minibatch_of_long_texts_with_many_classes_fits_in_a_push() -> None:

@@ -1,4 +1,4 @@
-"""Makes a model's embedding modules the row tables of a run."""
+"""Makes a model's embedding modules the sparse tables of a run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ COMPARED_ROWS = 256
 """The copies of a script compare about this many rows of a frozen module."""
 
 
-class RowTables:
+class SparseTables:
     """The embedding modules of a model, and the rows and gradients of the current microbatch.
 
     Args:
@@ -32,7 +32,7 @@ class RowTables:
         pull: Returns the rows of a table's distinct ids, as of the current step.
 
     Attributes:
-        specs: The row tables of the trained modules, by name.
+        specs: The sparse tables of the trained modules, by name.
         settings: What the copies must agree on about the frozen modules.
 
     Raises:

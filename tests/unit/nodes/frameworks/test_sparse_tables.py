@@ -1,4 +1,4 @@
-"""The row tables in a script's description."""
+"""The sparse tables in a script's description."""
 
 from typing import Any
 from unittest import mock
