@@ -34,7 +34,7 @@ nav:
       - how-to/devices.md
       - how-to/checkpoints.md
       - how-to/object-stores.md
-      - how-to/engines.md
+      - how-to/cluster-managers.md
       - how-to/ray.md
       - how-to/spark.md
       - how-to/slurm.md

@@ -9,7 +9,7 @@ import typer
 
 from nodes.builtin.data.config import parse_column
 from paramserver.monitor.events.progress_lines import ProgressMode
-from paramserver.peer.launch.engines import ENGINES
+from paramserver.peer.launch.managers import MANAGERS
 
 PEERS_PANEL = "Peers to start"
 
@@ -38,8 +38,8 @@ ShowProgress = Annotated[
 On = Annotated[
     str | None,
     typer.Option(
-        metavar="ENGINE",
-        help=f"What starts the peers: {', '.join(ENGINES)}. Default: local.",
+        metavar="MANAGER",
+        help=f"What starts the peers: {', '.join(MANAGERS)}. Default: local.",
         rich_help_panel=PEERS_PANEL,
     ),
 ]
@@ -65,7 +65,9 @@ Shards = Annotated[
 ]
 Cpus = Annotated[
     int | None,
-    typer.Option(help="Cores per peer. Default on an engine: 1.", rich_help_panel=PEERS_PANEL),
+    typer.Option(
+        help="Cores per peer. Default on a cluster manager: 1.", rich_help_panel=PEERS_PANEL
+    ),
 ]
 Gpus = Annotated[
     float | None,
@@ -73,7 +75,9 @@ Gpus = Annotated[
 ]
 Memory = Annotated[
     str | None,
-    typer.Option(help="Memory per peer on an engine, such as 4G.", rich_help_panel=PEERS_PANEL),
+    typer.Option(
+        help="Memory per peer on a cluster manager, such as 4G.", rich_help_panel=PEERS_PANEL
+    ),
 ]
 Device = Annotated[
     str | None,

@@ -22,7 +22,7 @@ from paramserver.base.wording import echo, format_columns, pluralize
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES
 from paramserver.cli.options import ConfigFile, Join, Secret, Sets, ZooKeeper
 from paramserver.config.documents import MAX_DOCUMENT_BYTES, Key, leaves, read_document
-from paramserver.config.launch import EngineName
+from paramserver.config.launch import ManagerName
 from paramserver.config.spec.run import SCRIPT_TASK
 from paramserver.errors import ConfigurationError, UserError
 from paramserver.training.driver.directory import LOCK_FILE, RUNS, is_locked
@@ -34,7 +34,7 @@ RUN_FILES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)
 TAIL_BYTES = 64 << 10
 """Bytes read from the end of an event log to find the last event."""
 AUTH_KEY = tuple(AUTH_FILE.split("."))
-REMOTE_ENGINES = tuple(name for name in get_args(EngineName) if name != "local")
+REMOTE_MANAGERS = tuple(name for name in get_args(ManagerName) if name != "local")
 RUN_NAME = re.compile(r"(.+)-\d{8}-\d{6}-[0-9a-f]+")
 """Matches a generated run name; group 1 is the recipe name."""
 
@@ -141,8 +141,8 @@ def _row(path: Path) -> Row:
         AUTH_KEY
     ):  # credentials are never taken from a checkpoint
         command += f" --set {AUTH_FILE}=FILE"
-    if command is not None and (engine := recipe.get(("launch", "on"))) in REMOTE_ENGINES:
-        command += f" --on {engine}  # and your options for {engine}"
+    if command is not None and (manager := recipe.get(("launch", "on"))) in REMOTE_MANAGERS:
+        command += f" --on {manager}  # and your options for {manager}"
     if resumes and not recipe and _is_script_run(path):
         command = f"paramserver run --resume {shlex.quote(str(path))} SCRIPT ARGS"
     if not running and outcome.status != "done" and _mtime(path / JOURNAL_FILE):

@@ -32,7 +32,8 @@ def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> 
     """Return the configuration of the peer that hosts the coordinator.
 
     Args:
-        settings: The run's settings. On an engine, ``cluster.port`` and ``cluster.advertise`` apply.
+        settings: The run's settings. On a cluster manager, ``cluster.port`` and ``cluster.advertise``
+            apply.
         host: What `Launcher.connect` returned.
         shared: Listen on ``cluster.host`` and ``cluster.port`` even if the peers are local.
     """

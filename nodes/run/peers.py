@@ -19,8 +19,8 @@ from paramserver.config.launch import MIN_PEER_BYTES, LaunchConfig
 from paramserver.config.sections import ClusterConfig, DeviceConfig, PeerConfig, StatusConfig
 from paramserver.errors import UserError
 from paramserver.peer.launch.children import partition_cores
-from paramserver.peer.launch.engines.local import LOOPBACK
 from paramserver.peer.launch.launcher import Command, Job, Launcher
+from paramserver.peer.launch.managers.local import LOOPBACK
 from paramserver_kernels.device.selection import select_all, select_gpus, selects_all
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
@@ -42,7 +42,7 @@ class RunSettings(Protocol):
 
     @property
     def launch(self) -> LaunchConfig:
-        """The engine that starts the peers, and their resources."""
+        """The cluster manager that starts the peers, and their resources."""
 
     @property
     def device(self) -> DeviceConfig:
@@ -218,7 +218,7 @@ def check_local_resources(launch: LaunchConfig, count: int) -> None:
         _check_count(count)
         if launch.memory is not None:
             raise UserError(
-                "--memory (launch.memory) reserves memory on an engine: add --on, or limit a local "
+                "--memory (launch.memory) needs a cluster manager: add --on, or limit a local "
                 "worker's arrays with device.memory"
             )
 
@@ -233,7 +233,7 @@ def shard_commands(count: int, select: str, common: Sequence[str]) -> dict[str, 
 
 
 def check_reserved_gpus(recipe: Recipe) -> list[str]:
-    """Return a warning if the workers on an engine select a GPU that was not requested.
+    """Return a warning if the workers on a cluster manager select a GPU that was not requested.
 
     It is no error, because an option of ``sbatch`` or a pod template may reserve one.
     """
@@ -249,7 +249,7 @@ def _selection(recipe: Recipe) -> str:
         return select
     if recipe.launch.gpus:
         return "gpu"
-    # A GPU that the engine did not assign belongs to someone else.
+    # A GPU that the cluster manager did not assign belongs to someone else.
     return "auto" if recipe.launch.on == "local" else "cpu"
 
 

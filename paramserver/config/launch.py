@@ -1,4 +1,4 @@
-"""The schema of the section ``launch``: the engine that starts a run's peers, and their resources."""
+"""The section ``launch``: the cluster manager that starts a run's peers, and their resources."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pydantic import AfterValidator, BeforeValidator, Field
 
 from paramserver.config.sections import FilePath, Seconds, Section, Text, parse_size
 
-EngineName = Literal["local", "ray", "spark", "slurm", "kubernetes"]
+ManagerName = Literal["local", "ray", "spark", "slurm", "kubernetes"]
 
 MIN_PEER_BYTES = 100 << 20
 """Minimum memory use of one peer."""
@@ -140,23 +140,23 @@ class LaunchConfig(Section):
     A resumed run takes none of these keys from its checkpoint.
 
     Attributes:
-        on: The engine: "local" (child processes), "ray", "spark", "slurm" or "kubernetes".
+        on: The cluster manager: "local" (child processes), "ray", "spark", "slurm" or "kubernetes".
         max_peers: The number of peers to request. The run starts as soon as ``cluster.peers`` of
             them are ready, and grows as the others arrive. ``--peers 2:8`` sets both keys.
-        cpus: CPU cores per peer. Defaults to 1 on an engine, and to an equal share of this machine
-            for local peers.
-        gpus: GPUs per worker: 0, 1, or a fraction if the engine can share a GPU. With 0, a worker on
-            an engine computes on its CPU cores.
-        memory: Memory to reserve per peer on an engine, in bytes or with a binary unit: "4G".
-            Defaults to the engine's default.
-        queue_timeout: Seconds to wait for the engine to start enough peers.
+        cpus: CPU cores per peer. Defaults to 1 on a cluster manager, and to an equal share of this
+            machine for local peers.
+        gpus: GPUs per worker: 0, 1, or a fraction if the cluster manager can share a GPU. With 0, a
+            worker on a cluster manager computes on its CPU cores.
+        memory: Memory to reserve per peer on a cluster manager, in bytes or with a binary unit: "4G".
+            Defaults to the cluster manager's default.
+        queue_timeout: Seconds to wait for the cluster manager to start enough peers.
         ray: Settings for Ray.
         spark: Settings for Spark.
         slurm: Settings for Slurm.
         kubernetes: Settings for Kubernetes.
     """
 
-    on: EngineName = "local"
+    on: ManagerName = "local"
     max_peers: Annotated[int, Field(gt=0, le=1024)] | None = None
     cpus: Annotated[int, Field(gt=0, le=4096)] | None = None
     gpus: Annotated[float, Field(ge=0), BeforeValidator(_check_gpus)] = 0.0

@@ -17,7 +17,7 @@ from paramserver.peer.peer import Peer
 
 
 async def watch_driver(peer: Peer) -> None:
-    """Monitor the driver for which an engine started this peer, until cancelled.
+    """Monitor the driver for which a cluster manager started this peer, until cancelled.
 
     The driver hosts the coordinator, so nothing can use this peer once it is gone.
 

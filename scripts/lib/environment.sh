@@ -194,7 +194,7 @@ conda_install() {
   return 1
 }
 
-# Make Kubernetes' control plane, kubectl and Helm available to tests/harness/engines/kubernetes.py.
+# Make Kubernetes' control plane, kubectl and Helm available to tests/harness/managers/kubernetes.py.
 ensure_kubernetes() {
   [[ -x $venv/kubernetes/bin/kube-apiserver ]] || conda_install Kubernetes "$venv/kubernetes" \
     kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4 etcd
@@ -238,8 +238,8 @@ ensure_slurm() {
   done >/dev/null 2>&1
 }
 
-# Install the system packages that the engine $1 and its sandbox need, or fail.
-ensure_engine() {
+# Install the system packages that the cluster manager $1 and its sandbox need, or fail.
+ensure_manager() {
   PATH=$PATH:/usr/sbin command -v ip >/dev/null || apt_install iproute2 || return 1
   case $1 in
   spark) command -v java >/dev/null || apt_install default-jre-headless ;;

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.engines.sandbox import open_sandbox
+from tests.harness.managers.sandbox import open_sandbox
 from tests.harness.process import ROOT
 
 pytestmark = pytest.mark.integration

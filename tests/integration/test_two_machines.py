@@ -1,4 +1,4 @@
-"""A cluster of two machines without an engine, from the commands that ``serve`` prints."""
+"""A cluster of two machines without a cluster manager, from the commands that ``serve`` prints."""
 
 import shlex
 import shutil

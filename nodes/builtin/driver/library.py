@@ -72,7 +72,7 @@ def train(
     progress: bool = True,
     **overrides: Any,
 ) -> TrainResult:
-    """Train a model on local peers, an engine or a running cluster, and block until the run ends.
+    """Train a model on local peers, a cluster manager or a running cluster; block until the run ends.
 
     It is short for ``with Runner(...) as runner: return runner.train()``.
 

@@ -37,7 +37,7 @@ FILES = RunFiles(
     final=(MODEL_FILE, BEST_FILE, "*.log", RESULT_FILE),
     outdated=(BEST_FILE, RESULT_FILE),
 )
-"""Other files are never uploaded: a run's directory may also hold an engine's secret."""
+"""Other files are never uploaded: a run's directory may also hold a cluster manager's secret."""
 DRIVER_FILE = ".driver"
 """Holds the ID under which a directory is uploaded, so that a later command can continue."""
 _OTHER_URL = re.compile(r"([a-z][a-z0-9+]+):/")

@@ -215,11 +215,11 @@ def _with_moved_data(checkpoint: Checkpoint, data: Mapping[str, Any]) -> dict[st
     return moved
 
 
-def engine_note(checkpoint: Checkpoint) -> list[str]:
-    """Return the note for a run that resumes on local peers, if it ran on an engine before."""
-    engine = _recipe(checkpoint)["launch"]["on"]
-    advice = f"to use {engine} again, add --on {engine} and its options"
-    return [f"this run continues on this machine: {advice}"] if engine != "local" else []
+def manager_note(checkpoint: Checkpoint) -> list[str]:
+    """Return the note for a run that resumes on local peers, if it ran on a cluster manager before."""
+    manager = _recipe(checkpoint)["launch"]["on"]
+    advice = f"to use {manager} again, add --on {manager} and its options"
+    return [f"this run continues on this machine: {advice}"] if manager != "local" else []
 
 
 def changes(checkpoint: Checkpoint, recipe: Recipe) -> str:

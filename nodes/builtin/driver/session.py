@@ -15,7 +15,7 @@ from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.data.remote.shared_cache import SharedCache
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.remote_run import RemoteOutput
-from nodes.builtin.driver.resume import changes, engine_note, resume_plan, table_schema
+from nodes.builtin.driver.resume import changes, manager_note, resume_plan, table_schema
 from nodes.builtin.driver.sanity_checks import (
     check_data,
     check_rounds,
@@ -59,7 +59,7 @@ from paramserver.monitor.events.event_log import EventLog
 from paramserver.monitor.events.history import History
 from paramserver.monitor.events.progress import Progress
 from paramserver.monitor.tracking.tracker import Tracker
-from paramserver.peer.launch.engines import create_launcher
+from paramserver.peer.launch.managers import create_launcher
 from paramserver.scheduler.run_document import TimeBreakdownDocument
 from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
 from paramserver.training.driver.plan import Plan, needs_storage
@@ -320,7 +320,7 @@ class TrainingSession(Session[RecipeTask]):
             KernelError: No device matches the configuration.
         """
         self._track(recipe.tracking, recipe.dump_for_model())
-        # First: an engine may be unreachable, and local peers are slow to import.
+        # First: a cluster manager may be unreachable, and local peers are slow to import.
         if not self._joins(recipe):
             recipe = with_peer_per_gpu(recipe)
             self._connect(plan_peers(recipe, self.result.run, self.directory, slot))
@@ -419,7 +419,7 @@ class TrainingSession(Session[RecipeTask]):
             plan = resume_plan(checkpoint, plan, self.directory)
             changed = changes(checkpoint, recipe)
             notes += [f"changed in this attempt: {changed}"] if changed else []
-            notes += engine_note(checkpoint) if local else []
+            notes += manager_note(checkpoint) if local else []
         if info is not None:
             result.device = info.label
             echo(f"device: {info}")

@@ -352,7 +352,7 @@ class Recipe(Section):
         diloco: The outer optimizer and the rounds of the mode `"diloco"`.
         pretrain: Layer-wise unsupervised pretraining.
         cluster: The peers, replication and timeouts.
-        launch: The engine that starts the peers, and their resources.
+        launch: The cluster manager that starts the peers, and their resources.
         device: The OpenCL device.
         status: The status page.
         checkpoint: The checkpoint interval and retention.

@@ -122,7 +122,7 @@ class Attempt(Progress):
 
     @property
     def may_hold_partial_resources(self) -> bool:
-        """True while an engine may have started only some of the peers that the run needs."""
+        """True while a cluster manager may have started only some of the peers that the run needs."""
         cluster = self._recipe.cluster
         several = cluster.dedicated or cluster.worker_count > 1
         return self.run is None and several and self._recipe.launch.on != "local"
@@ -136,8 +136,8 @@ class Attempt(Progress):
     ) -> None:
         """Prepare the session, and start its thread.
 
-        Preparing on the caller's thread serializes device probes and connections to an engine, and
-        ties a local engine's processes to a thread that outlives the trial.
+        Preparing on the caller's thread serializes device probes and connections to a cluster
+        manager, and ties a local cluster manager's processes to a thread that outlives the trial.
 
         Args:
             dataset: The recipe's data.
@@ -146,7 +146,7 @@ class Attempt(Progress):
             abortable: Entered for the slow part, which an exception may abort at any point.
 
         Raises:
-            ParamserverError: The engine is unreachable or too small.
+            ParamserverError: The cluster manager is unreachable or too small.
             KernelError: No device matches.
         """
         with _pinned(cores):

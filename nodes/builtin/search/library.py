@@ -63,7 +63,7 @@ def search(
         parallel: The number of trials at a time. Each has its own peers.
         output: The search's directory; defaults to a new one under ``runs/``.
         resume: The directory of a search to continue, instead of ``recipe`` and ``over``. Pass
-            ``parallel`` and the engine again; ``trials`` may be raised.
+            ``parallel`` and the cluster manager again; ``trials`` may be raised.
         progress: Show progress on stderr, or below the cell in a notebook.
         **overrides: Recipe keys for all trials, as for `paramserver.train`: ``epochs=10``,
             ``on="ray"``, ``peers=1``.
@@ -73,7 +73,7 @@ def search(
 
     Raises:
         UserError: The recipe, the data, a key or one of its values is invalid.
-        NotReady: The extra is missing, no device is usable, or the engine is unreachable.
+        NotReady: The extra is missing, no device is usable, or the cluster manager is unreachable.
         ParamserverError: Every trial failed, or one kept losing its peers.
         KeyboardInterrupt: Ctrl-C stopped the search; the message names its directory.
 

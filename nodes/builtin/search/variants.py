@@ -76,7 +76,7 @@ def with_validation(recipe: Recipe) -> Recipe:
 def resumed_recipe(
     stored: Mapping[str, Any], sets: Sequence[str], flags: Mapping[str, object]
 ) -> Recipe:
-    """Return the recipe of a search to resume. Like a checkpoint, a journal chooses no engine.
+    """Return the recipe of a search to resume. Like a checkpoint, a journal chooses no cluster manager.
 
     Raises:
         ConfigurationError: The recipe is invalid, or an override would change the trials' results.

@@ -65,7 +65,7 @@ class ScriptConfig(Section):
         train: Microbatches, local steps, compression and restarts.
         diloco: The outer optimizer and the rounds of the mode `"diloco"`.
         cluster: Replication and timeouts. Its ``workers`` are the copies of the script.
-        launch: The engine that starts the peers, and their resources.
+        launch: The cluster manager that starts the peers, and their resources.
         device: The device on which the shards apply updates; by default the CPU.
         status: The status page.
         checkpoint: The checkpoint interval and retention.

@@ -68,7 +68,7 @@ class ScriptSession(Session[ScriptTask]):
 
         Raises:
             UserError: The script does not exist, or the checkpoint is not that of a script.
-            NotReady: The engine is unreachable, or the extra of a tracker is not installed.
+            NotReady: The cluster manager is unreachable, or the extra of a tracker is not installed.
         """
         self._config, self._script, self._options, self._show = config, script, options, show
         self._parent = parent

@@ -1,7 +1,8 @@
 """What a launcher tells a peer: the cluster's secret and address.
 
-Arguments and environment variables would expose the secret to other processes and to the engine's
-logs. It therefore travels through a pipe (`paramserver.peer.launch.lifeline`) or a private file.
+Arguments and environment variables would expose the secret to other processes and to the cluster
+manager's logs. It therefore travels through a pipe (`paramserver.peer.launch.lifeline`) or a private
+file.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ class BootstrapInfo:
     Attributes:
         secret: The cluster's secret, in hex.
         join: The driver's ``host:port``.
-        remote: True on an engine. The peer then listens on the interface that reaches the driver,
-            and exits when the driver is gone.
+        remote: True on a cluster manager. The peer then listens on the interface that reaches the
+            driver, and exits when the driver is gone.
         version: The driver's version of this package.
     """
 

@@ -1,4 +1,4 @@
-"""The interface between a run and the engine that places, starts and stops its peers."""
+"""The interface between a run and the cluster manager that places, starts and stops its peers."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Job:
         name: The run's name: letters, digits and ``._-``, at most 90 characters.
         commands: Each peer's command, by the peer's name, such as ``peer-0`` or ``shard-1``.
         min_peers: The number of peers without which the run cannot start.
-        config: The engine's settings, and the resources per peer.
+        config: The cluster manager's settings, and the resources per peer.
         directory: The run's directory on this machine, which exists.
         advertise: This machine's address as the peers see it, if the user set ``cluster.advertise``.
     """
@@ -81,10 +81,10 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """What an engine knows about one peer.
+    """What a cluster manager knows about one peer.
 
     Attributes:
-        state: "pending" until its process exists, also while the engine restarts it by itself.
+        state: "pending" until its process exists, also while the cluster manager restarts it by itself.
             "exited" means that only `Launcher.start` brings it back.
         detail: Why it is pending ("Resources"), or why it ended without an exit code ("its node
             died"); may be empty.
@@ -115,12 +115,12 @@ def describe_exit(code: int) -> str:
 
 
 class Launcher(Protocol):
-    """Runs the peers of one `Job` on an engine. Its constructor takes the job, and does no I/O.
+    """Runs the peers of one `Job` on a cluster manager. Its constructor takes the job, and does no I/O.
 
     The methods block for a bounded time, and are never called concurrently. A process may have
-    several launchers at once; a connection or local engine that they share lives until it exits.
-    No peer may outlive this process for long, even after SIGKILL. A launched peer exits by itself
-    when its driver is gone, so only what is still queued needs care.
+    several launchers at once; a connection or local cluster manager that they share lives until it
+    exits. No peer may outlive this process for long, even after SIGKILL. A launched peer exits by
+    itself when its driver is gone, so only what is still queued needs care.
 
     Attributes:
         poll_interval: Seconds between calls of `poll`.
@@ -129,7 +129,7 @@ class Launcher(Protocol):
     poll_interval: float
 
     def connect(self) -> str:
-        """Connect to the engine, and check that it can ever run ``min_peers`` peers at once.
+        """Connect to the cluster manager, and check that it can ever run ``min_peers`` peers at once.
 
         Called first, before the data is loaded. Reserves nothing on a shared cluster.
 
@@ -137,7 +137,7 @@ class Launcher(Protocol):
             This machine's IP address or host name as the peers see it; the driver listens there.
 
         Raises:
-            NotReady: The engine is unreachable or too small. The message says what to do.
+            NotReady: The cluster manager is unreachable or too small. The message says what to do.
             UserError: The settings are invalid.
         """
 
@@ -147,14 +147,14 @@ class Launcher(Protocol):
         Called with all peers first, and later with those that exited.
 
         Raises:
-            ParamserverError: The engine refused.
+            ParamserverError: The cluster manager refused.
         """
 
     def poll(self) -> Mapping[str, PeerStatus]:
         """Return the status of the latest request for each peer that was started.
 
         Raises:
-            ParamserverError: The engine did not respond; the caller tries again.
+            ParamserverError: The cluster manager did not respond; the caller tries again.
         """
 
     def logs(self, name: str) -> str:

@@ -29,7 +29,7 @@ MAX_CRASHES = 5
 """Consecutive crashes after which a peer is no longer restarted."""
 FIRST_NOTICE_AFTER = 2.0
 NOTICE_INTERVAL = 30.0
-"""Seconds between notices about peers in the engine's queue."""
+"""Seconds between notices about peers in the cluster manager's queue."""
 
 Verdict = Literal["healthy", "crashed", "final"]
 """About a peer that has exited: it had done useful work, it had not, or it must not be restarted."""
@@ -39,8 +39,8 @@ class Supervisor:
     """Keeps the peers of a job running.
 
     The first restart is immediate. Consecutive crashes back off by 1 s, 2 s and so on, up to
-    `MAX_CRASHES`. After SIGTERM a local peer stays down, because its user stopped it. A peer on an
-    engine is requested again, because it was preempted.
+    `MAX_CRASHES`. After SIGTERM a local peer stays down, because its user stopped it. A peer on a
+    cluster manager is requested again, because it was preempted.
 
     Args:
         launcher: Starts the peers; already connected.
@@ -49,7 +49,8 @@ class Supervisor:
         bootstrap: What the peers need to join.
         report: Called with each message for the user.
         recovery_timeout: Seconds for which a new leader waits for missing replicas before it
-            declares them lost. After an engine starts a replacement, the run waits that much longer.
+            declares them lost. After a cluster manager starts a replacement, the run waits that much
+            longer.
         review: Judges a peer that has exited, instead of its uptime; None leaves that peer to the
             uptime. The caller then also decides whether the run can go on without ``workers``.
 
@@ -100,7 +101,7 @@ class Supervisor:
         """Start the peers, supervise them inside the context, and then stop them.
 
         Raises:
-            ParamserverError: The engine refused the job.
+            ParamserverError: The cluster manager refused the job.
         """
         loop = asyncio.get_running_loop()
         # One thread: calls never overlap, and it outlives the child processes that it starts.
@@ -148,14 +149,14 @@ class Supervisor:
         return name in self._running_since
 
     def poll(self, now: float) -> None:
-        """Poll the engine, and restart the peers whose backoff has expired at ``now``. Blocks.
+        """Poll the cluster manager, and restart the peers whose backoff has expired at ``now``. Blocks.
 
         Raises:
             ParamserverError: See `check`.
         """
         try:
             statuses = self._launcher.poll()
-        except ParamserverError as error:  # the peers train on without their engine
+        except ParamserverError as error:  # the peers train on without their cluster manager
             if self._responding:
                 self._report(f"{error}; peers cannot be restarted until it responds")
             self._responding = False

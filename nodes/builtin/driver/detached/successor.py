@@ -35,7 +35,8 @@ class SuccessorSession(TrainingSession):
     """Continues a run from its state in the cluster, or else from the directory's last checkpoint.
 
     The recipe comes from another machine. It describes the model and its training, and nothing else:
-    none of its paths is opened, and its sections on clusters, engines and trackers select nothing.
+    none of its paths is opened, and its sections on clusters, cluster managers and trackers select
+    nothing.
 
     Args:
         result: Updated as the run progresses.

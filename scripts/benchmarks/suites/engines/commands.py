@@ -1,4 +1,4 @@
-"""Runs a Python module next to a newly started engine, as ``scripts/engine`` does."""
+"""Runs a Python module next to a newly started engine, as ``scripts/manager`` does."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import sys
 from scripts.benchmarks.harness.reporter import Reporter
 
 ON_ENGINE = "{}"
-"""The argument that ``scripts/engine`` replaces with the options that select its engine."""
+"""The argument that ``scripts/manager`` replaces with the options that select its engine."""
 PACKAGES = {"ray": ["ray"], "spark": ["pyspark"], "slurm": []}
 PROGRAMS = {"spark": "java", "slurm": "slurmctld"}
 
 
 def on_engine(engine: str, module: str, *arguments: str) -> list[str]:
     """Return a module and its arguments. SIGTERM ends it, the engine and all their processes."""
-    return ["tests.harness.engines", engine, "--", sys.executable, "-m", module, *arguments]
+    return ["tests.harness.managers", engine, "--", sys.executable, "-m", module, *arguments]
 
 
 def is_available(engine: str, reporter: Reporter) -> bool:

@@ -30,7 +30,7 @@ def listed(capsys: pytest.CaptureFixture[str], folder: Path) -> list[list[str]]:
     return [[cell.strip() for cell in line.split("  ") if cell.strip()] for line in lines]
 
 
-def test_resume_command_names_the_engine(
+def test_resume_command_names_the_manager(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     write(tmp_path / "one", 0)

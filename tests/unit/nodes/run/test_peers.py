@@ -22,7 +22,7 @@ from nodes.run.peers import (
 )
 from paramserver.errors import ConfigurationError, NotReady, UserError
 from paramserver.peer.launch.children import partition_cores
-from paramserver.peer.launch.engines import create_launcher
+from paramserver.peer.launch.managers import create_launcher
 from paramserver_kernels.engine.device_info import DeviceInfo
 from tests.harness.cluster import plan_of
 
@@ -61,7 +61,7 @@ def test_gpus_are_assigned_round_robin(tmp_path: Path, monkeypatch: pytest.Monke
     ("sets", "device"),
     [([], "cpu"), (["launch.gpus=1"], "gpu"), (["launch.gpus=0.5", "device.select=all"], "gpu")],
 )
-def test_engine_peer_uses_a_gpu_only_if_it_reserved_one(
+def test_manager_peer_uses_a_gpu_only_if_it_reserved_one(
     sets: list[str], device: str, tmp_path: Path
 ) -> None:
     assert devices(digits("launch.on=ray", *sets), tmp_path) == [device] * 2
@@ -133,7 +133,7 @@ def test_resume_options_repeat_a_range(key: str, count: str, options: str) -> No
     assert " ".join(plan_of(recipe).cluster_options) == options
 
 
-def test_engine_does_not_change_the_model_file() -> None:
+def test_manager_does_not_change_the_model_file() -> None:
     assert digits("launch.on=ray").dump_for_model() == digits().dump_for_model()
 
 
@@ -153,7 +153,7 @@ def test_missing_extra_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         (["launch.on=ray", "cluster.advertise=gateway"], "0.0.0.0"),
     ],
 )
-def test_driver_listens_beyond_loopback_only_for_an_engine(sets: list[str], listens: str) -> None:
+def test_driver_listens_beyond_loopback_only_for_a_manager(sets: list[str], listens: str) -> None:
     assert driver_config(digits(*sets), "10.0.0.5").cluster.host == listens
 
 

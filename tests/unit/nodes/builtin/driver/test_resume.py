@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from nodes.builtin.driver.resume import changes, engine_note, recipe_of
+from nodes.builtin.driver.resume import changes, manager_note, recipe_of
 from nodes.builtin.recipe.loading import load_recipe
 from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.training.driver.plan import Plan
@@ -62,12 +62,12 @@ def test_local_peers_override_stored_zookeeper() -> None:
     assert recipe_of(given, [], {"cluster.peers": 2}).cluster.zookeeper.address is None
 
 
-def test_engine_is_not_taken_from_a_checkpoint_but_named() -> None:
+def test_manager_is_not_taken_from_a_checkpoint_but_named() -> None:
     given = stored()
-    assert engine_note(given) == []
+    assert manager_note(given) == []
     given.spec.recipe["launch"]["on"] = "slurm"
     assert recipe_of(given, [], {}).launch.on == "local"
-    (note,) = engine_note(given)
+    (note,) = manager_note(given)
     assert "add --on slurm" in note
 
 

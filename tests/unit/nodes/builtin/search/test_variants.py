@@ -133,7 +133,7 @@ def test_an_invalid_point_is_refused_before_anything_starts(
     assert not list(tmp_path.iterdir())
 
 
-def test_an_engine_error_ends_the_search_and_leaves_nothing(
+def test_a_manager_error_ends_the_search_and_leaves_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "ray", None)

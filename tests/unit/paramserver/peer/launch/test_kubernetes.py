@@ -8,19 +8,19 @@ import pytest
 
 from paramserver.config.launch import LaunchConfig
 from paramserver.errors import UserError
-from paramserver.peer.launch.engines.kubernetes import KubernetesLauncher
-from paramserver.peer.launch.engines.kubernetes.manifests import (
+from paramserver.peer.launch.launcher import Command, Job, PeerStatus
+from paramserver.peer.launch.managers.kubernetes import KubernetesLauncher
+from paramserver.peer.launch.managers.kubernetes.manifests import (
     RUN_LABEL,
     USER,
     group_peers,
     job_manifest,
 )
-from paramserver.peer.launch.engines.kubernetes.statuses import (
+from paramserver.peer.launch.managers.kubernetes.statuses import (
     pod_status,
     podless_status,
     refusal_status,
 )
-from paramserver.peer.launch.launcher import Command, Job, PeerStatus
 from tests.harness.process import ROOT
 
 

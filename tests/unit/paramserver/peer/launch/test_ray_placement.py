@@ -3,7 +3,7 @@
 import pytest
 
 from paramserver.errors import NotReady
-from paramserver.peer.launch.engines.ray.placement import (
+from paramserver.peer.launch.managers.ray.placement import (
     Node,
     Resources,
     check_capacity,

@@ -7,11 +7,11 @@ import pytest
 from paramserver.config.launch import LaunchConfig
 from paramserver.config.loading import load
 from paramserver.errors import ConfigurationError, NotReady
-from paramserver.peer.launch.engines.slurm.commands import call, environment
-from paramserver.peer.launch.engines.slurm.jobs import parse_queue, query_interval
-from paramserver.peer.launch.engines.slurm.nodes import Node, check_capacity, count_gpus
-from paramserver.peer.launch.engines.slurm.steps import parse_allocation
 from paramserver.peer.launch.launcher import Command, Job, PeerStatus
+from paramserver.peer.launch.managers.slurm.commands import call, environment
+from paramserver.peer.launch.managers.slurm.jobs import parse_queue, query_interval
+from paramserver.peer.launch.managers.slurm.nodes import Node, check_capacity, count_gpus
+from paramserver.peer.launch.managers.slurm.steps import parse_allocation
 
 
 def test_queue_is_parsed() -> None:

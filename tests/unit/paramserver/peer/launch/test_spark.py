@@ -12,15 +12,20 @@ import pytest
 
 from paramserver.base.spark_errors import describe_failure
 from paramserver.errors import NotReady, UserError
-from paramserver.peer.launch.engines.spark.reports import MAX_LINE_BYTES, Report, ReportServer, send
-from paramserver.peer.launch.engines.spark.slots import (
+from paramserver.peer.launch.launcher import MAX_LOG_BYTES, PeerStatus
+from paramserver.peer.launch.managers.spark.reports import (
+    MAX_LINE_BYTES,
+    Report,
+    ReportServer,
+    send,
+)
+from paramserver.peer.launch.managers.spark.slots import (
     Executor,
     TaskSize,
     choose_executor,
     max_slots,
     task_size,
 )
-from paramserver.peer.launch.launcher import MAX_LOG_BYTES, PeerStatus
 
 STANDALONE = "spark://host:7077"
 DYNAMIC = {"dynamicAllocation.enabled": "true"}

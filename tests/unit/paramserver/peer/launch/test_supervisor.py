@@ -99,7 +99,7 @@ def test_crash_count_resets_after_min_uptime(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", [0, -signal.SIGTERM])
-def test_graceful_exit_is_restarted_only_on_an_engine(code: int, tmp_path: Path) -> None:
+def test_graceful_exit_is_restarted_only_on_a_manager(code: int, tmp_path: Path) -> None:
     for on, expected in (("local", (0, ["peer-1"])), ("slurm", (1, []))):
         launcher, supervisor = training(tmp_path, on)
         launcher.statuses["peer-1"] = exited(code)
@@ -231,7 +231,7 @@ def test_startup_progress_is_shown_once_and_extends_the_wait(tmp_path: Path) -> 
     assert launcher.reports == ["peer-0: building kernels"]
 
 
-def test_run_survives_an_outage_of_the_engine(tmp_path: Path) -> None:
+def test_run_survives_an_outage_of_the_manager(tmp_path: Path) -> None:
     launcher, supervisor = training(tmp_path, "slurm")
     launcher.outage = NotReady("squeue timed out")
     for second in (0, 1000):
@@ -239,7 +239,7 @@ def test_run_survives_an_outage_of_the_engine(tmp_path: Path) -> None:
     assert launcher.reports == ["squeue timed out; peers cannot be restarted until it responds"]
 
 
-def test_engine_that_never_responds_fails_the_start(tmp_path: Path) -> None:
+def test_manager_that_never_responds_fails_the_start(tmp_path: Path) -> None:
     launcher = ScriptedLauncher(tmp_path, "slurm")
     launcher.statuses["peer-1"] = QUEUED
     launcher.supervisor.poll(0)
@@ -248,7 +248,7 @@ def test_engine_that_never_responds_fails_the_start(tmp_path: Path) -> None:
         launcher.supervisor.poll(101)
 
 
-async def test_peers_are_stopped_if_the_engine_refuses_the_job(tmp_path: Path) -> None:
+async def test_peers_are_stopped_if_the_manager_refuses_the_job(tmp_path: Path) -> None:
     launcher = ScriptedLauncher(tmp_path, "slurm")
     launcher.restarted = NotReady("invalid account")
     with pytest.raises(NotReady, match="invalid account"):

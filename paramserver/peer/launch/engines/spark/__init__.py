@@ -1,5 +1,0 @@
-"""Runs peers as ordinary Spark tasks."""
-
-from paramserver.peer.launch.engines.spark.launcher import SparkLauncher
-
-__all__ = ["SparkLauncher"]

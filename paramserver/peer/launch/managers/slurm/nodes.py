@@ -1,0 +1,96 @@
+"""The compute nodes of a partition or an allocation: their size, and the route to them."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import socket
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from paramserver.base.hosts import local_address
+from paramserver.base.wording import pluralize
+from paramserver.config.address import is_loopback
+from paramserver.errors import NotReady
+from paramserver.peer.launch.launcher import Job
+from paramserver.peer.launch.managers.slurm.commands import call
+
+MAX_LOOKUPS = 3
+"""The number of nodes whose address is looked up; each lookup may be slow."""
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """A node, or the part of it that an allocation has.
+
+    Attributes:
+        name: Its name in Slurm.
+        address: Its host name or IP address.
+        cpus: Its CPUs.
+        megabytes: Its memory; 0 or 1 if Slurm does not manage memory.
+        gpus: Its GPUs.
+    """
+
+    name: str
+    address: str
+    cpus: int
+    megabytes: int
+    gpus: int
+
+    def slots(self, job: Job, *, gpu: bool = False) -> int:
+        """Return how many of the job's peers fit; with ``gpu``, each also needs a GPU."""
+        limits = [self.cpus // job.cpus, *([self.gpus] if gpu else [])]
+        if (needed := megabytes(job)) is not None and self.megabytes > 1:
+            limits.append(self.megabytes // needed)
+        return min(limits)
+
+
+def megabytes(job: Job) -> int | None:
+    """Return the memory to reserve per peer in Slurm's unit, if any."""
+    size = job.config.memory
+    return -(-size >> 20) if size is not None else None
+
+
+def count_gpus(gres: str) -> int:
+    """Return the GPUs in a list of generic resources such as ``gpu:a100:4(S:0-1),nic:1``."""
+    plain = re.sub(r"\(.*?\)", "", gres)
+    counts = [one.rpartition(":")[2] for one in plain.split(",") if one.split(":")[0] == "gpu"]
+    return sum(int(count) if count.isdecimal() else 1 for count in counts)
+
+
+def list_nodes(*selection: str) -> list[Node]:
+    """Return the nodes that some options of ``sinfo`` select, including those that are down."""
+    output, _ = call(["sinfo", "--noheader", "--Node", "--format=%N|%o|%c|%m|%G", *selection])
+    rows = re.findall(r"(?m)^(.+)\|(.*)\|(\d+)\|(\d+)\|(.*)$", output)
+    nodes = [Node(n, a, int(cpus), int(size), count_gpus(g)) for n, a, cpus, size, g in rows]
+    return list(dict.fromkeys(nodes))  # a node is listed once per partition
+
+
+def check_capacity(job: Job, nodes: Sequence[Node], where: str) -> None:
+    """Raise `NotReady` if ``nodes``, described by ``where``, can never run enough peers at once."""
+    room = sum(node.slots(job) for node in nodes)
+    shards = sum(not command.gpus for command in job.commands.values())
+    if job.config.gpus:
+        room = min(room, shards + sum(node.slots(job, gpu=True) for node in nodes))
+    if room < job.min_peers:
+        size = [pluralize(job.cpus, "CPU")]
+        size += [f"{megabytes(job)}M of memory"] if job.config.memory is not None else []
+        size += ["a GPU"] if job.config.gpus else []
+        raise NotReady(
+            f"{where} has room for {pluralize(room, 'peer')} with {' and '.join(size)} each, "
+            f"and the run needs {job.min_peers}: ask for fewer peers or resources"
+        )
+
+
+def driver_address(nodes: Sequence[Node]) -> str:
+    """Return this machine's address on the network of the nodes.
+
+    A login node's own name often belongs to its public interface, which they cannot reach.
+    """
+    found = []
+    for node in nodes[:MAX_LOOKUPS]:
+        with contextlib.suppress(OSError):  # a cloud node has no address while it is powered down
+            found.append(local_address(node.address))
+            if not is_loopback(found[-1]):  # loopback may only mean that this is that node
+                return found[-1]
+    return found[0] if len(found) == len(nodes[:MAX_LOOKUPS]) > 0 else socket.gethostname()

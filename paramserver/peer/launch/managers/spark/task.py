@@ -1,0 +1,81 @@
+"""The Spark task that runs one peer, on an executor."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import json
+import select
+import signal
+import socket
+import tempfile
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+from pathlib import Path
+
+from paramserver.peer.launch.bootstrap import BootstrapInfo
+from paramserver.peer.launch.children import POLL_INTERVAL, Child, gpu_environment, stop_children
+from paramserver.peer.launch.launcher import Command
+from paramserver.peer.launch.managers.spark.reports import OUTPUT_BYTES, keep_alive, send
+
+LAUNCHER_TIMEOUT = 60.0
+"""Seconds to wait for the launcher to accept the connection, or a line."""
+
+
+def encode_request(
+    command: Command, bootstrap: BootstrapInfo, host: str, port: int, token: str
+) -> bytes:
+    """Encode the argument of `run_peer`. The launcher listens on ``host`` and ``port``."""
+    return json.dumps([command.encode(), bootstrap.encode().decode(), host, port, token]).encode()
+
+
+def run_partition(requests: Iterable[bytes]) -> list[bytes]:
+    """Run the peer that a partition's only element describes, on the GPU that Spark assigned."""
+    from pyspark import TaskContext
+
+    (request,) = requests
+    gpus = TaskContext.get().resources().get("gpu")
+    run_peer(request, gpus.addresses if gpus is not None else ())
+    return []
+
+
+def run_peer(request: bytes, gpus: Collection[str]) -> None:
+    """Run a peer until it exits or the launcher closes the connection. Needs the main thread.
+
+    Raises:
+        OSError: The launcher is unreachable, or the process cannot be created.
+    """
+    text, bootstrap, host, port, token = json.loads(request)
+    command = Command.decode(text)
+    command = replace(command, environment={**command.environment, **gpu_environment(gpus)})
+    try:
+        connection = socket.create_connection((host, port), LAUNCHER_TIMEOUT)
+    except OSError as error:
+        raise ConnectionError(
+            f"an executor cannot reach the driver at {host}:{port} ({error}): check "
+            "spark.driver.host, and allow all TCP ports between the driver and the executors"
+        ) from None
+    # The log has no name, so nothing remains of it when Spark kills this process.
+    with connection, tempfile.TemporaryFile(buffering=0) as log, contextlib.ExitStack() as stack:
+        keep_alive(connection)
+        send(connection, "hello", token, socket.gethostname())
+        if not connection.recv(1):  # this is a retry, and the launcher has replaced the request
+            return
+        child = Child(command, Path(f"/proc/self/fd/{log.fileno()}"))
+        stack.callback(stop_children, [child])
+        # Python workers get SIGHUP when their executor shuts down: let the peer drain.
+        for number in (signal.SIGHUP, signal.SIGTERM):
+            before = signal.signal(number, lambda *_: child.process.terminate())
+            stack.callback(signal.signal, number, before)
+        child.send_bootstrap(bootstrap.encode())
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        closed = select.poll()
+        closed.register(connection, select.POLLIN)
+        with contextlib.suppress(OSError):  # the launcher is gone
+            while not closed.poll(1000 * POLL_INTERVAL):
+                code = child.process.poll()
+                while output := log.read(OUTPUT_BYTES):
+                    send(connection, "output", decoder.decode(output))
+                if code is not None:
+                    send(connection, "exit", code)
+                    return

@@ -1,1 +1,0 @@
-"""Real cluster engines for tests, each in a sandbox without a network."""

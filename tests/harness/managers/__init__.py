@@ -1,0 +1,1 @@
+"""Real cluster managers for tests, each in a sandbox without a network."""
