@@ -155,7 +155,7 @@ def _local_steps(recipe: Recipe) -> list[str]:
     train = recipe.train
     if recipe.mode != "gradient":
         return [f"--set train.local_steps={max(2 * train.local_steps, LOCAL_STEPS)}"]
-    if _needs_exact_steps(recipe) or train.gradient_accumulation_steps > 1 or train.reset_every:
+    if _needs_exact_steps(recipe) or train.gradient_chunks > 1 or train.reset_every:
         return []
     if recipe.model.reads_ids:  # a worker has only the rows of one minibatch
         return []

@@ -183,10 +183,10 @@ class RecipeTask:
                     f"in {microbatches} microbatches is fewer: set {2 * microbatches} or more, or "
                     "lower train.microbatches"
                 )
-            chunks = self.recipe.train.gradient_accumulation_steps
+            chunks = self.recipe.train.gradient_chunks
             if batch_size < 2 * microbatches * chunks:
                 raise ConfigurationError(
-                    f"train.gradient_accumulation_steps: batch_norm needs 2 examples per chunk, and "
+                    f"train.gradient_chunks: batch_norm needs 2 examples per chunk, and "
                     f"{batch_size} in {microbatches * chunks} chunks is fewer: set "
                     f"{batch_size // (2 * microbatches)} or less, or raise train.batch_size"
                 )

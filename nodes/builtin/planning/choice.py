@@ -139,7 +139,7 @@ class Planner:
         if spec.table.consistency != "bsp":
             return spec
         task = self.variants.task
-        least = task.model.min_batch_rows * task.recipe.train.gradient_accumulation_steps
+        least = task.model.min_batch_rows * task.recipe.train.gradient_chunks
         most = min(spec.batch_size // least, MAX_MICROBATCHES)
         count = max(spec.table.microbatches, min(workers, most))
         return _changed(spec, table=spec.table.model_copy(update={"microbatches": count}))

@@ -189,7 +189,7 @@ class TrainConfig(Section, Hyperparameters):
         top_k_density: The fraction of the elements that `"top_k"` sends, in 4 bytes each.
         pull_every: In the mode `"downpour"`, the number of local steps between pulls. Defaults to
             `local_steps`.
-        gradient_accumulation_steps: Computes each gradient in this many sequential chunks to save
+        gradient_chunks: Computes each gradient in this many sequential chunks to save
             device memory. It does not change the batch size. In SSP and ASP, clipping applies to
             each chunk. Batch normalization uses the statistics of each chunk, which therefore needs
             at least 2 examples. Requires the mode `"gradient"`.
@@ -240,7 +240,7 @@ class TrainConfig(Section, Hyperparameters):
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     compression: CodecName | None = None
     top_k_density: Annotated[float, Field(ge=1e-4, le=0.5)] = DEFAULT_DENSITY
-    gradient_accumulation_steps: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
+    gradient_chunks: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
     class_weights: ClassWeights = None
     optimizer: OptimizerName = "momentum"
     solver: SolverName | None = None
@@ -425,8 +425,8 @@ class Recipe(Section):
             raise field_error(
                 "consistency", f'mode "average" requires "bsp", not "{self.consistency}"'
             )
-        if self.mode != "gradient" and self.train.gradient_accumulation_steps != 1:
-            raise field_error("train.gradient_accumulation_steps", 'requires mode = "gradient"')
+        if self.mode != "gradient" and self.train.gradient_chunks != 1:
+            raise field_error("train.gradient_chunks", 'requires mode = "gradient"')
         if self.pretrain.persistent:
             for key, required in (("consistency", "bsp"), ("mode", "gradient")):
                 if getattr(self, key) != required:

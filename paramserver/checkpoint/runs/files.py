@@ -54,7 +54,7 @@ from paramserver.rpc.wire.registry import Count
 from paramserver.scheduler.progress import Progress
 from paramserver_kernels.optimizer import state_count
 
-FORMAT = "paramserver-checkpoint/4"
+FORMAT = "paramserver-checkpoint/5"
 MANIFEST = "manifest.json"
 STATE_FILE = "state.safetensors"
 MODEL_FILE = "model.safetensors"

@@ -77,7 +77,7 @@ async def test_deepfm_is_bit_identical_on_any_number_of_peers(
 ) -> None:
     layers = deepfm(1)
     layers[0] |= {"admit_after": 2, "expire_after": 3}
-    settings = {"epochs": 1, "batch_size": 200, "microbatches": 5, "gradient_accumulation_steps": 2}
+    settings = {"epochs": 1, "batch_size": 200, "microbatches": 5, "gradient_chunks": 2}
     for peers in (1, 3):
         await train(dataset, layers, tmp_path / str(peers), peers, train=settings)
     assert (tmp_path / "1" / MODEL_FILE).read_bytes() == (tmp_path / "3" / MODEL_FILE).read_bytes()

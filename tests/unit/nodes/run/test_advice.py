@@ -139,7 +139,7 @@ def test_steps_too_small_for_a_second_worker_are_not_an_unequal_load() -> None:
     "sets",
     [
         *("", "consistency=ssp", "consistency=asp", AVERAGE, SOLVER, "mode=delta", "mode=downpour"),
-        *("train.gradient_accumulation_steps=2", "train.reset_every=100", "mode=diloco"),
+        *("train.gradient_chunks=2", "train.reset_every=100", "mode=diloco"),
     ],
 )
 def test_suggested_settings_are_accepted(sets: str) -> None:

@@ -35,9 +35,7 @@ def test_microbatches_may_grow_only_if_that_changes_nothing_but_rounding(
 
 def test_accumulation_must_leave_batch_norm_two_examples() -> None:
     layers = [{"units": 16}, {"type": "batch_norm"}, {}]
-    recipe = recipe_of(
-        model__layers=layers, train__batch_size=16, train__gradient_accumulation_steps=8
-    )
+    recipe = recipe_of(model__layers=layers, train__batch_size=16, train__gradient_chunks=8)
     task = plan_of(recipe).task
     task.spec("run", 1, None)
     with pytest.raises(ConfigurationError, match="16 in 16 chunks is fewer: set 4 or less"):
