@@ -17,7 +17,8 @@ from nodes.builtin.data.analysis.text import ASCII_BLOCKS, BLOCKS, format_analys
 from nodes.builtin.data.config import TABLE_SOURCES, parse_column
 from nodes.builtin.data.remote.mirror import local_sources
 from nodes.builtin.data.sources import resolve_paths
-from nodes.builtin.recipe.loading import is_data_path, load_recipe, parse_path
+from nodes.builtin.recipe.loading import is_data_path, load_recipe
+from nodes.run.locations import parse_path
 from paramserver.cli.options import Sets
 
 

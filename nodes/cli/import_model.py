@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from nodes.builtin.interop.library import import_keras
-from nodes.builtin.recipe.loading import RECIPE_FILE
+from nodes.run.locations import RECIPE_FILE
 from paramserver.base.wording import pluralize
 from paramserver.errors import UserError
 

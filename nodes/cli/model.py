@@ -21,8 +21,9 @@ from nodes.builtin.inference.inputs import open_inputs
 from nodes.builtin.inference.metrics_text import format_report
 from nodes.builtin.inference.trained import TrainedModel, load
 from nodes.builtin.models.file import MODEL_FILE
-from nodes.builtin.recipe.loading import SUFFIXES, bundled_recipes, parse_path, recipe_name
+from nodes.builtin.recipe.loading import SUFFIXES, bundled_recipes, recipe_name
 from nodes.cli.runs import latest_run
+from nodes.run.locations import parse_path
 from paramserver.base.arrays import Floats
 from paramserver.base.files import open_atomic
 from paramserver.base.wording import echo, escape_controls, pluralize

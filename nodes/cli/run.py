@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from nodes.builtin.recipe.loading import sanitize_name
 from nodes.cli import options
 from nodes.cli.train import foreground
+from nodes.run.locations import sanitize_name
 from paramserver.base.wording import echo, escape_controls
 from paramserver.cli.options import (
     Insecure,
@@ -83,10 +83,10 @@ def run(
     parent: Lifeline = None,
 ) -> None:
     """Train with copies of a PyTorch or JAX script as the workers. Options go before the script."""
-    from nodes.builtin.driver.remote_run import open_run
     from nodes.frameworks.driver.config import load_script_config
     from nodes.frameworks.driver.session import ScriptSession
     from nodes.run.peers import count_flags
+    from nodes.run.remote_output import open_run
     from paramserver.training.driver.plan import new_run_name
 
     if parent is not None:

@@ -32,7 +32,7 @@ from paramserver.training.result import Result
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
 if TYPE_CHECKING:
-    from nodes.builtin.driver.session import Session
+    from nodes.run.session import Session
 
 
 def train(
@@ -79,9 +79,9 @@ def train(
     set_: Sets = None,
 ) -> None:
     """Train a model on peers that this command starts, or on a running cluster."""
-    from nodes.builtin.driver.remote_run import open_run
     from nodes.builtin.driver.resume import recipe_of, without_operators_rate
     from nodes.builtin.driver.session import TrainingSession
+    from nodes.run.remote_output import open_run
     from paramserver.training.driver.plan import new_run_name
 
     name = recipe_name(recipe) if recipe else "resumed"
@@ -160,7 +160,7 @@ class Foreground:
 @contextlib.contextmanager
 def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterator[Foreground]:
     """The body of a command that trains: print and save its result, and exit as the run ended."""
-    from nodes.builtin.driver.session import record_outcome
+    from nodes.run.session import record_outcome
 
     watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
     command = Foreground(contextlib.ExitStack(), progress, watched)

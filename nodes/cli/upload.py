@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from nodes.builtin.driver.remote_run import upload_run
-from nodes.builtin.recipe.config import CheckpointConfig
+from nodes.run.remote_output import upload_run
+from nodes.run.settings import CheckpointConfig
 
 
 def upload(

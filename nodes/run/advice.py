@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from paramserver.base.wording import pluralize
 from paramserver.monitor.planning.local_steps import allowed_local_steps
 from paramserver.scheduler.run_document import TimeBreakdownDocument, TimeDocument
 
@@ -217,3 +219,27 @@ def _for_unequal_workers(recipe: Recipe) -> list[str]:
     if recipe.consistency == "bsp":  # a worker is left out if its share would not repay a transfer
         finer = ["more train.microbatches", *_larger_batch(recipe)]
     return [*finer, "--consistency asp"] if _may_leave_bsp(recipe) else finer
+
+
+MIN_ROUNDS = 12
+
+
+def check_rounds(steps: int, local_steps: int, workers: int, validations: int) -> list[str]:
+    """Return a warning if a DiLoCo run is too short for its outer optimizer.
+
+    Args:
+        steps: The minibatches of the whole run, which the workers share.
+        local_steps: A worker's steps in a round.
+        workers: The workers with which the run starts.
+        validations: The run's validations, each of which ends a round early.
+    """
+    parts = max(validations, 1)
+    rounds = parts * math.ceil(steps / (parts * workers * local_steps))
+    if rounds >= MIN_ROUNDS or local_steps == 1:
+        return []
+    fewer = [f"--set train.local_steps={n}, or " for n in allowed_local_steps(steps, workers)]
+    return [
+        f"{pluralize(steps, 'step')} on {pluralize(workers, 'worker')} make about "
+        f"{pluralize(rounds, 'round')}, but DiLoCo needs dozens: "
+        f"{fewer[-1] if fewer else ''}train for more epochs"
+    ]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from nodes.builtin.driver.resume import flatten
-from nodes.builtin.recipe.config import TrackingConfig
+from nodes.run.resume import flatten
+from nodes.run.settings import TrackingConfig
 from paramserver.checkpoint.runs.files import Checkpoint
 from paramserver.monitor.tracking.mlflow_writer import MlflowWriter
 from paramserver.monitor.tracking.tensorboard_writer import TensorBoardWriter

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import paramserver
-from nodes.builtin.driver.remote_run import FILES, open_run, upload_run
 from nodes.errors import ModelError
+from nodes.run.remote_output import FILES, open_run, upload_run
 from paramserver.checkpoint.runs.files import MODEL_FILE
 from paramserver.checkpoint.runs.remote import index, parts
 from paramserver.checkpoint.runs.remote.index import RunIndex, RunLock, read_index

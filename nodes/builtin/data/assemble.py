@@ -13,13 +13,13 @@ from nodes.builtin.data.blocks.manifest import SPLITS, SplitName
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
 from nodes.builtin.data.encoded import Encoded
-from nodes.builtin.data.progress import Progress
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.splitting import TRAIN, Splitter
 from nodes.builtin.data.transforms.scaling import Transform, chunks
 from nodes.builtin.data.types import Labels, RawFeatures
 from nodes.builtin.data.writer import BlockWriter
 from nodes.errors import DataError
+from nodes.run.progress_bar import Progress
 
 FLOAT32_MAX = float(np.finfo(np.float32).max)
 

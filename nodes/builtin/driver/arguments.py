@@ -9,8 +9,6 @@ from typing import cast
 
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.readers.arrays import (
-    ARRAYS_FILE,
-    FRAME_FILES,
     InMemoryData,
     is_frame,
     is_spark_frame,
@@ -20,12 +18,13 @@ from nodes.builtin.data.readers.arrays import (
 )
 from nodes.builtin.data.readers.minibatches import is_batched, peek, write_minibatches
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.driver.resume import TOPOLOGY
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.recipe.config import Recipe, TrainConfig
 from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.errors import DataError
+from nodes.run.locations import ARRAYS_FILE, FRAME_FILES
 from nodes.run.peers import count_flags
+from nodes.run.resume import TOPOLOGY
 from paramserver.base.wording import did_you_mean
 from paramserver.config.fields import list_keys, section_at
 from paramserver.config.layers import COMMAND_LINE

@@ -14,15 +14,16 @@ from nodes.builtin.data.readers.arrays import (
 )
 from nodes.builtin.driver.arguments import keyword_flags, open_recipe, sort_sources, source_name
 from nodes.builtin.driver.notebook import echo_for_notebooks, result_as_html
-from nodes.builtin.driver.remote_run import open_run
-from nodes.builtin.driver.session import TrainingSession, record_outcome
-from nodes.builtin.driver.session_thread import Callback, SessionRun, reraise_signal, run_in_thread
+from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.inference.evaluation import LabeledData, evaluate_model
 from nodes.builtin.inference.metrics_text import format_warnings
 from nodes.builtin.inference.trained import TrainedModel, load
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.recipe.loading import parse_path
+from nodes.run.locations import parse_path
+from nodes.run.remote_output import open_run
+from nodes.run.session import record_outcome
+from nodes.run.session_thread import Callback, SessionRun, reraise_signal, run_in_thread
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.client.run_config import cluster_flags
 from paramserver.errors import NotReady, UserError

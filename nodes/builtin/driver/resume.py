@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import re
@@ -16,7 +15,6 @@ from pydantic import ValidationError
 
 from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.data.config import PATH_KEYS, SOURCE_KEYS
-from nodes.builtin.data.readers.arrays import SAVED_DATA_FILES
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_model, read_table_schema
@@ -27,22 +25,20 @@ from nodes.builtin.recipe.loading import (
     check_protected_keys,
     with_absolute_paths,
 )
-from paramserver.base.wording import echo
+from nodes.run.locations import SAVED_DATA_FILES
+from nodes.run.resume import TOPOLOGY, _non_default_keys, flatten
 from paramserver.checkpoint.runs.files import (
     MANIFEST,
     MODEL_FILE,
     MODEL_INFO_FILE,
     Checkpoint,
-    load_latest,
 )
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
 from paramserver.config.loading import load
-from paramserver.config.sections import ClusterConfig
-from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
-from paramserver.training.driver.directory import is_locked, owning_directory
+from paramserver.errors import BadCheckpoint, ConfigurationError
+from paramserver.training.driver.directory import owning_directory
 from paramserver.training.driver.plan import Plan, Resume
 
-TOPOLOGY = ("peers", "shards", "workers")
 DERIVED_FIELDS = (
     *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),
     *("diloco", "examples", "test_examples", "validation_examples"),
@@ -58,24 +54,6 @@ MUTABLE_KEYS = re.compile(
     r"|l1|reset_every|pull_every|clip_value|clip_norm|max_restarts)(\.|$)"
 )
 """The recipe keys that may change when a run is resumed."""
-
-
-def latest(folder: Path) -> Checkpoint:
-    """Load the latest valid checkpoint of a run's directory, or the given checkpoint directory.
-
-    Raises:
-        BadCheckpoint: There is none, or all are corrupt.
-        UserError: The run is still in progress and has no checkpoint yet.
-    """
-    try:
-        return load_latest(folder, echo)
-    except BadCheckpoint:
-        if is_locked(folder):
-            raise UserError(
-                f"{folder}: the run is in progress and has no checkpoint yet: wait, or stop "
-                "it first"
-            ) from None
-        raise
 
 
 def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) -> Plan[RecipeTask]:
@@ -263,25 +241,3 @@ def _recipe(checkpoint: Checkpoint) -> dict[str, Any]:
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory}: {MANIFEST} is corrupt: {place}: {first['msg']}"
         ) from None
-
-
-def _non_default_keys(cluster: Mapping[str, object]) -> dict[str, object]:
-    """Return the stored cluster keys that differ from their defaults, so derived defaults can adapt."""
-    whole, kept = ClusterConfig.model_validate(cluster), dict(cluster)
-    for key in cluster:
-        less = {name: value for name, value in kept.items() if name != key}
-        with contextlib.suppress(ValidationError):
-            if ClusterConfig.model_validate(less) == whole:
-                kept = less
-    return kept
-
-
-def flatten(values: Mapping[str, object], prefix: str = "") -> dict[str, object]:
-    """Flatten nested mappings into one with dotted keys."""
-    found: dict[str, object] = {}
-    for key, value in values.items():
-        if isinstance(value, Mapping):
-            found.update(flatten(value, f"{prefix}{key}."))
-        else:
-            found[prefix + key] = value
-    return found

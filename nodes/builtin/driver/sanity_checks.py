@@ -19,7 +19,6 @@ from paramserver.base.arrays import Floats
 from paramserver.base.wording import pluralize
 from paramserver.config.spec.rates import CosineDecay
 from paramserver.config.spec.rows import Ids
-from paramserver.monitor.planning.local_steps import allowed_local_steps
 from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
 from paramserver.scheduler.run_document import RunDocument, epoch_ends
 from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader
@@ -27,7 +26,6 @@ from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader
 SAMPLE_ROWS = 64
 """Number of training rows on which `sample_loss` is measured."""
 MAX_LISTED_NAMES = 5
-MIN_ROUNDS = 12
 
 
 def untrained_loss(
@@ -169,27 +167,6 @@ def check_schedule(train: TrainConfig, examples: int) -> list[str]:
     return [
         f"the learning rate stays at {rate.end:g} after {rate.steps:,} of {steps:,} steps: "
         f"--set train.learning_rate.steps={steps} stretches its schedule"
-    ]
-
-
-def check_rounds(steps: int, local_steps: int, workers: int, validations: int) -> list[str]:
-    """Return a warning if a DiLoCo run is too short for its outer optimizer.
-
-    Args:
-        steps: The minibatches of the whole run, which the workers share.
-        local_steps: A worker's steps in a round.
-        workers: The workers with which the run starts.
-        validations: The run's validations, each of which ends a round early.
-    """
-    parts = max(validations, 1)
-    rounds = parts * math.ceil(steps / (parts * workers * local_steps))
-    if rounds >= MIN_ROUNDS or local_steps == 1:
-        return []
-    fewer = [f"--set train.local_steps={n}, or " for n in allowed_local_steps(steps, workers)]
-    return [
-        f"{pluralize(steps, 'step')} on {pluralize(workers, 'worker')} make about "
-        f"{pluralize(rounds, 'round')}, but DiLoCo needs dozens: "
-        f"{fewer[-1] if fewer else ''}train for more epochs"
     ]
 
 

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.data.config import PATH_KEYS
-from nodes.builtin.data.readers.arrays import ARRAYS_FILE, SAVED_DATA_FILES, DataFrame, is_frame
+from nodes.builtin.data.readers.arrays import DataFrame, is_frame
 from nodes.builtin.inference.baseline import find_warnings
 from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
 from nodes.builtin.inference.metric_state import MetricState, compute_state, merge_states
@@ -23,6 +23,7 @@ from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
 from nodes.errors import DataError
+from nodes.run.locations import ARRAYS_FILE, SAVED_DATA_FILES
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, pluralize
 from paramserver.checkpoint.storage.bucket import Bucket

@@ -14,7 +14,7 @@ import numpy as np
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.encoded import Encoded, IdBatch, KnownIds
 from nodes.builtin.data.images.load import list_inputs, list_labeled, read_for_model
-from nodes.builtin.data.readers.arrays import ARRAYS_FILE, infer_objects, is_frame, write_arrays
+from nodes.builtin.data.readers.arrays import infer_objects, is_frame, write_arrays
 from nodes.builtin.data.readers.npz import match_channel_order
 from nodes.builtin.data.readers.rows import infer_format, read_features, read_labeled
 from nodes.builtin.data.remote.mirror import local_path
@@ -22,6 +22,7 @@ from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.types import Labels, RawFeatures
 from nodes.builtin.models.forward import MAX_BATCH_ROWS
 from nodes.errors import DataError
+from nodes.run.locations import ARRAYS_FILE
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import suppress_echo
 from paramserver.config.sections import expand_path

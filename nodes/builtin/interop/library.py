@@ -11,8 +11,8 @@ from nodes.builtin.inference.trained import TrainedModel, load
 from nodes.builtin.interop.keras.container import read_isolated
 from nodes.builtin.interop.keras.importer import from_keras
 from nodes.builtin.models.file import MODEL_FILE, write_model
-from nodes.builtin.recipe.loading import RECIPE_FILE, parse_path, sanitize_name
 from nodes.errors import ModelError
+from nodes.run.locations import RECIPE_FILE, parse_path, sanitize_name
 from paramserver.base.extras import import_optional
 from paramserver.base.files import write_atomic
 from paramserver.base.wording import echo, escape_controls

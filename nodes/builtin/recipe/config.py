@@ -10,19 +10,25 @@ from __future__ import annotations
 from numbers import Real
 from typing import Annotated, Any, Literal, Self, get_args
 
-from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
 from nodes.builtin.data.config import PATH_KEYS, TABLE_SOURCES, DataConfig
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.pretraining.config import PretrainConfig
+from nodes.run.settings import (
+    DEFAULT_DILOCO_STEPS,
+    TOP_K_IN_DILOCO,
+    CheckpointConfig,
+    DilocoConfig,
+    TrackingConfig,
+)
 from paramserver.base.identity import Consistency
 from paramserver.config.launch import LaunchConfig
 from paramserver.config.sections import (
     MAX_MICROBATCHES,
     ClusterConfig,
     DeviceConfig,
-    FilePath,
     PositiveInt,
     Seconds,
     Section,
@@ -33,7 +39,6 @@ from paramserver.config.spec.rates import MAX_SAFE_INTEGER
 from paramserver.config.spec.run import (
     MAX_EPOCHS,
     MAX_LOCAL_STEPS,
-    DilocoSpec,
     MetricName,
     Mode,
     check_metric_mode,
@@ -53,9 +58,6 @@ MAX_BATCH_SIZE = 1 << 20
 DEFAULT_BATCH_SIZE = 128
 MAX_CLASS_WEIGHT = 1e9
 DEFAULT_ROW_SLICES = 4
-DEFAULT_DILOCO_STEPS = 100
-TOP_K_IN_DILOCO = '"top_k" trains badly in mode "diloco": use "int4", and more train.local_steps'
-"""Workers repeat the progress that top-k has withheld, and the outer momentum amplifies that."""
 DEFAULT_SOLVER_EPOCHS, DEFAULT_SOLVER_LOCAL_STEPS = 500, 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
 MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
@@ -103,46 +105,6 @@ class EarlyStoppingConfig(Section):
         except ValueError as error:
             raise field_error("metric", str(error)) from None
         return self
-
-
-class CheckpointConfig(Section):
-    """The `checkpoint` section of a recipe. A final checkpoint is also written when the run ends.
-
-    Attributes:
-        every: The interval between checkpoints, in seconds.
-        keep: The number of most recent checkpoints to retain.
-        upload_timeout: With an output in an object store, the seconds without progress after which
-            the final upload is given up. The files then stay on the driver's disk.
-    """
-
-    every: Seconds = 60.0
-    keep: PositiveInt = 3
-    upload_timeout: Seconds = 300.0
-
-
-class TrackingConfig(Section):
-    """The `tracking` section of a recipe: where else the learning curves go. `""` unsets a key.
-
-    Attributes:
-        tensorboard: TensorBoard's log directory, on the driver's machine. Each run writes to a
-            subdirectory with its name. Requires the extra `tensorboard`.
-        mlflow: The name of an MLflow experiment, on the server that the environment variable
-            `MLFLOW_TRACKING_URI` names. Requires the extra `mlflow`.
-    """
-
-    tensorboard: FilePath | None = None
-    mlflow: Annotated[str, Field(max_length=500)] | None = None
-
-    @field_validator("tensorboard", "mlflow", mode="before")
-    @classmethod
-    def _not_a_url(cls, value: object, info: ValidationInfo) -> object:
-        if "://" in str(value):  # not repeated, as it may contain a password
-            raise ValueError(
-                "must be a directory, not a URL"
-                if info.field_name == "tensorboard"
-                else "must be an experiment's name: put the URL in MLFLOW_TRACKING_URI"
-            )
-        return None if value == "" else value
 
 
 def _class_weights(value: object) -> object:
@@ -281,44 +243,6 @@ class TrainConfig(Section, Hyperparameters):
         hyperparameters = {key: getattr(self, key) for key in Hyperparameters.model_fields}
         # Unlike the constructor, model_validate accepts hyperparameters that the optimizer ignores.
         return Optimizer.model_validate({"name": self.optimizer, **hyperparameters})
-
-
-class DilocoConfig(Section):
-    """The `diloco` section of a recipe, for the mode `"diloco"`. `train` has the inner optimizer.
-
-    Attributes:
-        learning_rate: The rate of the outer optimizer, which applies the mean change of the workers'
-            weights. At 1, without momentum, it averages their weights.
-        momentum: The outer optimizer's Nesterov momentum. 0.9 is better for a language model that is
-            far from convergence, and worse for a model that converges at a constant learning rate.
-        momentum_warmup: Whether round `n` limits the momentum to about `n / (n + 3)`, as in Nesterov's
-            method. The first rounds' changes are the largest, and full momentum overshoots them.
-        fragments: The number of parts of the model that synchronize in turn.
-        overlap: Whether workers train on while a fragment synchronizes.
-        quorum: The fraction of the workers whose pushes let a round close.
-        grace: The seconds for which a round then waits for the others. A later push joins the next.
-    """
-
-    learning_rate: Annotated[float, Field(gt=0, le=100)] = 1.0
-    momentum: Annotated[float, Field(ge=0, lt=1)] = 0.7
-    momentum_warmup: bool = True
-    fragments: Annotated[int, Field(gt=0, le=MAX_SLICES)] = 4
-    overlap: bool = True
-    quorum: Annotated[float, Field(gt=0, le=1)] = 0.5
-    grace: Annotated[float, Field(ge=0, le=3600)] = 2.0
-
-    def build_optimizer(self) -> Optimizer:
-        """Return the outer optimizer."""
-        schedule, n = [], 0
-        while self.momentum_warmup and (limit := n / (n + 3)) < self.momentum:
-            schedule.append((n, round(limit, 3)))
-            n += 1 + n // 3  # a short list, because the cluster map contains it
-        momentum = (*schedule, (n, self.momentum)) if schedule else self.momentum
-        return Optimizer(name="nesterov", learning_rate=self.learning_rate, momentum=momentum)
-
-    def build_spec(self) -> DilocoSpec:
-        """Return how the workers synchronize."""
-        return DilocoSpec(**self.model_dump(include=set(DilocoSpec.model_fields)))
 
 
 def _check_mode(value: object) -> object:

@@ -23,13 +23,14 @@ from nodes.builtin.data.table_paths import exists, is_pattern, pattern_root
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.file import read_recipe
 from nodes.builtin.recipe.config import Recipe
+from nodes.run.locations import RECIPE_FILE, parse_path, sanitize_name
 from paramserver.base.files import open_file
 from paramserver.base.wording import did_you_mean
-from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
+from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.config.documents import parse_document, read_document, to_toml
 from paramserver.config.layers import DEFAULT
 from paramserver.config.loading import LoadedConfig, load
-from paramserver.config.sections import Section, expand_path
+from paramserver.config.sections import Section
 from paramserver.config.spec.table import MOMENTUM_OPTIMIZERS
 from paramserver.errors import ConfigurationError
 
@@ -50,8 +51,6 @@ RECIPE_HEADER = "# The recipe of run "
 """The start of a generated recipe file. A file without it belongs to the user and is not
 overwritten.
 """
-RECIPE_FILE = "recipe.toml"
-"""The name of the fully resolved recipe in a run directory."""
 
 
 def bundled_recipes() -> tuple[str, ...]:
@@ -296,18 +295,6 @@ def recipe_name(recipe: str | Path) -> str:
     return path.stem
 
 
-def parse_path(path: str | Path) -> Path:
-    """Return a user-supplied path with `~` expanded, or an object store's URL.
-
-    Raises:
-        ConfigurationError: The path is invalid, or the home directory is unknown.
-    """
-    try:
-        return parse_location(expand_path(path))
-    except ValueError as error:
-        raise ConfigurationError(str(error)) from None
-
-
 def is_data_path(path: Path) -> bool:
     """Return True if `path` is a data file (by its suffix) or a directory, and not a recipe."""
     if isinstance(path, ObjectUrl):
@@ -330,12 +317,6 @@ def _has_json_rows(path: Path) -> bool:
     except (OSError, ValueError):
         return False
     return re.match(rb"(\xef\xbb\xbf)?\s*(\[\s*\{|\{.*\}\s*\n\{)", start) is not None
-
-
-def sanitize_name(name: str) -> str:
-    """Return `name` as a valid recipe name: truncated, with invalid characters replaced by "-"."""
-    chars = (c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in name[:64])
-    return "".join(chars) or "recipe"
 
 
 def with_absolute_paths(recipe: Recipe) -> Recipe:

@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.driver.session import TrainingSession, record_outcome
-from nodes.builtin.driver.session_thread import SessionRun
+from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search.records import Trial, is_compared
+from nodes.run.session import record_outcome
+from nodes.run.session_thread import SessionRun
 from paramserver.base.wording import redirect_echo
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, load_latest
 from paramserver.errors import BadCheckpoint, ParamserverError, TryAgain, UserError

@@ -15,11 +15,11 @@ from nodes.builtin.driver.arguments import (
     source_name,
 )
 from nodes.builtin.driver.notebook import echo_for_notebooks
-from nodes.builtin.driver.session_thread import reraise_signal
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.search.report import SearchResult
 from nodes.builtin.search.session import SearchSession
 from nodes.builtin.search.space import parse_space
+from nodes.run.session_thread import reraise_signal
 from paramserver.base.wording import suppress_echo
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.errors import KernelError

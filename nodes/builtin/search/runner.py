@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from nodes.builtin.driver.session_thread import handle_signals
 from nodes.builtin.search.attempt import Attempt, delete_weights, place, trial_directory
 from nodes.builtin.search.display import Display
 from nodes.builtin.search.journal import Journal
@@ -21,6 +20,7 @@ from nodes.builtin.search.records import Trial, ranked
 from nodes.builtin.search.study import Study
 from nodes.builtin.search.variants import Variants
 from nodes.errors import InvalidPoint
+from nodes.run.session_thread import handle_signals
 from paramserver.base.wording import echo
 from paramserver.cli.signals import Interrupted
 from paramserver.errors import NotReady, ParamserverError, UserError

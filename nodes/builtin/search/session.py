@@ -11,7 +11,6 @@ from pathlib import Path
 
 from nodes.builtin.models.file import MODEL_FILE
 from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.recipe.loading import parse_path
 from nodes.builtin.search.attempt import TRIALS_DIR, trial_directory
 from nodes.builtin.search.display import Display
 from nodes.builtin.search.journal import JOURNAL_FILE, Journal
@@ -28,6 +27,7 @@ from nodes.builtin.search.variants import (
     resumed_recipe,
     with_validation,
 )
+from nodes.run.locations import parse_path
 from nodes.run.peers import count_options, launch_options, with_peer_per_gpu
 from paramserver.base.extras import import_optional
 from paramserver.base.files import write_atomic

@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 
 from nodes.builtin.data import Dataset, load_dataset
-from nodes.builtin.driver.resume import TOPOLOGY, flatten
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_table_schema
 from nodes.builtin.recipe.config import OPERATIONAL_KEYS, Recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.search.space import Point, format_point
 from nodes.errors import InvalidPoint
+from nodes.run.resume import TOPOLOGY, flatten
 from paramserver.base.wording import echo, mute_notes
 from paramserver.config.layers import COMMAND_LINE
 from paramserver.config.spec.rates import CosineDecay

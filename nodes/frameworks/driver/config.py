@@ -7,14 +7,14 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from nodes.builtin.recipe.config import (
+from nodes.frameworks.task import Rounds
+from nodes.run.settings import (
     DEFAULT_DILOCO_STEPS,
     TOP_K_IN_DILOCO,
     CheckpointConfig,
     DilocoConfig,
     TrackingConfig,
 )
-from nodes.frameworks.task import Rounds
 from paramserver.config.launch import LaunchConfig
 from paramserver.config.loading import load
 from paramserver.config.sections import (

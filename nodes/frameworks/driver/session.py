@@ -13,8 +13,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from nodes.builtin.driver.sanity_checks import check_rounds
-from nodes.builtin.driver.session import Session
 from nodes.frameworks.description import Description
 from nodes.frameworks.driver.config import ScriptConfig
 from nodes.frameworks.driver.peers import plan_copies
@@ -22,9 +20,10 @@ from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.driver.service import CHECK_INTERVAL, CopyService
 from nodes.frameworks.messages import Line, ScriptEnd
 from nodes.frameworks.task import ScriptTask, description_of
-from nodes.run.advice import explain_script_speed, more_local_steps
+from nodes.run.advice import check_rounds, explain_script_speed, more_local_steps
 from nodes.run.joined import existing_cluster, join_options
 from nodes.run.launched import LaunchedPeers, new_cluster
+from nodes.run.session import Session
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import echo, pluralize
 from paramserver.checkpoint.runs.files import MANIFEST

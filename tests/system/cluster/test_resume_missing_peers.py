@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from nodes.builtin.driver.resume import recipe_of as resumed_recipe
-from nodes.builtin.driver.session import TrainingSession, record_outcome
+from nodes.builtin.driver.session import TrainingSession
+from nodes.run.session import record_outcome
 from paramserver.base.wording import redirect_echo
 from paramserver.checkpoint.runs.files import load_latest
 from paramserver.errors import NotReady

@@ -19,7 +19,6 @@ from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
 from nodes.builtin.data.pipeline.inference import infer_column
 from nodes.builtin.data.pipeline.inputs import Input, plain_array
 from nodes.builtin.data.pipeline.values import Ragged, Report, Strings, Tokens, Value
-from nodes.builtin.data.progress import Progress
 from nodes.builtin.data.readers.tabular.cells import cast_numbers, is_missing_token, without_missing
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.readers.tabular.source import TableSource
@@ -28,6 +27,7 @@ from nodes.builtin.data.tables.labels import count_labels, only_numbers
 from nodes.builtin.data.tables.selection import choose_features, find_column
 from nodes.builtin.data.tables.training import open_split
 from nodes.errors import DataError
+from nodes.run.progress_bar import Progress
 from paramserver.base.arrays import Doubles
 from paramserver.base.wording import pluralize
 

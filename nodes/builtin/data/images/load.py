@@ -19,11 +19,11 @@ from nodes.builtin.data.images.format import ImageFormat, Resize
 from nodes.builtin.data.images.unusable import report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.config import DECODING_STEPS, Step
-from nodes.builtin.data.progress import Progress
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.splitting import SPLIT_CODES, TRAIN, Splitter
 from nodes.builtin.data.writer import BlockWriter
 from nodes.errors import DataError
+from nodes.run.progress_bar import Progress
 from paramserver.base.wording import echo, pluralize
 
 Batch = tuple[npt.NDArray[np.intp], npt.NDArray[Any]]

@@ -16,10 +16,6 @@ from nodes.builtin.data.transforms.scaling import Transform
 from nodes.errors import DataError
 from paramserver.errors import NotReady, UserError
 
-ARRAYS_FILE = "data.npz"
-FRAME_FILES = ("data.parquet", "test.parquet")
-SAVED_DATA_FILES = (ARRAYS_FILE, *FRAME_FILES)
-"""The names under which a run's directory holds data that was passed in memory."""
 ARRAY_NAMES = ("x", "y", "x_test", "y_test")
 SPARSE_COLUMN = "features"
 """The column that holds the rows of a LIBSVM file or of a SciPy sparse matrix."""

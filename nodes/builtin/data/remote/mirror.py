@@ -19,8 +19,8 @@ from pathlib import Path, PurePosixPath
 
 from nodes.builtin.data.blocks.cache import NESTED_SIZE_FILE, Cache
 from nodes.builtin.data.config import SOURCE_KEYS, DataConfig
-from nodes.builtin.data.progress import REDRAW_INTERVAL, Progress
 from nodes.errors import DataError
+from nodes.run.progress_bar import REDRAW_INTERVAL, Progress
 from paramserver.base.files import content_hash
 from paramserver.base.wording import replace_in_echo
 from paramserver.checkpoint.storage.bucket import Bucket, ObjectInfo

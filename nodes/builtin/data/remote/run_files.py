@@ -5,19 +5,17 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Iterator
-from contextvars import copy_context
 from pathlib import Path
 from typing import Any
 
 from blake3 import blake3
 
 from nodes.builtin.data.blocks.cache import Cache
-from nodes.builtin.data.progress import Progress
 from nodes.builtin.data.remote.mirror import Mirror
+from nodes.run.progress_bar import show_transfer
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR
 from paramserver.checkpoint.runs.remote import parts
 from paramserver.checkpoint.runs.remote.index import read_index
-from paramserver.checkpoint.runs.remote.parts import OnProgress
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import UserError
@@ -55,20 +53,3 @@ def _hash(path: Path) -> str:
     algorithm: Any = blake3
     with path.open("rb") as file:
         return str(hashlib.file_digest(file, algorithm).hexdigest())
-
-
-@contextlib.contextmanager
-def show_transfer(stage: str) -> Iterator[OnProgress]:
-    """Show the progress of a transfer; the callback takes bytes, and may run on other threads."""
-    context, done = copy_context(), 0
-    progress = Progress(stage, None, "MB")
-
-    def advance(size: int) -> None:
-        nonlocal done
-        done += size
-        context.run(progress.update, done // 10**6)
-
-    try:
-        yield advance
-    finally:
-        context.copy().run(progress.__exit__)

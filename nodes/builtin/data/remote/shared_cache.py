@@ -19,8 +19,8 @@ from functools import cached_property, partial
 from pathlib import Path
 
 from nodes.builtin.data.blocks.store import BlockStore
-from nodes.builtin.data.progress import Progress
 from nodes.errors import DataError
+from nodes.run.progress_bar import Progress
 from paramserver.base.files import content_hash, write_atomic
 from paramserver.checkpoint.storage.bucket import STREAM_BYTES, Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location

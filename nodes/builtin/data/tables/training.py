@@ -26,7 +26,6 @@ from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
 from nodes.builtin.data.pipeline.inputs import is_string, plain_array
 from nodes.builtin.data.prepared import identify_files
-from nodes.builtin.data.progress import Progress
 from nodes.builtin.data.readers.tabular.cells import is_missing_token
 from nodes.builtin.data.readers.tabular.opening import open_table
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
@@ -49,6 +48,7 @@ from nodes.builtin.data.transforms.scaling import Transform
 from nodes.builtin.data.types import Labels
 from nodes.builtin.data.writer import BlockWriter
 from nodes.errors import DataError
+from nodes.run.progress_bar import Progress
 from nodes.run.sampling import FIT_SAMPLE_STREAM, random_words
 from paramserver.base.wording import echo
 

@@ -26,7 +26,7 @@ from nodes.builtin.driver.detached.submitting import (
 from nodes.builtin.driver.detached.successor import SuccessorSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.recipe.loading import RECIPE_FILE
+from nodes.run.locations import RECIPE_FILE
 from paramserver.base.identity import new_identity
 from paramserver.base.loop import run_loop
 from paramserver.base.timing import POLL_INTERVAL

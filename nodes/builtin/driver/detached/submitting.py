@@ -9,12 +9,13 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
 
-from nodes.builtin.data.progress import Progress
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.recipe.loading import RECIPE_FILE, recipe_file
+from nodes.builtin.recipe.loading import recipe_file
 from nodes.run.joined import join_options
+from nodes.run.locations import RECIPE_FILE
 from nodes.run.peers import peer_config
+from nodes.run.progress_bar import Progress
 from paramserver.base.wording import echo
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, checkpoint_name, is_ahead
 from paramserver.config.secrets import read_secret

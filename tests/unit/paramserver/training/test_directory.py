@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.builtin.driver.resume import latest
+from nodes.run.resume import latest
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint, UserError

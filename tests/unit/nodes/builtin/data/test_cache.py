@@ -9,11 +9,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nodes.builtin.data import DataConfig, Dataset, load_dataset, prepared, progress, writer
+from nodes.builtin.data import DataConfig, Dataset, load_dataset, prepared, writer
 from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.prepared import identify_files, load_prepared
 from nodes.builtin.data.readers.npz import load_npz
 from nodes.errors import DataError
+from nodes.run import progress_bar as progress
 from paramserver.base.wording import echo
 from paramserver.errors import ConfigurationError, NotReady
 

@@ -9,7 +9,6 @@ import pytest
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.driver.sanity_checks import (
     check_data,
-    check_rounds,
     rate_after_divergence,
     suggest_learning_rate,
     untrained_loss,
@@ -18,6 +17,7 @@ from nodes.builtin.models import Model
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.pretraining.config import PretrainConfig
 from nodes.errors import DataError
+from nodes.run.advice import check_rounds
 from tests.harness.run_states import epoch_end
 
 

@@ -6,12 +6,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.builtin.data import load_dataset, progress
+from nodes.builtin.data import load_dataset
 from nodes.builtin.data.readers.tabular import engine
 from nodes.builtin.recipe.config import Recipe, TrainConfig
 from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.builtin.recipe.table_defaults import DataSize, default_model, default_training
 from nodes.errors import DataError
+from nodes.run import progress_bar as progress
 from paramserver.errors import ConfigurationError
 from tests.harness.cluster import plan_of, recipe_of
 from tests.harness.images import write_shapes

@@ -1,8 +1,11 @@
-"""Shows the progress of a slow stage of data preparation."""
+"""Shows the progress of a slow stage, such as preparing data or uploading a run."""
 
 from __future__ import annotations
 
+import contextlib
 import time
+from collections.abc import Callable, Iterator
+from contextvars import copy_context
 from typing import Self
 
 from paramserver.base.wording import draw_status, echo, mute_notes, record_echo
@@ -57,3 +60,20 @@ class Progress:
             self._written_at = now
             with record_echo(), mute_notes(False):  # not a note, which a cache hit would repeat
                 echo(f"{self._stage}: {text}")
+
+
+@contextlib.contextmanager
+def show_transfer(stage: str) -> Iterator[Callable[[int], None]]:
+    """Show the progress of a transfer; the callback takes bytes, and may run on other threads."""
+    context, done = copy_context(), 0
+    progress = Progress(stage, None, "MB")
+
+    def advance(size: int) -> None:
+        nonlocal done
+        done += size
+        context.run(progress.update, done // 10**6)
+
+    try:
+        yield advance
+    finally:
+        context.copy().run(progress.__exit__)

@@ -13,11 +13,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodes.builtin.data.config import SOURCE_KEYS
-from nodes.builtin.data.readers.arrays import SAVED_DATA_FILES
-from nodes.builtin.data.remote.run_files import show_transfer
-from nodes.builtin.driver.resume import latest
-from nodes.builtin.recipe.config import CheckpointConfig, Recipe
-from nodes.builtin.recipe.loading import RECIPE_FILE, parse_path
+from nodes.builtin.recipe.config import Recipe
+from nodes.run.locations import RECIPE_FILE, SAVED_DATA_FILES, parse_path
+from nodes.run.progress_bar import show_transfer
+from nodes.run.resume import latest
+from nodes.run.settings import CheckpointConfig
 from paramserver.base.files import open_atomic, write_atomic
 from paramserver.base.wording import echo
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MODEL_FILE, Checkpoint

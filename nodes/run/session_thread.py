@@ -12,10 +12,11 @@ from concurrent.futures import Future
 from contextvars import Context, copy_context
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 import numpy as np
 
-from nodes.builtin.driver.session import TrainingSession
+from nodes.run.session import Session
 from paramserver.base.loop import run_loop
 from paramserver.cli.signals import SignalDebouncer
 from paramserver.monitor.events.mailbox import Mailbox
@@ -40,7 +41,7 @@ class SessionRun:
     """
 
     def __init__(
-        self, session: TrainingSession, progress: Progress, callbacks: Sequence[Callback] = ()
+        self, session: Session[Any], progress: Progress, callbacks: Sequence[Callback] = ()
     ) -> None:
         self.name = session.result.run
         self._session = session

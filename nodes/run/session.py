@@ -1,0 +1,267 @@
+"""One run from its settings to its result; the base of a recipe's run and of a script's."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Generic, Self, TypeVar
+
+from nodes.run.peers import (
+    Launch,
+    Peers,
+    RunSettings,
+    peer_config,
+)
+from nodes.run.remote_output import RemoteOutput
+from nodes.run.settings import CheckpointConfig, TrackingConfig
+from nodes.run.tracking import create_trackers
+from paramserver.base.line_writer import nonblocking_echo
+from paramserver.base.wording import echo
+from paramserver.checkpoint.rows import MappedRows
+from paramserver.checkpoint.runs.files import MODEL_FILE, Checkpoint
+from paramserver.cli.signals import Interrupted
+from paramserver.config.secrets import read_secret
+from paramserver.errors import (
+    BadCheckpoint,
+    NotReady,
+    ParamserverError,
+    UserError,
+    error_class,
+)
+from paramserver.monitor.events.event_log import EventLog
+from paramserver.monitor.events.history import History
+from paramserver.monitor.events.progress import Progress
+from paramserver.monitor.tracking.tracker import Tracker
+from paramserver.peer.launch.managers import create_launcher
+from paramserver.scheduler.run_document import TimeBreakdownDocument
+from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
+from paramserver.training.driver.plan import Plan, needs_storage
+from paramserver.training.events import EVENTS_FILE, EventStream, Sink
+from paramserver.training.result import RESULT_FILE, Result
+from paramserver.training.task import Task
+from paramserver_kernels.errors import KernelError
+
+if TYPE_CHECKING:
+    from paramserver.monitor.events.run_page import RunPage
+    from paramserver.training.driver.driver import Driver
+
+
+T = TypeVar("T", bound=Task)
+
+
+@contextlib.contextmanager
+def record_outcome(result: Result) -> Iterator[None]:
+    """Record a run's duration and any error in ``result``, and write it to the run's directory."""
+    created_logs = time.monotonic()
+    try:
+        yield
+    except (ParamserverError, KernelError) as error:
+        result.status, result.error = "failed", str(error)
+        raise
+    except Interrupted:
+        result.status, result.error = "stopped", "stopped before the run started"
+        raise
+    finally:
+        result.total_seconds = time.monotonic() - created_logs
+        try:
+            result.write()
+        except NotReady as error:
+            echo(str(error))
+
+
+class Session(ABC, Generic[T]):
+    """One run: prepare it, `run` it on an event loop, and `stop` or `cancel` it from that loop.
+
+    Use it as a context manager: it locks the run's directory, and stops leftover peers on exit.
+
+    Args:
+        result: Updated as the run progresses.
+        output: The run's directory; defaults to the checkpoint's, or a new one under ``runs/``.
+            For a URL, pass what `nodes.run.remote_output.open_run` yields.
+        join: Address of a running cluster's coordinator. Without it the run uses the configured
+            ZooKeeper if there is one, and otherwise launches its own peers.
+        checkpoint: The checkpoint to resume from.
+    """
+
+    def __init__(
+        self,
+        result: Result,
+        *,
+        output: Path | RemoteOutput | None = None,
+        join: str | None = None,
+        checkpoint: Checkpoint | None = None,
+    ) -> None:
+        self.result = result
+        self._remote: RemoteOutput | None = None
+        if isinstance(output, RemoteOutput):
+            self._remote, output = output, output.directory
+        self.directory = output if output is not None else run_directory(result.run, checkpoint)
+        self._join = join
+        self._checkpoint = checkpoint
+        home = owning_directory(checkpoint) if checkpoint is not None else None
+        self._resuming = home is not None and home.resolve() == self.directory.resolve()
+        self._directory = RunDirectory(self.directory, resuming=self._resuming)
+        self._exit_stack = contextlib.ExitStack()
+        self._plan: Plan[T] | None = None
+        self._launched: Launch | None = None
+        self._driver: Driver | None = None
+        self._page: RunPage | None = None
+        self._progress = Progress()
+        self._trackers: list[Tracker] = []
+        self._task: asyncio.Task[object] | None = None
+        self._stop_requested = False
+        self._remedy: tuple[str, ...] = ()  # options for the resume command
+
+    def __enter__(self) -> Self:
+        self._exit_stack.enter_context(self._directory)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._plan = None
+        self._exit_stack.close()
+
+    def track_file(self, path: Path) -> None:
+        """Register a new file in the run's directory for removal if the run fails to start."""
+        self._directory.track(path)
+
+    def _connect(self, peers: Peers) -> None:
+        launcher = create_launcher(peers.job)
+        logs = [self.directory / f"{name}.log" for name in peers.job.commands]
+        self._exit_stack.callback(self._directory.track, *(log for log in logs if not log.exists()))
+        self._exit_stack.callback(launcher.stop)
+        self._launched = Launch(peers, launcher, launcher.connect())
+
+    def _track(self, config: TrackingConfig, settings: Mapping[str, object]) -> None:
+        """Create the trackers; ``settings`` are the hyperparameters that they record."""
+        self._trackers = create_trackers(config, settings, self.result.run, self._checkpoint)
+        for tracker in self._trackers:  # closed last: a slow one must not hold on to the peers
+            self._exit_stack.callback(tracker.close)
+
+    def _joins(self, settings: RunSettings) -> bool:
+        """Return True if the run uses an existing cluster, whose secret is then checked early."""
+        if self._join is None and settings.cluster.zookeeper.address is None:
+            if self._checkpoint is not None and self._checkpoint.stored is not None:
+                raise needs_storage(self._checkpoint)
+            return False
+        if settings.launch.on != "local":
+            raise UserError(
+                f"--on {settings.launch.on} starts a new cluster: omit it, or --join and --zookeeper"
+            )
+        read_secret(peer_config(settings), self._join)
+        return True
+
+    def _commit(self, plan: Plan[T], config: CheckpointConfig) -> Plan[T]:
+        """Adopt a plan: the run's directory now stays, and is uploaded if the output is a URL."""
+        self._directory.keep()
+        self.result.output = str(self.directory)
+        if self._remote is not None:
+            plan = replace(plan, url=str(self._remote.url))
+            self._remote.start(config, self._stop_from_thread)
+        self._plan = plan
+        return plan
+
+    @abstractmethod
+    async def _train(self, stream: EventStream, page: RunPage) -> None:
+        """Drive the run to its end, and pass each of its states to ``stream``."""
+
+    @abstractmethod
+    def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
+        """Return the result's ``bottleneck``."""
+
+    async def run(self, progress: Progress, *sinks: Sink) -> None:
+        """Train to the end, on the launched peers or on the cluster.
+
+        A requested stop is not an error: the result's status is then "stopped".
+
+        Args:
+            progress: Displays the run's events.
+            *sinks: Also receive the events, on the event loop, so they must not block.
+
+        Raises:
+            ParamserverError: The run failed, or could not start.
+        """
+        result = self.result
+        # Imported here so that the local peers start in parallel with these slow imports.
+        from paramserver.monitor.events.run_page import RunPage
+
+        self._task, self._progress = asyncio.current_task(), progress
+        page = self._page = RunPage(result)
+        history = self._earlier_history()
+        with EventLog(self.directory / EVENTS_FILE) as events, progress, nonblocking_echo():
+            if not self._resuming:  # a resumed run keeps its old result until it starts
+                (self.directory / RESULT_FILE).unlink(missing_ok=True)
+
+            stream = EventStream(events, history, page, progress, *self._trackers, *sinks)
+            try:
+                await self._train(stream, page)
+                if result.model_file is not None:
+                    result.rows = await asyncio.to_thread(_count_rows, self.directory / MODEL_FILE)
+                if result.status == "failed":
+                    raise error_class(result.exit_code)(result.error or "the run failed")
+            except asyncio.CancelledError:
+                if not self._stop_requested:
+                    raise
+                begun = self._driver is not None and (self._driver.started or result.restarts > 0)
+                how = (
+                    "immediately, so the last steps are lost" if begun else "before the run started"
+                )
+                result.status, result.error = "stopped", f"stopped {how}"
+            except (ParamserverError, KernelError) as error:
+                result.status, result.error = "failed", str(error)
+                raise
+            finally:
+                if result.status != "done" and self._plan is not None:
+                    result.resume = self._plan.resume_command(self.directory, *self._remedy)
+                result.history = history.columns()
+                if result.time_breakdown is not None and result.status != "failed":
+                    result.bottleneck = self._explain_speed(result.time_breakdown)
+                stream.end(result)
+
+    def _earlier_history(self) -> History:
+        history = History()
+        if (checkpoint := self._checkpoint) is not None:
+            history.load(run_directory("", checkpoint) / EVENTS_FILE, checkpoint.run["epochs_done"])
+        return history
+
+    def stop(self, reason: str) -> None:
+        """Stop gracefully: finish the current step, then save the model and a checkpoint."""
+        echo("stopping gracefully; interrupt again to stop immediately")
+        self._stop_requested = True
+        if self._driver is not None and self._driver.started:
+            self._driver.stop(reason)
+        elif self._task is not None:
+            self._task.cancel()
+
+    def _stop_from_thread(self, reason: str) -> None:
+        if self._task is not None and not self._task.done():
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                self._task.get_loop().call_soon_threadsafe(self.stop, reason)
+
+    def cancel(self) -> None:
+        """Abort the run immediately, together with its local peers."""
+        self._stop_requested = True
+        if self._task is not None:
+            self._task.cancel()
+
+    def linger(self, seconds: float) -> None:
+        """Keep serving the status page for ``seconds`` after the run has ended."""
+        if self._page is not None:
+            self._page.linger(seconds)
+
+    def _on_driver(self, driver: Driver) -> None:
+        self._driver = driver
+        if self._page is not None:
+            self._page.waits_for = driver.waits_for
+
+
+def _count_rows(model: Path) -> dict[str, int]:
+    """Return the number of rows in each sparse table of a model file, if the file is still there."""
+    try:
+        return {name: len(rows) for name, rows in MappedRows.open(model).items()}
+    except BadCheckpoint:
+        return {}
