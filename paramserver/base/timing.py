@@ -9,7 +9,8 @@ is a fraction of D, so a dead peer leaves the cluster map before requests to it 
   every D/40, so the work is reassigned within D.
 - A long poll (for work, a newer version or a newer map) is held for D/4, then the requester is told
   to retry. So the requester gets a reply well before D.
-- A session's lease is shorter than T and is renewed at least twice within its duration.
+- A renewal keeps a session valid for less than T, and the session is renewed at least twice in that
+time.
 - A connection is closed if a reply is due and nothing was received for D/2. That leaves time to
   retry the request, or the heartbeat, on a new connection.
 
@@ -76,7 +77,7 @@ SESSION_TIMEOUT = 4.0
 """Default `cluster.session_timeout` in seconds, unless `SESSION_TIMEOUT_FRACTION` caps it."""
 SESSION_TIMEOUT_FRACTION = 0.4
 """Upper bound of the default session timeout, as a fraction of `cluster.timeout`."""
-LEASE_FRACTION, ENSEMBLE_LEASE_FRACTION = 2 / 3, 1 / 2
+VALIDITY_FRACTION, ENSEMBLE_VALIDITY_FRACTION = 2 / 3, 1 / 2
 """Fraction of the session timeout for which a reply proves that the session is alive. It is
 shorter with a ZooKeeper ensemble, whose leader may learn of a keep-alive up to T/4 late.
 """

@@ -69,7 +69,7 @@ def set_value(
 
     async def change() -> None:
         async with operator(local, join, zookeeper, secret_file, config, set_) as run:
-            name, start = run.run, " starting with the next step or lease"
+            name, start = run.run, " starting with the next step or assignment"
             if isinstance(value, bool):
                 await run.set_worker_enabled(key.partition(".")[2].rpartition(".")[0], value)
                 start = ""

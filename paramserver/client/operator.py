@@ -132,7 +132,7 @@ class Operator(Client):
         await self._request_scheduler(run, StopRun(run=run, reason=reason))
 
     async def set_batch_size(self, size: int) -> None:
-        """Change the run's minibatch size, starting with the next step or lease.
+        """Change the run's minibatch size, starting with the next step or assignment.
 
         Raises:
             Rejected: The size is not valid for this run.
@@ -145,7 +145,7 @@ class Operator(Client):
 
         Returns:
             The first BSP step with that rate. None in SSP and ASP, where it starts with each worker's
-            next lease, or if the run's journal no longer has the change.
+            next assignment, or if the run's journal no longer has the change.
 
         Raises:
             Rejected: The run uses a solver.

@@ -45,7 +45,7 @@ def assign_tasks(run: Run, idle: Iterable[PeerId], now: float) -> None:
 
 def permit_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
     """Allow an SSP worker to pull for `step`, and record the staleness of that pull."""
-    worker, bound = run.workers.active.get(peer), run.leases.bound
+    worker, bound = run.workers.active.get(peer), run.ranges.bound
     if worker is not None and worker.assigned_at is None and peer not in run.idle:
         worker.assigned_at = now
     min_step = step if bound.min_step is None else bound.min_step
@@ -161,13 +161,13 @@ def _next_task(run: Run, worker: Worker, now: float) -> Work | None:
         worker.straggling = None  # no other worker duplicates its task now, so start afresh
         stopping = run.stopped_because is not None or workers.is_disabled(worker)
         count = workers.enabled_count
-        return run.leases.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
+        return run.ranges.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
     if run.finished:
         return Finished(run.status, run.error)
     if run.phase is Phase.SOLVE or not workers.is_eligible(worker):
         return None
     if run.phase is not Phase.INITIALIZE:
-        return run.evaluations.task_for(worker, run.final_step, run.leases)
+        return run.evaluations.task_for(worker, run.final_step, run.ranges)
     # One worker initializes the weights, unless the driver restores them.
     if run.spec.resumed or run.initializer not in (None, worker.id):
         return None
@@ -208,6 +208,6 @@ def _mark_straggler(run: Run, worker: Worker, reason: str, now: float) -> None:
 def reclaim(run: Run, worker: Worker) -> None:
     """Give a worker's microbatches and evaluation range to the others; the first result wins."""
     run.step.reclaim(worker, run.workers)
-    if worker.lease is not None and worker.lease.evaluate:
-        run.evaluations.requeue(worker.lease)
+    if worker.assignment is not None and worker.assignment.evaluate:
+        run.evaluations.requeue(worker.assignment)
     run.reschedule()

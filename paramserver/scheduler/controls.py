@@ -9,7 +9,7 @@ from paramserver.scheduler.run import Run
 
 
 def set_batch_size(run: Run, size: int, now: float) -> None:
-    """Change the batch size, starting with the next window (BSP) or lease (SSP, ASP).
+    """Change the batch size, starting with the next window (BSP) or assignment (SSP, ASP).
 
     Raises:
         NotReady: The run is not training the whole model now.
@@ -41,7 +41,7 @@ def set_learning_rate(run: Run, rate: float, now: float) -> None:
 def disable_worker(run: Run, name: str, now: float) -> None:
     """Stop giving work to a worker, and reassign what it has.
 
-    An SSP or ASP lease ends only with the worker's next push; see `Run.range_done`.
+    An SSP or ASP assignment ends only with the worker's next push; see `Run.range_done`.
 
     Raises:
         NotReady: The run is not training.

@@ -1,4 +1,4 @@
-"""Distributed evaluation: a pass over a split is divided into ranges that are leased to workers.
+"""Distributed evaluation: a pass over a split is divided into ranges that are assigned to workers.
 
 The ranges depend only on the size of the split, and their results are summed in range order. The
 total is therefore bit-identical regardless of the order in which workers report.
@@ -12,9 +12,9 @@ from typing import Literal
 
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
-from paramserver.scheduler.leases import Leases
 from paramserver.scheduler.messages import Evaluate
-from paramserver.scheduler.state import Lease, MetricSums, Worker
+from paramserver.scheduler.ranges import RangeAssigner
+from paramserver.scheduler.state import Assignment, MetricSums, Worker
 
 Split = Literal["test", "validation"]
 
@@ -95,7 +95,7 @@ class Evaluations:
         started_at: Start time of the current pass.
         pending_best: ID of the pass whose weights are the best so far, until the driver saves them.
         pending_since: Time at which `pending_best` was set, or the driver last reported progress.
-        incoming_stats: Lease number and evaluation statistics for the report that follows.
+        incoming_stats: Assignment number and evaluation statistics for the report that follows.
     """
 
     passes: int = 0
@@ -111,36 +111,36 @@ class Evaluations:
         self.started_at = now
         self.current = Evaluation.create(self.passes, split, examples)
 
-    def task_for(self, worker: Worker, step: int | None, leases: Leases) -> Evaluate | None:
+    def task_for(self, worker: Worker, step: int | None, ranges: RangeAssigner) -> Evaluate | None:
         """Return a range to evaluate with the weights of `step`, or None if all are assigned."""
-        current, lease = self.current, worker.lease
+        current, assignment = self.current, worker.assignment
         assert current is not None
-        if lease is None or not lease.evaluate or lease.epoch != current.number:
+        if assignment is None or not assignment.evaluate or assignment.epoch != current.number:
             span = current.next_range()
             if span is None:
                 return None
-            lease = worker.lease = leases.grant(current.number, span, evaluate=True)
-        start, stop = lease.span.start, lease.span.stop
-        return Evaluate(lease.number, start, stop, step, current.split, current.number)
+            assignment = worker.assignment = ranges.grant(current.number, span, evaluate=True)
+        start, stop = assignment.span.start, assignment.span.stop
+        return Evaluate(assignment.number, start, stop, step, current.split, current.number)
 
     def record(self, worker: Worker, number: int, sums: MetricSums) -> bool:
-        """Record the result of lease `number`; return False if it is stale or a duplicate.
+        """Record the result of assignment `number`; return False if it is stale or a duplicate.
 
         Raises:
-            BadMessage: The number of examples does not match the lease.
+            BadMessage: The number of examples does not match the assignment.
         """
-        lease, current = worker.lease, self.current
-        if lease is None or lease.number != number or not lease.evaluate:
+        assignment, current = worker.assignment, self.current
+        if assignment is None or assignment.number != number or not assignment.evaluate:
             return False
-        if sums.examples != len(lease.span):
-            raise BadMessage(f"{sums.examples} evaluated examples do not match {lease}")
-        worker.lease = None
-        if current is None or current.number != lease.epoch:
+        if sums.examples != len(assignment.span):
+            raise BadMessage(f"{sums.examples} evaluated examples do not match {assignment}")
+        worker.assignment = None
+        if current is None or current.number != assignment.epoch:
             return False
-        stats_lease, stats = self.incoming_stats
-        return current.record(lease.span, sums, stats if stats_lease == number else b"")
+        stats_number, stats = self.incoming_stats
+        return current.record(assignment.span, sums, stats if stats_number == number else b"")
 
-    def requeue(self, lease: Lease) -> None:
-        """Make a lease's range available again if it belongs to the current pass."""
-        if self.current is not None and self.current.number == lease.epoch:
-            self.current.requeue(lease.span)
+    def requeue(self, assignment: Assignment) -> None:
+        """Make an assignment's range available again if it belongs to the current pass."""
+        if self.current is not None and self.current.number == assignment.epoch:
+            self.current.requeue(assignment.span)

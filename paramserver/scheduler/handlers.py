@@ -80,7 +80,7 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
         assignment.assign_tasks(run, tuple(run.idle), now)
         if run.snapshot_step is not None and run.halted:
             run.instructions.append(SnapshotDue())
-    for peer, step in run.leases.bound.release():
+    for peer, step in run.ranges.bound.release():
         assignment.permit_pull(run, peer, step, now)
     if run.revision != revision:
         run.instructions.append(StatusChanged())
@@ -114,7 +114,7 @@ def _dispatch(
         case RequestExpired():
             peer = PeerId(event.worker, event.incarnation)
             if event.pulls:
-                run.leases.bound.waiting.pop(peer, None)
+                run.ranges.bound.waiting.pop(peer, None)
             else:
                 run.idle.pop(peer, None)
         case Disconnected():
@@ -126,7 +126,7 @@ def _dispatch(
         case EvictionConfirmed():
             run.confirm_eviction(PeerId(event.worker, event.incarnation), event.highest)
         case EvalStatsReceived():
-            run.evaluations.incoming_stats = event.lease, event.stats
+            run.evaluations.incoming_stats = event.assignment, event.stats
         case BestModelSaved(in_progress=True):
             run.evaluations.pending_since = now
         case BestModelSaved():
@@ -200,7 +200,7 @@ def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | SyncState 
     if report.sync is not None:
         return _sync_state(run, worker, report.sync, now)
     if report.reserve and run.stopped_because is None and not workers.is_disabled(worker):
-        reserved = run.leases.reserve(worker, run.stride, workers.enabled_count, run.statistics)
+        reserved = run.ranges.reserve(worker, run.stride, workers.enabled_count, run.statistics)
         if reserved is not None:
             return reserved
     if not report.wants_work:
@@ -208,7 +208,7 @@ def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | SyncState 
             return replace(run.step.plan_for(worker, workers), windows=[])
         if report.progress is not None and report.progress.plan != worker.plan:
             return run.step.plan_for(worker, workers)
-        return Ack(lease_revoked=bool(report.ranges) and worker.lease is None)
+        return Ack(revoked=bool(report.ranges) and worker.assignment is None)
     workers.raise_if_evicted(peer)
     run.idle[peer] = None
     if run.phase is Phase.TRAIN and not all(item.ranges for item in run.step.assignments):
@@ -220,20 +220,20 @@ def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | SyncState 
 
 
 def _sync_state(run: Run, worker: Worker, progress: SyncProgress, now: float) -> SyncState:
-    """Record a DiLoCo worker's position, and give it the leases that it asks for."""
+    """Record a DiLoCo worker's position, and give it the assignments that it asks for."""
     run.workers.raise_if_evicted(worker.id)
     if progress.trained not in (0, worker.trained):  # heartbeats tell if it waits for a round
         assignment.record_completion(run, worker, 0, now)
     worker.trained = progress.trained
-    leases = run.leases
-    leases.due = max(leases.due, progress.sync)
+    ranges = run.ranges
+    ranges.due = max(ranges.due, progress.sync)
     stopping = run.stopped_because is not None or run.workers.is_disabled(worker)
     count = max(run.workers.enabled_count, 1)
-    new, drained = leases.extend(
+    new, drained = ranges.extend(
         worker, progress, run.stride, count, run.statistics, stopping=stopping
     )
     rate = run.statistics.fixed_rate
-    return SyncState(leases.due, len(leases.bound.steps), new, drained, run.stride, rate)
+    return SyncState(ranges.due, len(ranges.bound.steps), new, drained, run.stride, rate)
 
 
 def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
@@ -247,7 +247,7 @@ def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
     run.revision += 1
     if report.kind:
         run.kinds.add(report.kind)
-    step = run.step.number if run.in_bsp else run.leases.bound.floor
+    step = run.step.number if run.in_bsp else run.ranges.bound.floor
     worker = Worker(peer, report.device, report.kind, now, now, run.seconds(now), step)
     run.workers.add(worker)
     if run.spec.data_fingerprint not in ("", report.data) and report.fatal_error is None:
@@ -283,13 +283,13 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     if report.progress is not None and run.in_bsp:
         _record_steps(run, worker, report, report.progress, now)
     if report.ranges:
-        run.leases.bound.chain_version = max(run.leases.bound.chain_version, report.chain_version)
-    for lease, position, examples, sums, weight, rate in report.ranges:
+        run.ranges.bound.chain_version = max(run.ranges.bound.chain_version, report.chain_version)
+    for number, position, examples, sums, weight, rate in report.ranges:
         if rate is not None:
             run.statistics.reported_rate = rate
-        run.range_done(worker, lease, position, MetricSums(examples, sums, weight), now)
-    for lease, examples, sums, weight in report.evaluated:
-        run.range_evaluated(worker, lease, MetricSums(examples, sums, weight), now)
+        run.range_done(worker, number, position, MetricSums(examples, sums, weight), now)
+    for number, examples, sums, weight in report.evaluated:
+        run.range_evaluated(worker, number, MetricSums(examples, sums, weight), now)
     if report.non_finite_error is not None:
         error = run.workers.record_non_finite(worker, report.non_finite_error, run.statistics, now)
         run.evict(worker.id, f"quarantined: {report.non_finite_error}", now, ban=True)
@@ -326,10 +326,10 @@ def _request_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
         Evicted: This incarnation was evicted.
     """
     run.workers.record_heartbeat(peer, now)
-    if run.leases.bound.admits(step):
+    if run.ranges.bound.admits(step):
         assignment.permit_pull(run, peer, step, now)
         return
-    run.leases.bound.waiting[peer] = step
+    run.ranges.bound.waiting[peer] = step
     worker = run.workers.active.get(peer)
     if worker is not None and step <= worker.step:  # otherwise it is a prefetch, not a wait
         worker.assigned_at = None
@@ -354,5 +354,5 @@ def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
         run.close_step(now)
     state = run.progress(now)
     return SnapshotAt(
-        step=run.final_step, state=state, chain_version=run.leases.bound.chain_version
+        step=run.final_step, state=state, chain_version=run.ranges.bound.chain_version
     )

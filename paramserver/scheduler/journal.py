@@ -105,8 +105,8 @@ class Journal:
         )
 
     def record_learning_rate(self, rate: float, first_step: int | None, now: float) -> None:
-        """Record that the rate is `rate` from BSP step `first_step`, or else from the next lease."""
-        start = "each worker's next lease" if first_step is None else f"step {first_step}"
+        """Record that the rate is `rate` from BSP step `first_step`, or else from the next range."""
+        start = "each worker's next assignment" if first_step is None else f"step {first_step}"
         self.notices.append(
             {
                 **self.stamp(now),

@@ -31,10 +31,10 @@ class Ack:
     """The request was committed. In reply to a request for work, it means "none yet, poll again".
 
     Attributes:
-        lease_revoked: The worker's lease has ended, so it must not train on the rest of the range.
+        revoked: The worker's assignment has ended, so it must not train on the rest of the range.
     """
 
-    lease_revoked: bool = False
+    revoked: bool = False
 
 
 @message(99)
@@ -77,7 +77,7 @@ class Calibrate:
 
 @message(101)
 class TrainRange:
-    """SSP or ASP task: train on positions `[start, stop)` of an epoch under a lease.
+    """SSP or ASP task: train on positions `[start, stop)` of an epoch.
 
     Attributes:
         batch_size: Examples per push.
@@ -85,7 +85,7 @@ class TrainRange:
         learning_rate: The rate that an operator has set, or None to follow the schedule.
     """
 
-    lease: int
+    assignment: int
     epoch: int
     start: int
     stop: int
@@ -96,7 +96,7 @@ class TrainRange:
 
 @message(102)
 class Evaluate:
-    """Task: evaluate examples `[start, stop)` of a split under a lease.
+    """Task: evaluate examples `[start, stop)` of a split.
 
     Attributes:
         step: In BSP, use the weights at the start of this step. None means the current weights,
@@ -105,7 +105,7 @@ class Evaluate:
         pass_id: Identifies the pass. All ranges of a pass use the same weights.
     """
 
-    lease: int
+    assignment: int
     start: int
     stop: int
     step: int | None
@@ -121,10 +121,10 @@ class Finished:
     error: str | None
 
 
-class LeasedRange(NamedTuple):
-    """Positions `[start, stop)` of an epoch, under a lease."""
+class AssignedRange(NamedTuple):
+    """Positions `[start, stop)` of an epoch, and the number of their assignment."""
 
-    lease: int
+    assignment: int
     epoch: int
     start: int
     stop: int
@@ -136,16 +136,16 @@ class SyncState:
 
     Attributes:
         due: The number of the newest synchronization that any worker has begun.
-        workers: The workers that hold leases, and so take part in a round.
-        leases: This worker's leases that it did not know yet, in order.
-        drained: True if it gets no further lease for now, so it must synchronize all that it has.
+        workers: The workers that hold assignments, and so take part in a round.
+        assignments: This worker's assignments that it did not know yet, in order.
+        drained: True if it gets no further assignment for now, so it must synchronize all that it has.
         batch_size: Examples per local step.
         learning_rate: See `TrainRange`.
     """
 
     due: int
     workers: int
-    leases: list[LeasedRange]
+    assignments: list[AssignedRange]
     drained: bool
     batch_size: int
     learning_rate: float | None
@@ -189,8 +189,8 @@ class SyncProgress(NamedTuple):
 
     Attributes:
         sync: The number of the last synchronization that it began.
-        known: The number of the newest lease that it knows.
-        wanted: The minibatches for which it would like another lease.
+        known: The number of the newest assignment that it knows.
+        wanted: The minibatches for which it would like another assignment.
         trained: The examples that it has trained since it last asked for work.
     """
 
@@ -217,12 +217,12 @@ class Speed(NamedTuple):
 
 
 class RangeDone(NamedTuple):
-    """Result of one SSP or ASP push, which advanced a lease to `position`.
+    """Result of one SSP or ASP push, which advanced an assignment to `position`.
 
     A script's local steps also report what `sums` are summed over, and their last learning rate.
     """
 
-    lease: int
+    assignment: int
     position: int
     examples: int
     sums: Sums
@@ -231,9 +231,9 @@ class RangeDone(NamedTuple):
 
 
 class RangeEvaluated(NamedTuple):
-    """Result of an evaluation lease: metrics summed over its examples, or over `weight`."""
+    """Result of an evaluation assignment: metrics summed over its examples, or over `weight`."""
 
-    lease: int
+    assignment: int
     examples: int
     sums: Sums
     weight: Weight | None = None
@@ -289,7 +289,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
         progress: The worker's position in BSP training.
         speed: Its speed, if it has computed a microbatch since its previous report.
         number: Sequence number, starting at 1. A report that is sent twice is counted once.
-        reserve: In SSP and ASP, reply with the lease that follows the current one, if there is one
+        reserve: In SSP and ASP, reply with the assignment that follows the current one, if there is one
             now. The worker may compute on it at once, but push only after the current one is done.
         initialized: The worker has uploaded the initial weights.
         seconds: How the worker spent its training time since its previous report.
@@ -356,7 +356,7 @@ class PullPermit:
 
     Attributes:
         ready: Whether the worker may pull. If False, it must poll again.
-        min_step: Step of the slowest worker that holds a lease.
+        min_step: Step of the slowest worker that holds an assignment.
         chain_version: The worker must know at least this chain version of the table to pull.
     """
 
@@ -565,7 +565,7 @@ class CheckpointDone(RequestMessage[Ack]):
 
 @message(116)
 class SetBatchSize(RequestMessage[Ack]):
-    """Change a run's batch size, starting with the next window (BSP) or lease (SSP, ASP)."""
+    """Change a run's batch size, starting with the next window (BSP) or assignment (SSP, ASP)."""
 
     run: str
     batch_size: int
@@ -573,7 +573,7 @@ class SetBatchSize(RequestMessage[Ack]):
 
 @message(127)
 class SetLearningRate(RequestMessage[Ack]):
-    """Replace a run's schedule with a constant rate, starting with the next window or lease."""
+    """Replace a run's schedule with a constant rate, starting with the next window or assignment."""
 
     run: str
     learning_rate: RateValue

@@ -1,7 +1,7 @@
 """The durable part of a run's state, which a checkpoint stores.
 
 It depends on no worker or shard, so it restores onto any cluster. In BSP it is the state between two
-steps. In SSP and ASP it can be captured at any time: examples that are leased but not yet reported
+steps. In SSP and ASP it can be captured at any time: examples that are assigned but not yet reported
 count as unfinished and are assigned again after the restore.
 """
 
@@ -20,7 +20,7 @@ from paramserver.config.spec.rates import RateValue
 from paramserver.config.spec.run import MAX_EXAMPLES, RunSpec
 from paramserver.errors import BadCheckpoint, InvalidDocument
 from paramserver.scheduler.early_stopping import ValidationHistory
-from paramserver.scheduler.leases import EpochQueue
+from paramserver.scheduler.ranges import EpochQueue
 from paramserver.scheduler.serialization import dumps, loads
 from paramserver.scheduler.state import MetricSums
 from paramserver.scheduler.statistics import Totals

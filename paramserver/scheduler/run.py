@@ -25,9 +25,9 @@ from paramserver.scheduler.commands.instructions import EvictWorker, Instruction
 from paramserver.scheduler.early_stopping import EarlyStopping, divergence
 from paramserver.scheduler.evaluation import Evaluations, Split
 from paramserver.scheduler.journal import Journal
-from paramserver.scheduler.leases import Leases
 from paramserver.scheduler.messages import SnapshotAt
 from paramserver.scheduler.progress import FORMAT, Progress
+from paramserver.scheduler.ranges import RangeAssigner
 from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.staleness import StalenessBound
 from paramserver.scheduler.state import Checkpoints, MetricSums, Worker
@@ -54,7 +54,7 @@ class Run:
         workers: Membership and failure detection.
         statistics: Counters, metrics and training time.
         step: Training progress in BSP.
-        leases: Training progress in SSP and ASP.
+        ranges: Training progress in SSP and ASP.
         evaluations: Validation and test passes.
         early_stopping: Validation history and stopping criteria.
         checkpoints: Latest requested and latest written checkpoint.
@@ -81,7 +81,7 @@ class Run:
     workers: Workers
     statistics: Statistics
     step: BspSteps
-    leases: Leases
+    ranges: RangeAssigner
     evaluations: Evaluations
     early_stopping: EarlyStopping
     checkpoints: Checkpoints
@@ -109,7 +109,7 @@ class Run:
         self.workers = Workers(spec, Journal(now), now)
         self.statistics = Statistics(spec=spec, last_step_at=now)
         self.step = BspSteps(spec, spec.table.microbatches)
-        self.leases = Leases(spec, StalenessBound(spec.staleness))
+        self.ranges = RangeAssigner(spec, StalenessBound(spec.staleness))
         self.evaluations = Evaluations()
         self.early_stopping = EarlyStopping(spec)
         self.checkpoints = Checkpoints()
@@ -193,7 +193,7 @@ class Run:
             self._continue_training(now)
 
     def set_learning_rate(self, rate: float, now: float) -> None:
-        """Replace the schedule with a constant rate in all windows and leases assigned from now on.
+        """Replace the schedule with a constant rate in all work that is assigned from now on.
 
         The rate travels with the work and then with its pushes. So all slices use the same rate for
         an update, also if they repeat it after a failover, and the shards need not remember it.
@@ -251,26 +251,26 @@ class Run:
     def range_done(
         self, worker: Worker, number: int, position: int, sums: MetricSums, now: float
     ) -> None:
-        """Record that an SSP or ASP worker advanced lease `number` to `position`."""
-        lease = self.leases.record(worker, number, position, sums, self.statistics, now)
-        if lease is None:
+        """Record that an SSP or ASP worker advanced assignment `number` to `position`."""
+        assignment = self.ranges.record(worker, number, position, sums, self.statistics, now)
+        if assignment is None:
             return
         if self.spec.diloco is not None:  # a result may cover several local steps
             self.statistics.steps += math.ceil(sums.examples / self.batch_size) - 1
-        epochs = self.leases.pop_finished_epochs()
+        epochs = self.ranges.pop_finished_epochs()
         for epoch_sums in epochs:
             self.statistics.count_epoch(epoch_sums, self.journal, now)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.revision += 1
         stopping = self.stopped_because is not None
-        keeps_leases = self.spec.diloco is not None  # it may have trained them, and gets no more
-        if stopping and not keeps_leases:
-            self.leases.release(worker)
-        elif self.workers.is_disabled(worker) and not keeps_leases:
-            self.leases.release(worker)
+        keeps_ranges = self.spec.diloco is not None  # it may have trained them, and gets no more
+        if stopping and not keeps_ranges:
+            self.ranges.release(worker)
+        elif self.workers.is_disabled(worker) and not keeps_ranges:
+            self.ranges.release(worker)
             self.needs_scheduling = True
-        elif lease.position >= lease.span.stop:
-            self.leases.finish(worker)
+        elif assignment.position >= assignment.span.stop:
+            self.ranges.finish(worker)
         if stopping or epochs:
             self._after_update(bool(epochs), now)
 
@@ -308,10 +308,10 @@ class Run:
         self.reschedule()
 
     def _end_if_drained(self, now: float) -> None:
-        """End SSP or ASP training after the last epoch, or after the last lease when stopping."""
+        """End SSP or ASP training after the last epoch, or after the last assignment when stopping."""
         if self.phase is not Phase.TRAIN or self.in_bsp:
             return
-        stopped = self.stopped_because is not None and self.leases.bound.min_step is None
+        stopped = self.stopped_because is not None and self.ranges.bound.min_step is None
         if self.statistics.epochs_done >= self.spec.epochs or stopped:
             self._end_training(now)
 
@@ -339,7 +339,7 @@ class Run:
         self.reschedule()
 
     def range_evaluated(self, worker: Worker, number: int, sums: MetricSums, now: float) -> None:
-        """Record the result of evaluation lease `number`, and end the pass if it is complete."""
+        """Record the result of evaluation assignment `number`, and end the pass if it is complete."""
         if not self.evaluations.record(worker, number, sums):
             return
         self.revision += 1
@@ -406,7 +406,7 @@ class Run:
         self.phase, self.status = Phase.FINISHED, status
         self.journal.record_phase(self.phase, f"run {status}", now)
         for worker in self.workers.active.values():
-            self.leases.release(worker)
+            self.ranges.release(worker)
         self.reschedule()
 
     def fail(self, error: str, exit_code: int, now: float) -> None:
@@ -434,8 +434,8 @@ class Run:
         history = stopping.history if self.evaluations.pending_best is None else stopping.previous
         totals = _totals(self.statistics)
         if self.spec.diloco is not None:  # as if all workers were lost now
-            leases = [lease for worker in self.workers.active.values() for lease in worker.training]
-            totals["repeated_examples"] += sum(len(lease.remaining) for lease in leases)
+            held = [one for worker in self.workers.active.values() for one in worker.training]
+            totals["repeated_examples"] += sum(len(one.remaining) for one in held)
         return Progress(
             **totals,
             format=FORMAT,
@@ -450,7 +450,7 @@ class Run:
             epoch=self.step.epoch,
             position=self.step.position,
             epoch_sums=self.step.epoch_sums,
-            queue=self.leases.checkpoint_queue(self.workers.active.values()),
+            queue=self.ranges.checkpoint_queue(self.workers.active.values()),
             early_stopping=history,
             solver_ended=self.solver_ended,
             seconds=self.seconds(now),
@@ -475,7 +475,7 @@ class Run:
         vars(statistics).update(_totals(saved))
         step.number = step.committed = step.first = saved.step
         step.epoch, step.position = saved.epoch, saved.position
-        step.epoch_sums, self.leases.queue = saved.epoch_sums, saved.queue
+        step.epoch_sums, self.ranges.queue = saved.epoch_sums, saved.queue
         self.batch_size = saved.batch_size
         self.kinds.update(saved.kinds)
         stopping.history = stopping.previous = saved.early_stopping
@@ -524,7 +524,7 @@ class Run:
     # Eviction
 
     def evict(self, peer: PeerId, reason: str, now: float, *, ban: bool = False) -> None:
-        """Evict a worker. Its lease is reassigned only after `confirm_eviction`.
+        """Evict a worker. Its range is reassigned only after `confirm_eviction`.
 
         The worker may rejoin as a new incarnation, unless `ban` tells it to exit.
         """
@@ -534,11 +534,11 @@ class Run:
         self.reschedule()
         self.instructions.append(EvictWorker(peer, self.workers.eviction_error(peer)))
         self.idle.pop(peer, None)
-        self.leases.bound.waiting.pop(peer, None)
+        self.ranges.bound.waiting.pop(peer, None)
         if self.spec.diloco is not None and reason != GRACEFUL_EXIT:
             # Some fragments may have carried any of these examples, even since its last report.
             self.statistics.repeated_examples += sum(len(x.remaining) for x in worker.training)
-        self.leases.withhold(worker)
+        self.ranges.withhold(worker)
         self.step.reclaim(worker, self.workers)
         if self.initializer == peer:
             self.initializer = None
@@ -550,22 +550,22 @@ class Run:
             self._end_if_drained(now)
 
     def confirm_eviction(self, peer: PeerId, highest: int) -> None:
-        """Requeue an evicted worker's lease, now that every primary has fenced off the worker.
+        """Requeue an evicted worker's assignment, now that every primary has fenced off the worker.
 
         Args:
             peer: The evicted worker.
             highest: Highest push sequence number that any primary accepted from it, or -1. If that
                 push was never reported, its minibatch is trained again and counted as repeated.
         """
-        if peer not in self.leases.withheld:
+        if peer not in self.ranges.withheld:
             return
-        lease, pushes = self.leases.withheld.pop(peer)
-        if lease.evaluate:
-            self.evaluations.requeue(lease)
+        assignment, pushes = self.ranges.withheld.pop(peer)
+        if assignment.evaluate:
+            self.evaluations.requeue(assignment)
         else:
             if highest >= pushes and self.spec.diloco is None:
-                self.statistics.repeated_examples += min(self.stride, len(lease.remaining))
-            self.leases.requeue(lease)
+                self.statistics.repeated_examples += min(self.stride, len(assignment.remaining))
+            self.ranges.requeue(assignment)
         self.reschedule()
 
 

@@ -1,4 +1,4 @@
-"""Records that make up a run's state: metrics, curves, leases, workers and checkpoints."""
+"""Records that make up a run's state: metrics, curves, assignments, workers and checkpoints."""
 
 from __future__ import annotations
 
@@ -136,15 +136,15 @@ class Curve:
 
 
 @dataclass(slots=True)
-class Lease:
+class Assignment:
     """A range of examples assigned to one incarnation of a worker.
 
     Attributes:
-        number: Unique lease number.
-        epoch: The epoch of a training lease, or the pass ID of an evaluation lease.
-        span: The leased positions.
+        number: Unique assignment number.
+        epoch: The epoch of a training assignment, or the pass ID of an evaluation assignment.
+        span: The assigned positions.
         position: Positions below this one have been reported.
-        evaluate: Whether this is an evaluation lease.
+        evaluate: Whether this is an evaluation assignment.
     """
 
     number: int
@@ -176,8 +176,8 @@ class Worker:
         last_report: Number of its last report, for deduplication.
         pushes: SSP or ASP pushes that it reported, whether applied or abandoned.
         examples: Examples that it has trained on.
-        lease: Its current lease.
-        reserved: The training leases that follow `lease`: at most one, except in DiLoCo.
+        assignment: Its current assignment.
+        reserved: The training assignments that follow `assignment`: at most one, except in DiLoCo.
         trained: In DiLoCo, see `SyncProgress`.
         assigned_at: Time at which it last got a task or reported progress; None while it waits for
             a task or for other workers.
@@ -206,8 +206,8 @@ class Worker:
     last_report: int = 0
     pushes: int = 0
     examples: int = 0
-    lease: Lease | None = None
-    reserved: list[Lease] = field(default_factory=list)
+    assignment: Assignment | None = None
+    reserved: list[Assignment] = field(default_factory=list)
     trained: int = 0
     assigned_at: float | None = None
     transferred_at: float | None = None
@@ -228,9 +228,10 @@ class Worker:
         return self.suspected or self.disconnected_at is not None
 
     @property
-    def training(self) -> list[Lease]:
-        """Its training leases, in order."""
-        return [] if self.lease is None or self.lease.evaluate else [self.lease, *self.reserved]
+    def training(self) -> list[Assignment]:
+        """Its training assignments, in order."""
+        current = self.assignment
+        return [] if current is None or current.evaluate else [current, *self.reserved]
 
     def mark_alive(self, now: float) -> None:
         """Record a message from the worker, which clears any suspicion."""

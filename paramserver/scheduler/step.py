@@ -41,7 +41,7 @@ HINT_MICROBATCHES_PER_WORKER = 8
 
 
 @dataclass(slots=True)
-class Assignment:
+class WindowAssignment:
     """A window, and the ranges of microbatches that each worker computes in all its steps."""
 
     window: Window
@@ -102,7 +102,7 @@ class BspSteps:
     epoch_sums: MetricSums = field(default_factory=MetricSums)
     last_sums: MetricSums = field(default_factory=MetricSums)
     last_stop: int = 0
-    assignments: list[Assignment] = field(default_factory=list)
+    assignments: list[WindowAssignment] = field(default_factory=list)
     results: dict[int, dict[int, MetricSums]] = field(default_factory=dict)
     rates: dict[int, float] = field(default_factory=dict)
     hinted: bool = False
@@ -157,7 +157,7 @@ class BspSteps:
             window = Window(
                 self.horizon, epoch, start, stop, stride, self.microbatches, self.learning_rate
             )
-            assignment = Assignment(window)
+            assignment = WindowAssignment(window)
             self._cover(assignment, self._candidates(workers))
             self.assignments.append(assignment)
         return self.horizon > before
@@ -177,7 +177,7 @@ class BspSteps:
         eligible = [workers.active[peer] for peer in workers.eligible()]
         return [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
 
-    def _cover(self, assignment: Assignment, candidates: Sequence[Worker]) -> None:
+    def _cover(self, assignment: WindowAssignment, candidates: Sequence[Worker]) -> None:
         """Assign a window's uncovered microbatches by speed, if there are any candidates."""
         if candidates and (gaps := assignment.uncovered()):
             window = assignment.window
@@ -292,7 +292,7 @@ class BspSteps:
 
     # Closing
 
-    def _assignment(self, step: int) -> Assignment | None:
+    def _assignment(self, step: int) -> WindowAssignment | None:
         """Return the assignment that contains `step`, or None if that step is not open."""
         if step < self.number:
             return None

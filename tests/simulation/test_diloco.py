@@ -35,7 +35,7 @@ async def after_a_round(driver: SimulatedRun) -> None:
         await asyncio.sleep(0.1)
 
 
-def test_worker_that_cannot_reach_a_shard_loses_its_leases(
+def test_worker_that_cannot_reach_a_shard_loses_its_assignments(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def partition(cluster: Cluster, driver: SimulatedRun, training: Training) -> RunDocument:
@@ -85,10 +85,10 @@ def test_leaving_worker_synchronizes_without_waiting_for_a_round(tmp_path: Path)
     assert state["repeated_examples"] == 0
 
 
-def test_round_with_more_leases_than_a_worker_may_hold_is_not_cut_short(
+def test_round_with_more_assignments_than_a_worker_may_hold_is_not_cut_short(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in "scheduler.leases", "training.worker.diloco":
+    for module in "scheduler.ranges", "training.worker.diloco":
         monkeypatch.setattr(f"paramserver.{module}.MAX_RESERVED", 16)
     settings = {**SETTINGS, "diloco": DilocoSpec(fragments=1), "local_steps": 64}
     state = simulate_run(tmp_path, finish, TABLE, epochs=16, **settings)

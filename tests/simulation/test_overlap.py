@@ -66,7 +66,7 @@ def per_step(state: RunDocument) -> dict[str, float]:
 
 
 @pytest.mark.parametrize("consistency", ["ssp", "asp"])
-@pytest.mark.parametrize("batch_size", [2, 8], ids=["long leases", "leases of one push"])
+@pytest.mark.parametrize("batch_size", [2, 8], ids=["long assignments", "assignments of one push"])
 def test_transfers_are_hidden_behind_compute(
     train: Train, consistency: Consistency, batch_size: int
 ) -> None:

@@ -64,7 +64,7 @@ class Term:
     def valid(self) -> bool:
         """True if this peer may act as leader in this term now. Do not cache the result.
 
-        False if the session is suspended, its lease expired, the leader was deposed, or the term
+        False if the session is suspended or may have expired, the leader was deposed, or the term
         belongs to another peer.
         """
         return self._holds is not None and self._holds(self.czxid)
@@ -385,7 +385,7 @@ class Election:
             held is not None
             and held[0].czxid == czxid
             and held[1].stat.owner == session.id
-            and session.leased
+            and session.is_valid
         )
 
     def _set_leader(self, node: _Candidate | None) -> None:

@@ -253,7 +253,7 @@ class RunSpec(FrozenModel):
         return self
 
     def examples_in(self, epoch: int) -> int:
-        """Return the examples to lease in an epoch (from 0); ``max_steps`` may cut the last short."""
+        """Return the examples to assign in an epoch (from 0); ``max_steps`` may cut the last short."""
         if self.max_steps is None or self.diloco is None:
             return self.examples
         steps = self.max_steps - epoch * -(-self.examples // self.batch_size)

@@ -82,9 +82,9 @@ class EvictionConfirmed:
 
 @message(181)
 class EvalStatsReceived:
-    """Evaluation statistics for a lease on test examples; the worker's report follows."""
+    """Evaluation statistics for an assignment of test examples; the worker's report follows."""
 
-    lease: int
+    assignment: int
     stats: bytes
 
 

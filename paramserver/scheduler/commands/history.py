@@ -13,7 +13,7 @@ from paramserver.errors import BadMessage
 from paramserver.rpc.wire import registry
 from paramserver.scheduler.commands.events import Event
 
-VERSION = 1
+VERSION = 2
 """Format version of commands. Increase it when an existing event changes its meaning."""
 
 

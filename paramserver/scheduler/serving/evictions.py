@@ -1,4 +1,4 @@
-"""Fencing: every primary must reject an evicted worker before its lease is reassigned."""
+"""Fencing: every primary must reject an evicted worker before its range is reassigned."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 
 class Evictions:
-    """Fences off the evicted workers whose leases the run withholds.
+    """Fences off the evicted workers whose assignments the run withholds.
 
     Args:
         replicated: The run.
@@ -55,9 +55,9 @@ class Evictions:
         """Fence off evicted workers until cancelled."""
         while True:
             self._wakeup.clear()
-            for peer in list(self._replicated.run.leases.withheld):
+            for peer in list(self._replicated.run.ranges.withheld):
                 await self._evict(peer)
-            timeout = self._retry_interval if self._replicated.run.leases.withheld else None
+            timeout = self._retry_interval if self._replicated.run.ranges.withheld else None
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(timeout):
                     await self._wakeup.wait()

@@ -387,7 +387,7 @@ class SchedulerService:
         self._check_worker(request)
         peer = PeerId(report.worker, report.incarnation)
         if report.evaluated and request.body:
-            self.handle(EvalStatsReceived(report.evaluated[0].lease, bytes(request.body)))
+            self.handle(EvalStatsReceived(report.evaluated[0].assignment, bytes(request.body)))
         self._watch_connection(request.connection, peer)
         if not report.wants_work:
             return await await_response(self._submit(report))

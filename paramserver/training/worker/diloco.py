@@ -26,8 +26,8 @@ from paramserver.base.waiting import Notifier, root_cause
 from paramserver.client.pulled_table import PulledTable
 from paramserver.client.table import TableClient
 from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
-from paramserver.scheduler.leases import MAX_RESERVED
 from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, TrainRange
+from paramserver.scheduler.ranges import MAX_RESERVED
 from paramserver.shard.compression.slices import Encoded
 from paramserver.shard.messages import RoundTerms
 from paramserver.training.task import StepResult
@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 
 CALL_SECONDS = 0.05
 """The intended duration of one call of the `Compute`; only between calls can a worker synchronize."""
-LEASE_SECONDS = 0.5
+ASSIGNMENT_SECONDS = 0.5
 """A worker asks for this much work whenever it has less. At a validation, others may wait for it."""
 
 
@@ -71,10 +71,10 @@ class Fragment:
 
 
 class _Trained(NamedTuple):
-    """Steps up to ``position`` of a lease, and the worker's count of examples ``after`` them."""
+    """Steps up to ``position`` of an assignment, and the worker's count of examples ``after`` them."""
 
     after: int
-    lease: int
+    assignment: int
     position: int
     result: StepResult
 
@@ -87,8 +87,8 @@ class _Session:
         shared: The weights as of each fragment's last pull. A later session cannot reuse them,
             because a cancelled push or call of the thread may still be using the buffer.
         fragments: The model's fragments.
-        leases: The ranges to train, the first from its ``start`` on.
-        known: The number of the newest lease.
+        ranges: The ranges to train, the first from its ``start`` on.
+        known: The number of the newest assignment.
         state: The scheduler's last reply; None until the first.
         trained: The examples trained so far.
         unsynced: Their results that are not reported yet.
@@ -99,7 +99,7 @@ class _Session:
 
     shared: PulledTable
     fragments: list[Fragment]
-    leases: deque[TrainRange]
+    ranges: deque[TrainRange]
     known: int
     state: SyncState | None = None
     trained: int = 0
@@ -117,7 +117,7 @@ class _Session:
 
 
 class DilocoTrainer:
-    """Trains on the leases of one incarnation of a worker, in the mode "diloco".
+    """Trains on the assignments of one incarnation of a worker, in the mode "diloco".
 
     Args:
         spec: The run.
@@ -154,7 +154,7 @@ class DilocoTrainer:
         self._changes.notify()
 
     async def train(self, work: TrainRange) -> None:
-        """Train on a range and on further leases until there are none, and synchronize all fragments.
+        """Train on a range and on further ones until there are none, and synchronize all fragments.
 
         The last results, or a non-finite one, are left in the pending report.
 
@@ -167,7 +167,7 @@ class DilocoTrainer:
         fragments = [
             Fragment(range(s.start, s.stop), slice(bounds[s.start], bounds[s.stop])) for s in spans
         ]
-        session = _Session(PulledTable(self._spec.table), fragments, deque([work]), work.lease)
+        session = _Session(PulledTable(self._spec.table), fragments, deque([work]), work.assignment)
         try:
             async with asyncio.TaskGroup() as group:
                 reporting = group.create_task(self._report(session))
@@ -183,19 +183,19 @@ class DilocoTrainer:
             self._reporter.pending.sync = None
 
     async def _train(self, session: _Session, group: asyncio.TaskGroup) -> bool:
-        """Train until no lease is left; return False if a result was not finite."""
+        """Train until no assignment is left; return False if a result was not finite."""
         interval = math.ceil(self._spec.local_steps / len(session.fragments))
         await self._until(lambda: session.state is not None)
         assert session.state is not None
         session.sync = session.state.due
         while not self._leaving:
             await self._merge(session)
-            if not session.leases:
+            if not session.ranges:
                 if session.state.drained:
                     break
                 self._report_now.set()
                 await self._until(
-                    lambda: bool(session.leases) or _is_drained(session) or self._leaving
+                    lambda: bool(session.ranges) or _is_drained(session) or self._leaving
                 )
                 continue
             # A step follows every push, so that `_flush` pushes all fragments: others wait for each.
@@ -212,8 +212,8 @@ class DilocoTrainer:
         return True
 
     async def _take_steps(self, session: _Session, most: int) -> bool:
-        """Train the next minibatches of the first lease; return False if the result was not finite."""
-        work = session.leases[0]
+        """Train the next minibatches of the first range; return False if the result was not finite."""
+        work = session.ranges[0]
         count = max(min(most, MAX_STEPS_PER_CALL, int(CALL_SECONDS / self._step_seconds)), 1)
         size, stop = work.batch_size, min(work.start + count * work.batch_size, work.stop)
         batches = [Span(at, min(at + size, stop)) for at in range(work.start, stop, size)]
@@ -228,14 +228,16 @@ class DilocoTrainer:
             return False
         seconds = max((self._now() - started) / len(batches), 1e-5)
         self._step_seconds = (self._step_seconds + seconds) / 2
-        if session.steps and session.unsynced[-1].lease == work.lease:  # keeps a report small
+        if (
+            session.steps and session.unsynced[-1].assignment == work.assignment
+        ):  # for a small report
             result = session.unsynced.pop().result + result
         session.steps += len(batches)
         session.trained += len(span)
-        session.unsynced.append(_Trained(session.trained, work.lease, stop, result))
-        session.leases[0] = replace(work, start=stop)
+        session.unsynced.append(_Trained(session.trained, work.assignment, stop, result))
+        session.ranges[0] = replace(work, start=stop)
         if stop == work.stop:
-            session.leases.popleft()
+            session.ranges.popleft()
         if self._wanted(session) and not _is_drained(session):
             self._report_now.set()
         return True
@@ -281,9 +283,9 @@ class DilocoTrainer:
             workers = max(session.state.workers, 1)
             quorum, grace = math.ceil(self._settings.quorum * workers), self._settings.grace
             if self._leaving:  # the others may not push this fragment before it has to be gone
-                quorum, grace = 1, min(grace, LEASE_SECONDS)
-            elif last:  # the others need up to two leases to get to their last push
-                grace += 4 * LEASE_SECONDS
+                quorum, grace = 1, min(grace, ASSIGNMENT_SECONDS)
+            elif last:  # the others need up to two assignments to get to their last push
+                grace += 4 * ASSIGNMENT_SECONDS
             return RoundTerms(examples, workers, quorum, grace, grace + self._spec.timeout, sync)
 
         with self._stopwatch.measure("network"):
@@ -299,9 +301,9 @@ class DilocoTrainer:
         fragment.synced = fragment.sent
         synced = min(other.synced for other in session.fragments)
         while session.unsynced and session.unsynced[0].after <= synced:
-            _, lease, position, result = session.unsynced.popleft()
+            _, assignment, position, result = session.unsynced.popleft()
             sums, rate = dict(result.sums), result.learning_rate
-            done = RangeDone(lease, position, result.examples, sums, result.weight, rate)
+            done = RangeDone(assignment, position, result.examples, sums, result.weight, rate)
             self._reporter.pending.range_done(done, self._table.chain_version)
         if not last:
             await self._pull(session, fragment.slices)
@@ -362,10 +364,10 @@ class DilocoTrainer:
 
     def _wanted(self, session: _Session) -> int:
         """Return the number of minibatches to ask for."""
-        left = sum((work.stop - work.start) / work.batch_size for work in session.leases)
-        # It may hold the leases of two rounds, and is stopped at `MAX_RESERVED`.
+        left = sum((work.stop - work.start) / work.batch_size for work in session.ranges)
+        # It may hold the assignments of two rounds, and is stopped at `MAX_RESERVED`.
         least = 4 * self._spec.local_steps / MAX_RESERVED
-        steps = math.ceil(max(LEASE_SECONDS / self._step_seconds, least))
+        steps = math.ceil(max(ASSIGNMENT_SECONDS / self._step_seconds, least))
         return steps if left < steps and not self._leaving and not session.flushing else 0
 
     async def _report(self, session: _Session) -> None:
@@ -388,10 +390,10 @@ class DilocoTrainer:
                 await asyncio.sleep(MIN_REPORT_INTERVAL)  # each failed report is sent again later
                 continue
             assert isinstance(reply, SyncState)
-            for lease, epoch, start, stop in reply.leases:
+            for assignment, epoch, start, stop in reply.assignments:
                 size, rate = reply.batch_size, reply.learning_rate
-                session.leases.append(TrainRange(lease, epoch, start, stop, size, 0, rate))
-                session.known = lease
+                session.ranges.append(TrainRange(assignment, epoch, start, stop, size, 0, rate))
+                session.known = assignment
             session.state = reply
             self._changes.notify()
             with contextlib.suppress(TimeoutError):

@@ -28,8 +28,8 @@ from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp import BspTrainer
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.diloco import DilocoTrainer
-from paramserver.training.worker.leases import LeaseTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
+from paramserver.training.worker.ranges import RangeTrainer
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.results import checked
 from paramserver.training.worker.rows import StepPassed
@@ -73,7 +73,7 @@ class RunWorker:
         self._prefetcher = WeightPrefetcher(
             table, spec.table, spec.timeout, wait_for_permit, self._stopwatch
         )
-        self._leases = LeaseTrainer(
+        self._ranges = RangeTrainer(
             spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
         )
         self._bsp = BspTrainer(spec, reporter, table, self._prefetcher, self._thread)
@@ -99,7 +99,7 @@ class RunWorker:
     def leave(self) -> None:
         """Ask the loop to finish the current step, report it, and leave the run."""
         self._leaving = True
-        self._leases.leave()
+        self._ranges.leave()
         self._bsp.leave()
         if self._diloco is not None:
             self._diloco.leave()
@@ -209,7 +209,7 @@ class RunWorker:
                 await self._diloco.train(work)
             elif isinstance(work, TrainRange):
                 assert self._group is not None
-                await self._leases.train(work, self._group)
+                await self._ranges.train(work, self._group)
             elif isinstance(work, Evaluate):
                 self._stopwatch.stop()
                 await self._evaluate(work)
@@ -236,6 +236,6 @@ class RunWorker:
             return
         result = checked(result, self._spec, f"{work.split} examples {work.start} to {work.stop}")
         self._reporter.pending.evaluated.append(
-            RangeEvaluated(work.lease, result.examples, dict(result.sums), result.weight)
+            RangeEvaluated(work.assignment, result.examples, dict(result.sums), result.weight)
         )
         self._reporter.pending.measured = result.measured

@@ -79,7 +79,7 @@ class PendingReport:
     full_shard: str | None = None
 
     def range_done(self, done: RangeDone, chain_version: int) -> None:
-        """Add progress within a lease; ``chain_version`` is the table's from after the push."""
+        """Add progress within an assignment; ``chain_version`` is the table's from after the push."""
         self.chain_version = chain_version
         self.ranges.append(done)
 
@@ -165,7 +165,7 @@ class Reporter:
 
         Args:
             wants_work: Wait for an assignment.
-            reserve: Ask for the lease that follows the current one, without waiting for it.
+            reserve: Ask for the assignment that follows the current one, without waiting for it.
 
         Returns:
             An assignment, a changed `StepPlan`, or `Ack` if there is neither.

@@ -1,8 +1,8 @@
 """Benchmarks the scheduler's CPU time per worker report, for different numbers of workers.
 
 In the ``step`` cases (BSP), a report covers one step, as it does when steps are slow; the time
-includes the worker's share of closing the step and assigning another. In the ``lease`` cases
-(ASP), a report completes a lease of one minibatch, and the worker is assigned the next lease.
+includes the worker's share of closing the step and assigning another. In the ``assignment`` cases
+(ASP), a report completes an assignment of one minibatch, and the worker gets the next.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
 
 BUDGET = 20e-6
-"""Target CPU seconds per worker and BSP step, and per ASP lease."""
+"""Target CPU seconds per worker and BSP step, and per ASP assignment."""
 WORKERS = 2, 32, 256, 1024
 BATCH = 16
-"""Examples per microbatch, and per lease."""
+"""Examples per microbatch, and per assignment."""
 WORK_ITEMS_PER_WORKER = 8
-"""Microbatches or leases per worker and epoch; few enough that each lease is one minibatch."""
+"""Microbatches or assignments per worker and epoch; few enough that each is one minibatch."""
 REPORTS = 8192
 QUICK_REPORTS = 2048
 """Reports per round: a whole number of steps, and of epochs except at the largest worker count."""
@@ -105,7 +105,7 @@ def record_reports(spec: RunSpec, workers: int, count: int) -> list[Report]:
 
 
 def _report(peer: PeerId, number: int, work: Work | None, step: int) -> Report:
-    """Return a report that completes a lease or BSP ``step``, and requests more work."""
+    """Return a report that completes an assignment or BSP ``step``, and requests more work."""
     microbatches: list[MicrobatchDone] = []
     ranges: list[RangeDone] = []
     pushes, versions = PushCounts(), VersionStaleness()
@@ -116,7 +116,9 @@ def _report(peer: PeerId, number: int, work: Work | None, step: int) -> Report:
         progress = StepProgress(step + 1, step + 1, None)
     elif isinstance(work, TrainRange):
         ranges = [
-            RangeDone(work.lease, work.stop, work.stop - work.start, {"loss": 1.0, "accuracy": 1.0})
+            RangeDone(
+                work.assignment, work.stop, work.stop - work.start, {"loss": 1.0, "accuracy": 1.0}
+            )
         ]
         pushes, versions = PushCounts(applied=1), VersionStaleness(slices=1)
     return Report(
@@ -138,10 +140,10 @@ def _report(peer: PeerId, number: int, work: Work | None, step: int) -> Report:
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
-    """Measure a step and a lease against the budget, for each number of workers."""
+    """Measure a step and an assignment against the budget, for each number of workers."""
     cases = [
         Case(f"{name}/{workers}", "µs", params={"workers": workers, "bsp": name == "step"})
-        for name in ("step", "lease")
+        for name in ("step", "assignment")
         for workers in WORKERS
     ]
     ours = SchedulerWorkload(quick=settings.quick)
@@ -150,7 +152,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 
 SUITE = Suite(
     "scheduler",
-    "scheduler CPU time per worker and BSP step, and per ASP lease, vs. a fixed budget",
+    "scheduler CPU time per worker and BSP step, and per ASP assignment, vs. a fixed budget",
     ("excludes networking; each report completes work and requests more",),
     run,
 )

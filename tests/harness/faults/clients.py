@@ -111,8 +111,8 @@ class SessionClient:
 
     @property
     def connected(self) -> bool:
-        """True if the session's lease has not ended."""
-        return self._open.session.leased
+        """True if the session is still valid."""
+        return self._open.session.is_valid
 
     async def create(self, path: str, data: bytes = b"", *, sequential: bool = False) -> None:
         """Create a node."""

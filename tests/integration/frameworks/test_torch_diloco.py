@@ -200,7 +200,7 @@ scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step /
 run = paramserver.torch.prepare(model, optimizer, loader, scheduler)
 for x, y in run.batches(max_steps=395):
     gate(run.step)
-    time.sleep(0.02)  # leases are half a second of work, and must not cover the whole run
+    time.sleep(0.02)  # assignments are half a second of work, and must not cover the whole run
     assert optimizer.param_groups[0]["lr"] == 0.01 * (1 - run.step / 400)
     run.backward(torch.nn.functional.cross_entropy(model(x), y))
     optimizer.step()

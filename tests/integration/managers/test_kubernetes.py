@@ -173,7 +173,7 @@ def test_pending_pods_are_shown_and_do_not_outlive_a_killed_driver(
         ]
         memory = {"memory": "1073741824"}
         assert limits == [memory, {**memory, "nvidia.com/gpu": "1"}]
-        # The lease is renewed: the pods outlast the first deadline.
+        # The deadline is extended: the pods outlast the first deadline.
         pods = manager.kubectl("get", "pods", "--output=name")
         running.wait_until(lambda: running.stderr.count("waiting for kub") > 2, START_TIMEOUT)
         assert manager.kubectl("get", "pods", "--output=name") == pods

@@ -264,8 +264,8 @@ def test_default_tier(checkout: Checkout) -> None:
 
 def test_integration_tier(checkout: Checkout) -> None:
     out, _ = checkout.call("test", "--integration")
-    assert "<worksteal><-m><not engine and integration and not long>\n" in out
-    assert "<-n><0><-m><engine and integration and not long>\n" in out
+    assert "<worksteal><-m><not manager and integration and not long>\n" in out
+    assert "<-n><0><-m><manager and integration and not long>\n" in out
     checkout.call("test")
     assert pip_installs(checkout) == ["[test,integration]"]
 
@@ -303,8 +303,8 @@ def test_all_runs_other_implementations_and_mutations(checkout: Checkout) -> Non
     checkout.add_executable("bin/dpkg", 'mkdir -p "$3/usr/lib"; touch "$3/usr/lib/libpocl.so.2"')
     out, err = checkout.call("test", "--all")
     assert "SKIPPED" not in err.replace("SKIPPED older CPUs", "")
-    assert "<worksteal><-m><not engine>\n" in out
-    assert "<-n><0><-m><engine>\n" in out
+    assert "<worksteal><-m><not manager>\n" in out
+    assert "<-n><0><-m><manager>\n" in out
     venv = checkout.root / ".venv"
     icd = (venv / "intel-opencl/vendors/intel.icd").read_text()
     assert icd == f"{venv}/intel-opencl/lib/libintelocl.so\n"

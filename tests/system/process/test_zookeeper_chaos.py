@@ -216,7 +216,7 @@ def verify_history(tries: list[dict[str, Any]]) -> dict[str, Any]:
     for before, after in pairwise(by_number):
         assert before["began"] < after["ended"], "a later number was written before"
         if before["term"] != after["term"]:
-            # A term starts only after the previous term's lease has expired.
+            # A term starts only after the previous leader's session has stopped being valid.
             assert before["began"] < after["began"]
     times = [one["ended"] for one in by_number]
     return {

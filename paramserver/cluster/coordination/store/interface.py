@@ -19,7 +19,7 @@ from enum import Enum
 from typing import Literal, NamedTuple, Protocol
 
 from paramserver.base.clock import Clock
-from paramserver.base.timing import ENSEMBLE_LEASE_FRACTION, LEASE_FRACTION, REJOIN_GRACE
+from paramserver.base.timing import ENSEMBLE_VALIDITY_FRACTION, REJOIN_GRACE, VALIDITY_FRACTION
 from paramserver.base.waiting import Notifier
 from paramserver.errors import ValueTooLarge
 
@@ -137,19 +137,19 @@ class SessionState(Enum):
 
 
 class StoreSession:
-    """Client-side state of a session: the ID that owns ephemeral znodes, and its lease.
+    """Client-side state of a session: the ID that owns ephemeral znodes, and its validity.
 
-    With a single server, every reply renews the lease. With an ensemble, only replies to writes and
+    With a single server, every reply renews the session. With an ensemble, only replies to writes and
     syncs do, since other replies may come from a partitioned server. Keepalives also reach the
-    ensemble's leader up to half a tick (at most T/4) late, so there the lease is T/2 and keepalives
+    ensemble's leader up to half a tick (at most T/4) late, so there the validity is T/2 and keepalives
     are more frequent.
 
     Attributes:
         timeout: Session timeout T in seconds; the server expires a session that is idle for T.
         single: True if one server serves all peers, False for a ZooKeeper ensemble.
-        lease: Lease duration as a fraction of T.
-        lease_deadline: Time before which the session cannot have expired: the send time of the
-            last request that renewed the lease, plus the lease duration.
+        validity: How long a renewal guarantees the session, as a fraction of T.
+        valid_until: Time before which the session cannot have expired: the send time of the
+            last request that renewed the session, plus the validity.
         past: IDs of this client's previous sessions.
         changes: Notified on every state change.
     """
@@ -160,12 +160,12 @@ class StoreSession:
         self.timeout = timeout
         self.clock = clock
         self.single = single
-        self.lease = LEASE_FRACTION if single else ENSEMBLE_LEASE_FRACTION
+        self.validity = VALIDITY_FRACTION if single else ENSEMBLE_VALIDITY_FRACTION
         self._connected_at = float("inf")
         self._left_at = float("-inf")
         self.id = 0
         self.state = SessionState.SUSPENDED
-        self.lease_deadline = float("-inf")
+        self.valid_until = float("-inf")
         self.past: deque[int] = deque(maxlen=64)
         self.changes = Notifier()
 
@@ -173,14 +173,14 @@ class StoreSession:
         return f"<StoreSession {self.id:x} {self.state.value}>"
 
     @property
-    def leased(self) -> bool:
-        """True if the session is connected and its lease is valid, so it cannot have expired."""
-        return self.state is SessionState.CONNECTED and self.clock() < self.lease_deadline
+    def is_valid(self) -> bool:
+        """True if the session is connected and was renewed so recently that it cannot have expired."""
+        return self.state is SessionState.CONNECTED and self.clock() < self.valid_until
 
     @property
     def lag(self) -> float | None:
-        """Seconds since the last lease-renewing request was sent; None before the first."""
-        answered = self.lease_deadline - self.lease * self.timeout
+        """Seconds since the last renewing request was sent; None before the first."""
+        answered = self.valid_until - self.validity * self.timeout
         return self.clock() - answered if answered > float("-inf") else None
 
     @property
@@ -189,7 +189,7 @@ class StoreSession:
 
         After a long ensemble outage all sessions have expired and peers re-register at different
         times, so this is False for T plus a grace period after reconnecting. A disconnection shorter
-        than the lease does not restart that period.
+        than the validity does not restart that period.
         """
         return self.single or self.clock() - self._connected_at > self.timeout + REJOIN_GRACE
 
@@ -208,22 +208,22 @@ class StoreSession:
             if self.id:
                 self.past.append(self.id)
             self.id = session
-            self.lease_deadline = float("-inf")
+            self.valid_until = float("-inf")
         if state is self.state:
             return
         if self.state is SessionState.CONNECTED:
             self._left_at = self.clock()
         self.state = state
         if state is SessionState.CONNECTED and (
-            self.clock() - self._left_at > self.lease * self.timeout
+            self.clock() - self._left_at > self.validity * self.timeout
         ):
             self._connected_at = self.clock()
         self.changes.notify()
 
     def acknowledge(self, session: int, sent: float) -> None:
-        """Renew the lease after a reply to a request that ``session`` sent at time ``sent``."""
+        """Renew the session after a reply to a request that ``session`` sent at time ``sent``."""
         if session == self.id:
-            self.lease_deadline = max(self.lease_deadline, sent + self.lease * self.timeout)
+            self.valid_until = max(self.valid_until, sent + self.validity * self.timeout)
 
 
 class CoordinationStore(Protocol):

@@ -276,14 +276,14 @@ class SessionKeeper:
         build_request: Callable[[Caller], RequestMessage[A]],
         *,
         writes: bool,
-        renews_lease: bool | None = None,
+        renews: bool | None = None,
     ) -> A:
         """Send one request, without retries, and return the reply.
 
         Args:
             build_request: Builds the message for the current `Caller`.
             writes: True if the request has side effects.
-            renews_lease: True if an ensemble's reply renews the lease. Defaults to ``writes``.
+            renews: True if an ensemble's reply renews the session. Defaults to ``writes``.
 
         Raises:
             Unavailable: The request was not sent, or it was a read and got no valid reply.
@@ -293,7 +293,7 @@ class SessionKeeper:
             StoreError: The server replied with an error.
         """
         session, link, caller = self.session, self._link, self._caller
-        renews_lease = session.single or (writes if renews_lease is None else renews_lease)
+        renews = session.single or (writes if renews is None else renews)
         if link is None:
             raise Unavailable(f"the coordinator at {self.host} cannot be reached now")
         sent = session.clock()
@@ -313,7 +313,7 @@ class SessionKeeper:
             self._fail_link(link, error)
             raise
         except StoreError:
-            if renews_lease:
+            if renews:
                 session.acknowledge(caller.session, sent)
             raise
         except AuthenticationFailed:
@@ -322,7 +322,7 @@ class SessionKeeper:
             # Not a store error: the server is out of memory or hit a bug.
             await asyncio.sleep(STORE_RETRY_DELAY)
             self._raise_lost(error, writes)
-        if renews_lease:
+        if renews:
             session.acknowledge(caller.session, sent)
         return reply
 

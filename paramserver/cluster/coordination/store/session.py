@@ -148,7 +148,7 @@ class SessionStore:
         await self._keeper.request(
             lambda caller: AddWatch(caller=caller, path=path, kind=kind),
             writes=True,
-            renews_lease=False,
+            renews=False,
         )
 
     def _attached(self, renewed: bool) -> None:

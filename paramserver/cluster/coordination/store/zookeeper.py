@@ -1,6 +1,6 @@
 """Translates coordination store messages to ZooKeeper requests on one connection.
 
-Reconnection and leases are handled by `SessionKeeper`, as for every backend.
+Reconnection and renewal are handled by `SessionKeeper`, as for every backend.
 
 ZooKeeper discards watches when their connection closes. Instead of restoring them, the client fires
 all watches on reconnect and the watchers read again; the store interface allows spurious events.

@@ -169,7 +169,7 @@ class Training:
 
     @property
     def repeated_examples(self) -> int:
-        """Number of examples that were leased again."""
+        """Number of examples that were assigned again."""
         return 0 if self._document is None else self._document["repeated_examples"]
 
     @property

@@ -5,18 +5,18 @@ from __future__ import annotations
 from paramserver.base.timing import (
     DISCONNECT_GRACE_HEARTBEATS,
     ENSEMBLE_KEEPALIVE_FRACTION,
-    ENSEMBLE_LEASE_FRACTION,
+    ENSEMBLE_VALIDITY_FRACTION,
     HEARTBEAT_TIMEOUT_FRACTION,
     HEARTBEATS_PER_TIMEOUT,
     IDLE_TIMEOUT_FRACTION,
     KEEPALIVE_FRACTION,
-    LEASE_FRACTION,
     LIVENESS_CHECKS_PER_TIMEOUT,
     LONG_POLL_FRACTION,
     PREDECESSOR_WAIT_SESSIONS,
     RECONNECT_BACKOFF_FRACTION,
     SESSION_TIMEOUT_FRACTION,
     STORE_CONNECT_TIMEOUT_FRACTION,
+    VALIDITY_FRACTION,
 )
 
 HEARTBEAT_INTERVAL = 1 / HEARTBEATS_PER_TIMEOUT
@@ -44,10 +44,10 @@ def test_dead_peer_leaves_map_before_requests_time_out() -> None:
     assert SESSION_TIMEOUT_FRACTION * PREDECESSOR_WAIT_SESSIONS < 1
 
 
-def test_a_lease_ends_before_the_session_and_may_miss_a_renewal() -> None:
-    assert 2 * KEEPALIVE_FRACTION <= LEASE_FRACTION < 1
-    assert 3 * ENSEMBLE_KEEPALIVE_FRACTION <= ENSEMBLE_LEASE_FRACTION
-    assert ENSEMBLE_LEASE_FRACTION + 1 / 4 < 1, "a keep-alive arrives at most T/4 late"
+def test_validity_ends_before_the_session_and_may_miss_a_renewal() -> None:
+    assert 2 * KEEPALIVE_FRACTION <= VALIDITY_FRACTION < 1
+    assert 3 * ENSEMBLE_KEEPALIVE_FRACTION <= ENSEMBLE_VALIDITY_FRACTION
+    assert ENSEMBLE_VALIDITY_FRACTION + 1 / 4 < 1, "a keep-alive arrives at most T/4 late"
 
 
 def test_reconnect_fits_within_session_timeout() -> None:

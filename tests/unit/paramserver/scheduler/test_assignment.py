@@ -80,7 +80,7 @@ def test_overdue_microbatches_are_reassigned_to_an_idle_worker() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "pushes"), [(0.01, 12), (0.5, 2), (60.0, 1)])
-def test_lease_size_follows_worker_speed(seconds: float, pushes: int) -> None:
+def test_assignment_size_follows_worker_speed(seconds: float, pushes: int) -> None:
     run = Run(spec("asp", microbatches=1, examples=1600), 0.0)
     start_run(run, A)
     complete_task(run, A, seconds)
@@ -219,7 +219,7 @@ def test_stalled_weight_initialization_is_reassigned() -> None:
     assert request_work(run, B, 10.1) == InitWeights(0)
 
 
-def test_lease_is_revoked_only_if_a_worker_is_idle() -> None:
+def test_assignment_is_revoked_only_if_a_worker_is_idle() -> None:
     run = Run(spec("asp", microbatches=1, timeout=TIMEOUT, epochs=1, examples=32), 0.0)
     start_run(run, A, B)
     request_work(run, B, 0.0)
@@ -230,7 +230,7 @@ def test_lease_is_revoked_only_if_a_worker_is_idle() -> None:
     assert request_work(run, A, 20.0) is None
     assert set(reassign(run, 20.0)) == {B}
     assert "no answer from shard-1" in run.workers.evicted[B]
-    assert list(run.leases.withheld) == [B]
+    assert list(run.ranges.withheld) == [B]
     run.confirm_eviction(B, -1)
     assert isinstance(request_work(run, A, 20.0), TrainRange)
 
@@ -292,7 +292,9 @@ def test_tasks_longer_than_the_timeout_eventually_finish() -> None:
                 apply_event(run, report(who), now)
             work = request_work(run, who, now)
             if isinstance(work, TrainRange) and now - begun.setdefault(who, (now, work))[0] > 15.0:
-                apply_event(run, report(who, ranges=[(work.lease, 16, 16, SUMS, None, None)]), now)
+                apply_event(
+                    run, report(who, ranges=[(work.assignment, 16, 16, SUMS, None, None)]), now
+                )
         for who in reassign(run, now):
             run.confirm_eviction(who, -1)
     assert run.statistics.examples == 16
@@ -308,7 +310,7 @@ def test_first_evaluation_result_wins() -> None:
     assert request_work(run, B, 0.0) is None
     assert set(reassign(run, 10.1)) == {A}
     assert isinstance(request_work(run, B, 10.1), Evaluate)
-    apply_event(run, report(A, evaluated=[(first.lease, 30, SUMS, None)]), 12.0)
+    apply_event(run, report(A, evaluated=[(first.assignment, 30, SUMS, None)]), 12.0)
     assert run.finished
     assert run.statistics.test.examples == 30
 
@@ -333,7 +335,7 @@ def test_duplicate_validation_result_counts_once() -> None:
     assert [found["epoch"] for found in run.journal.validations] == [1]
 
 
-def test_stale_evaluation_lease_is_not_used_for_training() -> None:
+def test_stale_evaluation_assignment_is_not_used_for_training() -> None:
     run, _ = run_with_duplicate_validation()
     assert run.evaluations.pending_best is not None
     run.best_model_saved(run.evaluations.pending_best, 11.0)

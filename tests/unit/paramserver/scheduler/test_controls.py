@@ -75,13 +75,13 @@ def test_rate_starts_at_the_first_unassigned_step() -> None:
     assert {window.learning_rate for window, _ in plan_of(run, A).windows} == {0.5}
 
 
-def test_rate_starts_with_the_next_lease_also_if_it_is_reserved() -> None:
+def test_rate_starts_with_the_next_assignment_also_if_it_is_reserved() -> None:
     run = started("asp")
     apply_event(run, SetLearningRate("run", 0.5), 0.0)
-    lease = request_work(run, A, 0.0)
+    assignment = request_work(run, A, 0.0)
     (reply,) = apply_event(run, report(A, reserve=True), 0.0)
     assert isinstance(reply, Respond)
-    for work in (lease, reply.message):
+    for work in (assignment, reply.message):
         assert isinstance(work, TrainRange)
         assert work.learning_rate == 0.5
     assert describe(run, 0.0)["learning_rate"] == 0.5
@@ -115,14 +115,14 @@ def test_disabled_worker_gives_up_its_microbatches_until_it_is_enabled() -> None
 
 
 @pytest.mark.parametrize("consistency", ["ssp", "asp"])
-def test_lease_of_a_disabled_worker_ends_with_its_next_push(consistency: str) -> None:
+def test_assignment_of_a_disabled_worker_ends_with_its_next_push(consistency: str) -> None:
     run = started(consistency, test_examples=0)
-    lease = request_work(run, B, 0.0)
+    assignment = request_work(run, B, 0.0)
     apply_event(run, report(B, reserve=True), 0.0)
     apply_event(run, DISABLE_B, 0.0)
-    assert not run.leases.queue.requeued, "a push may be in flight"
-    assert Respond(Ack(lease_revoked=True)) in apply_event(
-        run, report(B, reserve=True, **results_for(lease)), 0.0
+    assert not run.ranges.queue.requeued, "a push may be in flight"
+    assert Respond(Ack(revoked=True)) in apply_event(
+        run, report(B, reserve=True, **results_for(assignment)), 0.0
     )
     assert request_work(run, B, 0.0) is None
     while not run.finished:

@@ -1,4 +1,4 @@
-"""The leases and the progress of workers that train with DiLoCo."""
+"""The assignments and the progress of workers that train with DiLoCo."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.harness.runs import (
 
 
 def started(**other: Any) -> tuple[Run, TrainRange]:
-    """Return a run in which `A` holds a lease."""
+    """Return a run in which `A` holds an assignment."""
     settings = {"diloco": DilocoSpec(), "local_optimizer": Optimizer(), "timeout": 10.0}
     run = Run(spec("asp", microbatches=1, **settings, **other), 0.0)
     start_run(run, A, B)
@@ -50,26 +50,26 @@ def sync(run: Run, known: int, trained: int, now: float = 0.0, **fields: Any) ->
     return reply
 
 
-def test_lease_in_a_lost_reply_is_sent_again_after_the_earlier_ones_are_done() -> None:
+def test_assignment_in_a_lost_reply_is_sent_again_after_the_earlier_ones_are_done() -> None:
     run, first = started()
-    lost = sync(run, first.lease, 0).leases
+    lost = sync(run, first.assignment, 0).assignments
     assert len(lost) == 1
-    assert sync(run, first.lease, 16, **results_for(first)).leases == lost
+    assert sync(run, first.assignment, 16, **results_for(first)).assignments == lost
 
 
-def test_all_leased_examples_count_as_repeated_unless_the_worker_left() -> None:
+def test_all_assigned_examples_count_as_repeated_unless_the_worker_left() -> None:
     for graceful in (False, True):
         run, first = started()
-        sync(run, first.lease, 0)  # it may train and push all of them before its next report
+        sync(run, first.assignment, 0)  # it may train and push all of them before its next report
         if graceful:
             apply_event(run, Leave("run", *A), 0.0)
         assert (A in tick(run, 9.0)) != graceful
         assert run.statistics.repeated_examples == (0 if graceful else 48)
 
 
-def test_examples_that_were_leased_at_a_checkpoint_count_as_repeated_on_resume() -> None:
+def test_examples_that_were_assigned_at_a_checkpoint_count_as_repeated_on_resume() -> None:
     run, first = started()
-    sync(run, first.lease, 0)
+    sync(run, first.assignment, 0)
     resumed = Run(run.spec, 0.0)
     resumed.restore(run.progress(0.0), 1000, 0.0)
     assert (run.statistics.repeated_examples, resumed.statistics.repeated_examples) == (0, 48)
@@ -77,9 +77,9 @@ def test_examples_that_were_leased_at_a_checkpoint_count_as_repeated_on_resume()
 
 def test_worker_is_evicted_only_if_a_step_takes_far_longer_than_its_last() -> None:
     run, first = started(examples=48, validation_examples=8)
-    known = first.lease
-    while leases := sync(run, known, 0).leases:
-        known = leases[-1].lease
+    known = first.assignment
+    while assignments := sync(run, known, 0).assignments:
+        known = assignments[-1].assignment
     sync(run, known, 16, 15.0)
     sync(run, known, 16, 15.5, **results_for(first))
     assert request_work(run, B, 15.5) is None
@@ -93,7 +93,9 @@ def test_step_limit_cuts_the_last_epoch_short() -> None:
     run, work = started(examples=40, test_examples=0, epochs=2, max_steps=5)
     assert run.statistics.total_examples == 40 + 32
     while not run.finished:
-        done = RangeDone(work.lease, work.stop, work.stop - work.start, {"loss": 6.0}, 3.0, 0.25)
+        done = RangeDone(
+            work.assignment, work.stop, work.stop - work.start, {"loss": 6.0}, 3.0, 0.25
+        )
         apply_event(run, report(A, ranges=[done]), 0.0)
         Progress.from_dict(run.progress(0.0), run.spec)
         work = cast(TrainRange, request_work(run, A, 0.0))

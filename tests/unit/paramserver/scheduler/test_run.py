@@ -102,19 +102,19 @@ def test_joining_worker_does_not_take_the_only_microbatch() -> None:
     assert run.step.number == 4
 
 
-def test_lease_is_reassigned_only_after_fencing() -> None:
+def test_assignment_is_reassigned_only_after_fencing() -> None:
     run = Run(spec("asp", microbatches=1), 0.0)
     start_run(run, A, B)
     mine = request_work(run, A, 0.0)
-    assert mine == TrainRange(lease=1, epoch=0, start=0, stop=16, batch_size=16, step=0)
+    assert mine == TrainRange(assignment=1, epoch=0, start=0, stop=16, batch_size=16, step=0)
     run.evict(A, "gone", 0.0)
-    assert list(run.leases.withheld) == [A]
+    assert list(run.ranges.withheld) == [A]
     other = request_work(run, B, 0.0)
     assert isinstance(other, TrainRange)
     assert other.start == 16
     run.confirm_eviction(A, 0)
     assert run.statistics.repeated_examples == 16
-    apply_event(run, report(B, ranges=[(other.lease, 32, 16, SUMS, None, None)]), 0.0)
+    apply_event(run, report(B, ranges=[(other.assignment, 32, 16, SUMS, None, None)]), 0.0)
     again = request_work(run, B, 0.0)
     assert isinstance(again, TrainRange)
     assert (again.start, again.stop) == (0, 16)
@@ -129,7 +129,7 @@ def test_unaccepted_push_is_not_counted_as_repeated() -> None:
     assert run.statistics.repeated_examples == 0
 
 
-def test_ssp_bound_considers_only_lease_holders() -> None:
+def test_ssp_bound_considers_only_assignment_holders() -> None:
     run = Run(spec("ssp", microbatches=1, staleness=2), 0.0)
     start_run(run, A, B)
     fast = request_work(run, A, 0.0)
@@ -141,8 +141,8 @@ def test_ssp_bound_considers_only_lease_holders() -> None:
     run.evict(B, "gone", 0.0)
     assert request_pull(run, A, 2, 0.0) == 0
     assert request_pull(run, A, 3, 0.0) is None, "its own iterations count too"
-    apply_event(run, report(A, ranges=[(fast.lease, 16, 16, SUMS, None, None)]), 0.0)
-    assert request_pull(run, A, 3, 0.0) == 3, "without a lease there is nothing to wait for"
+    apply_event(run, report(A, ranges=[(fast.assignment, 16, 16, SUMS, None, None)]), 0.0)
+    assert request_pull(run, A, 3, 0.0) == 3, "without an assignment there is nothing to wait for"
     assert run.statistics.staleness.max == 2
 
 
@@ -244,7 +244,7 @@ def test_duplicate_report_counts_once() -> None:
     work = request_work(run, A, 0.0)
     assert isinstance(work, TrainRange)
     fields = report(
-        A, ranges=[(work.lease, 16, 16, SUMS, None, None)], pushes=(1, 0, 0), repeated=3
+        A, ranges=[(work.assignment, 16, 16, SUMS, None, None)], pushes=(1, 0, 0), repeated=3
     )
     apply_event(run, fields, 0.0)
     apply_event(run, fields, 0.0)
@@ -262,7 +262,7 @@ def test_graceful_stop_finishes_work_in_progress() -> None:
     assert isinstance(work, TrainRange)
     run.stop("Ctrl-C", 0.0)
     assert not run.finished
-    apply_event(run, report(A, ranges=[(work.lease, 16, 16, SUMS, None, None)]), 0.0)
+    apply_event(run, report(A, ranges=[(work.assignment, 16, 16, SUMS, None, None)]), 0.0)
     assert request_work(run, A, 0.0) == Finished("stopped", None)
 
 
@@ -309,7 +309,7 @@ def test_every_example_is_counted_once_despite_failures(
         if len(alive) > 1 and rng.random() < 0.03:
             gone = alive.pop(rng.randrange(len(alive)))
             run.evict(gone, "killed", 0.0)
-        for who in list(run.leases.withheld):
+        for who in list(run.ranges.withheld):
             if rng.random() < 0.5:
                 run.confirm_eviction(who, rng.choice([-1, 10**6]))
         who = rng.choice(alive)
@@ -378,10 +378,12 @@ def test_step_stays_open_until_it_is_committed() -> None:
 def test_pull_permit_carries_the_newest_chain_version() -> None:
     run = Run(spec("ssp", microbatches=1), 0.0)
     start_run(run, A, B)
-    lease = request_work(run, A, 0.0)
-    assert isinstance(lease, TrainRange)
+    assignment = request_work(run, A, 0.0)
+    assert isinstance(assignment, TrainRange)
     apply_event(
-        run, report(A, ranges=[(lease.lease, 16, 16, SUMS, None, None)], chain_version=7), 0.0
+        run,
+        report(A, ranges=[(assignment.assignment, 16, 16, SUMS, None, None)], chain_version=7),
+        0.0,
     )
     apply_event(run, report(B, chain_version=3), 0.0)
     assert PermitPull(B, 0, 7) in handle(run, RequestPull("run", *B, 0), 0.0)

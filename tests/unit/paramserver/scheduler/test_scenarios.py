@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 15, "b69284c0fae69c90ed3aef4811d520e0dcd58c6405c832e48c4704efd37525fa"
+STATES = 16, ""
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

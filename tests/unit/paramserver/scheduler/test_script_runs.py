@@ -143,7 +143,7 @@ def test_metrics_are_divided_by_the_weight_and_show_the_workers_rate() -> None:
     step_with(run, [5, 5, 5, 5], 0.25)
     work = request_work(run, A, 0.0)
     assert isinstance(work, Evaluate)
-    apply_event(run, report(A, evaluated=[(work.lease, 10, {"loss": 20.0}, 80.0)]), 0.0)
+    apply_event(run, report(A, evaluated=[(work.assignment, 10, {"loss": 20.0}, 80.0)]), 0.0)
     state: Any = describe(run, 0.0)
     assert state["loss"] == 12 / 60
     assert state["curves"]["training"]["metrics"]["loss"] == [None, 4 / 40, 4 / 20]

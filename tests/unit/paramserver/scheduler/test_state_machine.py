@@ -135,9 +135,11 @@ class Cluster(RuleBasedStateMachine):
         return instructions
 
     def check_bound(self, step: int) -> None:
-        """Assert that a pull for `step` is within the staleness bound of every lease holder."""
+        """Assert that a pull for `step` is within the staleness bound of every assigned worker."""
         active = self.run.workers.active.values()
-        steps = [one.step for one in active if one.lease is not None and not one.lease.evaluate]
+        steps = [
+            one.step for one in active if one.assignment is not None and not one.assignment.evaluate
+        ]
         assert step - min(steps, default=step) <= STALENESS
 
     def report(
@@ -175,7 +177,8 @@ class Cluster(RuleBasedStateMachine):
         elif isinstance(work, Evaluate):
             size = work.stop - work.start
             self.report(
-                member, evaluated=[(work.lease, size, {"loss": loss(work.start, work.stop)}, None)]
+                member,
+                evaluated=[(work.assignment, size, {"loss": loss(work.start, work.stop)}, None)],
             )
         elif isinstance(work, TrainRange):
             self.do_minibatch(member, work)
@@ -211,15 +214,17 @@ class Cluster(RuleBasedStateMachine):
             self.handle(ask)
             return
         stop = min(work.start + work.batch_size, work.stop)
-        done = [(work.lease, stop, stop - work.start, {"loss": loss(work.start, stop)}, None, None)]
+        done = [
+            (work.assignment, stop, stop - work.start, {"loss": loss(work.start, stop)}, None, None)
+        ]
         member.step += 1
         if stop == work.stop:
             self.report(member, ranges=done)
             return
         member.work = TrainRange(
-            work.lease, work.epoch, stop, work.stop, work.batch_size, member.step
+            work.assignment, work.epoch, stop, work.stop, work.batch_size, member.step
         )
-        if Respond(Ack(lease_revoked=True)) in self.report(member, wants_work=False, ranges=done):
+        if Respond(Ack(revoked=True)) in self.report(member, wants_work=False, ranges=done):
             member.work = None
 
     @rule(name=names)
@@ -254,7 +259,7 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(highest=st.sampled_from([-1, 10**6]))
     def confirm_evictions(self, highest: int) -> None:
-        for who in list(self.run.leases.withheld):
+        for who in list(self.run.ranges.withheld):
             self.handle(EvictionConfirmed(*who, highest))
 
     @rule()
@@ -312,8 +317,8 @@ class Cluster(RuleBasedStateMachine):
         self.end()
         run = self.run
         assert run.status in ("done", "stopped")
-        assert not any(worker.lease for worker in run.workers.active.values())
-        assert run.leases.bound.min_step is None
+        assert not any(worker.assignment for worker in run.workers.active.values())
+        assert run.ranges.bound.min_step is None
         assert not run.idle
         if run.status == "done":
             assert run.statistics.examples == EPOCHS * EXAMPLES

@@ -1,7 +1,7 @@
 """Submits a run's peers as Indexed Jobs, and follows their pods.
 
 A running peer exits when its driver is gone, but a pending pod would wait forever. Each Job's
-``activeDeadlineSeconds`` is therefore a lease that the driver renews. Kubernetes itself then removes
+``activeDeadlineSeconds`` is therefore a limit that the driver extends. Kubernetes itself then removes
 the Job, its pods and its Secret, even if the driver's whole machine is lost.
 """
 
@@ -43,9 +43,9 @@ from paramserver.peer.launch.managers.kubernetes.statuses import (
 
 log = logging.getLogger(__name__)
 
-PENDING_LEASE = 20.0
+PENDING_DEADLINE = 20.0
 """Seconds for which a Job without a running peer outlives its driver."""
-RUNNING_LEASE = 6 * 3600.0
+RUNNING_DEADLINE = 6 * 3600.0
 """The same for other Jobs. It is long, so that an outage of the API server ends no peer."""
 MAX_LOG_LINES = 500
 PERMISSIONS = {
@@ -59,11 +59,11 @@ PERMISSIONS = {
 
 
 @dataclass(slots=True)
-class _Lease:
+class _Deadline:
     """The deadline of a Job that was submitted at the monotonic time ``created``."""
 
     created: float
-    deadline: int = math.ceil(PENDING_LEASE)
+    seconds: int = math.ceil(PENDING_DEADLINE)
 
 
 class KubernetesLauncher:
@@ -79,7 +79,7 @@ class KubernetesLauncher:
         self._template: Manifest = {}
         self._submitted = 0
         self._slots: dict[str, tuple[str, int]] = {}  # each peer's latest Job, and its index there
-        self._leases: dict[str, _Lease] = {}
+        self._deadlines: dict[str, _Deadline] = {}
         self._pods: dict[str, str] = {}
 
     def connect(self) -> str:
@@ -155,17 +155,17 @@ class KubernetesLauncher:
     def start(self, names: Sequence[str], bootstrap: BootstrapInfo) -> None:
         """Create the Jobs, and then their Secrets, for which the pods wait."""
         for peers in group_peers(names):
-            name, lease = f"{self._run}-{self._submitted}", _Lease(time.monotonic())
+            name, limit = f"{self._run}-{self._submitted}", _Deadline(time.monotonic())
             self._submitted += 1
             created = self._create_job(peers, name)
             self._api.request("POST", "secrets", secret_manifest(created, bootstrap))
-            self._leases[name] = lease  # not earlier: a Job without its Secret must expire
+            self._deadlines[name] = limit  # not earlier: a Job without its Secret must expire
             for index, peer in enumerate(peers):
                 self._slots[peer] = name, index
                 self._pods.pop(peer, None)
 
     def _create_job(self, peers: Sequence[str], name: str, **query: str) -> Manifest:
-        deadline = math.ceil(PENDING_LEASE)
+        deadline = math.ceil(PENDING_DEADLINE)
         body = job_manifest(self._job, peers, name, self._run, self._template, deadline)
         created: Manifest = self._api.request(
             "POST", "jobs", body, fieldValidation="Strict", **query
@@ -173,7 +173,7 @@ class KubernetesLauncher:
         return created
 
     def poll(self) -> Mapping[str, PeerStatus]:
-        """Return each peer's status, and renew the leases."""
+        """Return each peer's status, and extend the deadlines."""
         jobs = {job["metadata"]["name"]: job for job in self._list("jobs")}
         pods = {_slot_of(pod): pod for pod in self._list("pods")}
         refusals: dict[str, PeerStatus | None] = {}
@@ -189,7 +189,7 @@ class KubernetesLauncher:
                     refusals[name] = self._refusal(name)
                 status = refusals[name] or status
             statuses[peer] = status
-        self._renew_leases(statuses)
+        self._extend_deadlines(statuses)
         return statuses
 
     def _list(self, resource: str) -> list[Manifest]:
@@ -201,18 +201,18 @@ class KubernetesLauncher:
         events = self._api.request("GET", "events", fieldSelector=selector)["items"]
         return refusal_status(events[-1]["message"]) if events else None
 
-    def _renew_leases(self, statuses: Mapping[str, PeerStatus]) -> None:
+    def _extend_deadlines(self, statuses: Mapping[str, PeerStatus]) -> None:
         states = {(self._slots[peer][0], status.state) for peer, status in statuses.items()}
-        for name, lease in list(self._leases.items()):
+        for name, current in list(self._deadlines.items()):
             if (name, "running") not in states and (name, "pending") not in states:
-                del self._leases[name]
+                del self._deadlines[name]
                 continue
-            length = RUNNING_LEASE if (name, "running") in states else PENDING_LEASE
-            deadline = math.ceil(time.monotonic() - lease.created + length)
-            if abs(deadline - lease.deadline) > length / 10:
+            length = RUNNING_DEADLINE if (name, "running") in states else PENDING_DEADLINE
+            deadline = math.ceil(time.monotonic() - current.created + length)
+            if abs(deadline - current.seconds) > length / 10:
                 patch = {"spec": {"activeDeadlineSeconds": deadline}}
                 self._api.request("PATCH", f"jobs/{name}", patch)
-                lease.deadline = deadline
+                current.seconds = deadline
 
     def logs(self, name: str) -> str:
         """Return the end of the log of a peer's pod."""

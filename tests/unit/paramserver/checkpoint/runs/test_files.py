@@ -228,7 +228,7 @@ def test_forged_manifest_is_rejected_and_skipped(
         {"epochs": {}, "requeued": [], "next_epoch": 3},
     ],
 )
-def test_inconsistent_leases_are_rejected(change: dict[str, Any]) -> None:
+def test_inconsistent_assignments_are_rejected(change: dict[str, Any]) -> None:
     spec = SPEC.model_copy(update={"table": SPEC.table.model_copy(update={"consistency": "asp"})})
     state = Run(spec, 0.0).progress(0.0)
     state["queue"]["requeued"] = [[0, {"start": 10, "stop": 20}]]

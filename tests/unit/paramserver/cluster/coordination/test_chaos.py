@@ -17,7 +17,7 @@ SECONDS = 40.0
 NAMES = "abcd"
 
 NETWORK_FAULTS = ("cut", "refuse", "freeze", "lose", "heal")
-"""Network faults. Leases guarantee that two terms are never valid at once under these."""
+"""Network faults. Two terms are never valid at once under these."""
 
 FORCED_FAULTS = (*NETWORK_FAULTS, "expire", "depose")
 """Adds faults that end a term early, unnoticed by a frozen leader; fencing must reject its writes."""

@@ -68,7 +68,7 @@ async def test_reading_members_survives_connection_loss(cluster: Cluster) -> Non
     assert await b.sees("a")
     b.faults.cut(refuse=True)
     looking = asyncio.create_task(b.members.read())
-    assert await b.store.session.changes.until(lambda: not b.store.session.leased, T)
+    assert await b.store.session.changes.until(lambda: not b.store.session.is_valid, T)
     b.faults.refuses = False
     assert await within(looking) == [a.info]
 
@@ -197,7 +197,7 @@ async def test_term_ends_on_suspension_and_resumes_on_reconnect(cluster: Cluster
 
 
 @on_every_backend
-async def test_lease_expires_before_the_session(
+async def test_validity_ends_before_the_session(
     cluster: Cluster,
 ) -> None:
     a, b = await leader_and_other(cluster)

@@ -141,11 +141,11 @@ async def test_a_lost_link_suspends_and_nothing_is_sent(cluster: Cluster) -> Non
     store = await cluster.store()
     suspended = asyncio.Event()
     store.session.changes.subscribe(suspended.set)
-    assert store.session.leased
+    assert store.session.is_valid
     cluster.faults[store].cut(refuse=True)
     await within(suspended.wait(), T / 3)
     assert store.session.state is SessionState.SUSPENDED
-    assert not store.session.leased
+    assert not store.session.is_valid
     with pytest.raises(Unavailable):
         await store.create("/a", b"")
     cluster.faults[store].refuses = False

@@ -1,4 +1,4 @@
-"""Reserved leases, which let a worker compute ahead across the end of a lease."""
+"""Reserved assignments, which let a worker compute ahead across the end of an assignment."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def reserve(run: Run, who: PeerId, **fields: Any) -> object:
 
 
 def started(**other: Any) -> tuple[Run, TrainRange, TrainRange]:
-    """Return a run in which `A` holds a lease and a reservation."""
+    """Return a run in which `A` holds an assignment and a reservation."""
     run = Run(spec("ssp", microbatches=1, **other), 0.0)
     start_run(run, A, B)
     first, second = request_work(run, A, 0.0), reserve(run, A)
@@ -29,7 +29,7 @@ def started(**other: Any) -> tuple[Run, TrainRange, TrainRange]:
     return run, first, second
 
 
-def test_reserved_lease_follows_the_current_one() -> None:
+def test_reserved_assignment_follows_the_current_one() -> None:
     run, first, second = started()
     assert (second.start, second.step) == (first.stop, first.step + 1)
     assert reserve(run, A) == second, "a report may be sent twice"
@@ -37,7 +37,7 @@ def test_reserved_lease_follows_the_current_one() -> None:
     assert isinstance(third, TrainRange)
     assert third.start == second.stop
     assert request_work(run, A, 0.0) == second
-    assert run.leases.bound.steps == [1]
+    assert run.ranges.bound.steps == [1]
 
 
 def test_reservation_of_a_worker_that_leaves_goes_to_another() -> None:
@@ -57,7 +57,7 @@ def test_checkpoint_counts_a_reservation_as_unfinished() -> None:
 def test_stop_revokes_the_reservation() -> None:
     run, first, _ = started()
     apply_event(run, StopRun("run", "enough"), 0.0)
-    assert reserve(run, A, **results_for(first)) == Ack(lease_revoked=True)
+    assert reserve(run, A, **results_for(first)) == Ack(revoked=True)
     assert run.status == "stopped"
 
 
@@ -70,7 +70,9 @@ def test_last_push_of_an_epoch_is_left_for_an_idle_worker() -> None:
 
 
 @pytest.mark.parametrize("consistency", ["ssp", "asp"])
-def test_slowest_worker_catches_up_with_the_others_at_the_end_of_a_lease(consistency: str) -> None:
+def test_slowest_worker_catches_up_with_the_others_at_the_end_of_an_assignment(
+    consistency: str,
+) -> None:
     """Otherwise SSP would allow the others only one push for each of its pushes."""
     run = Run(spec(consistency, microbatches=1), 0.0)
     start_run(run, A, B)
@@ -81,4 +83,4 @@ def test_slowest_worker_catches_up_with_the_others_at_the_end_of_a_lease(consist
     assert isinstance(reserve(run, A), TrainRange) == (consistency == "asp")
     apply_event(run, report(A, **results_for(slow)), 0.0)
     request_work(run, A, 0.0)
-    assert run.leases.bound.steps == [3, 3]
+    assert run.ranges.bound.steps == [3, 3]

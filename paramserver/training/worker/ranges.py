@@ -1,4 +1,4 @@
-"""SSP and ASP training: compute the minibatches of leases, and push each while the next computes.
+"""SSP and ASP training: compute the minibatches of assignments, and push each while the next computes.
 
 While minibatch n computes, the worker pushes n - 1, reports it, and pulls the weights for n + 1.
 Two orderings keep the guarantees of a loop without overlap:
@@ -7,7 +7,7 @@ Two orderings keep the guarantees of a loop without overlap:
   worker's own pushes, and the overlap adds no staleness.
 - Push n starts after the scheduler acknowledged the report of n - 1. So at most one push is ever
   unreported, which `paramserver.scheduler.run.Run.confirm_eviction` relies on, and nothing is pushed
-  under a lease that a report has ended.
+  under an assignment that a report has ended.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ class Update(NamedTuple):
 
 
 def minibatches(work: TrainRange, first_step: int) -> Iterator[Minibatch]:
-    """Split a leased range into pushes."""
+    """Split an assigned range into pushes."""
     for step, start in enumerate(range(work.start, work.stop, work.batch_size), first_step):
         yield Minibatch(work, Span(start, min(start + work.batch_size, work.stop)), step)
 
 
-class LeaseTrainer:
-    """Trains on the SSP or ASP leases of one incarnation of a worker.
+class RangeTrainer:
+    """Trains on the SSP or ASP assignments of one incarnation of a worker.
 
     Args:
         spec: The run.
@@ -148,19 +148,19 @@ class LeaseTrainer:
                 if not ahead:
                     computing = asyncio.create_task(self._compute(current, group))
         finally:
-            if not computing.done():  # its examples stay with the lease, and were never pushed
+            if not computing.done():  # its examples stay with the assignment, and were never pushed
                 await cancel_and_wait(computing)
                 self._prefetcher.stop()
             if not computing.cancelled():
                 computing.exception()  # the error of a discarded minibatch does not matter
 
     async def _report(self, current: Minibatch, queue: deque[Minibatch]) -> bool:
-        """Report, and ask for more if ``current`` is the last minibatch; False if the lease ended."""
+        """Report, and ask for more if ``current`` is the last minibatch; False if it was revoked."""
         reserve = self._overlaps and not queue and not self._leaving
         reply = await self._reporter.report(wants_work=False, reserve=reserve)
         if isinstance(reply, TrainRange):
             queue.extend(minibatches(reply, current.step + 1))
-        return not (isinstance(reply, Ack) and reply.lease_revoked)
+        return not (isinstance(reply, Ack) and reply.revoked)
 
     async def _compute(self, minibatch: Minibatch, group: asyncio.TaskGroup) -> Update:
         """Wait for a minibatch's weights, and compute its push into the buffer that is free."""
@@ -224,7 +224,7 @@ class LeaseTrainer:
         result = update.result
         reporter.pending.pushed(outcome)
         reporter.pending.range_done(
-            RangeDone(minibatch.work.lease, span.stop, result.examples, dict(result.sums)),
+            RangeDone(minibatch.work.assignment, span.stop, result.examples, dict(result.sums)),
             self._table.chain_version,
         )
         return True

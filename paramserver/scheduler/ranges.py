@@ -1,14 +1,15 @@
-"""SSP and ASP training: leases on ranges of an epoch's permutation.
+"""SSP and ASP training: assigns ranges of an epoch's permutation to workers.
 
-A lease belongs to one incarnation of a worker. Progress renews it, and only eviction revokes it.
+An assignment belongs to one incarnation of a worker. It never expires: only eviction revokes it.
 The unfinished part is reassigned once every primary has fenced off that incarnation, so each
 example is counted exactly once.
 
-A disabled worker needs no fencing: its lease ends with its next report of a push, and it pushes
+A disabled worker needs no fencing: its assignment ends with its next report of a push, and it pushes
 again only after the reply to that report.
 
-A worker computes one minibatch ahead of its pushes. To do so across the end of a lease, it reserves
-the next one. In DiLoCo it reserves many, because it reports examples only a round after training them.
+A worker computes one minibatch ahead of its pushes. To do so across the end of an assignment, it
+reserves the next one. In DiLoCo it reserves many, because it reports examples only a round after
+training them.
 """
 
 from __future__ import annotations
@@ -21,16 +22,16 @@ from dataclasses import dataclass, field, replace
 from paramserver.base.histogram import Count
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
-from paramserver.scheduler.messages import LeasedRange, SyncProgress, TrainRange
+from paramserver.scheduler.messages import AssignedRange, SyncProgress, TrainRange
 from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.staleness import StalenessBound
-from paramserver.scheduler.state import Lease, MetricSums, Worker
+from paramserver.scheduler.state import Assignment, MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
 
-MAX_LEASE_PUSHES = 32
+MAX_ASSIGNMENT_PUSHES = 32
 MAX_RESERVED = 1024
-TARGET_LEASE_SECONDS = 1.0
-"""Intended duration of a lease. Leases are short because other workers may have to wait for one."""
+TARGET_ASSIGNMENT_SECONDS = 1.0
+"""Intended duration of an assignment. It is short because other workers may have to wait for it."""
 
 
 @dataclass(slots=True)
@@ -38,7 +39,7 @@ class Epoch:
     """An SSP or ASP epoch in progress.
 
     Attributes:
-        assigned: Positions below this one have been leased at least once.
+        assigned: Positions below this one have been assigned at least once.
         sums: Metrics of the examples that are done.
     """
 
@@ -48,12 +49,12 @@ class Epoch:
 
 @dataclass
 class EpochQueue:
-    """The examples of an SSP or ASP run that remain to be leased.
+    """The examples of an SSP or ASP run that remain to be assigned.
 
     Attributes:
-        next_epoch: First epoch that has not been leased completely.
+        next_epoch: First epoch that has not been assigned completely.
         epochs: Epochs in progress, by number.
-        requeued: Unfinished (epoch, range) pairs from leases that ended early.
+        requeued: Unfinished (epoch, range) pairs from assignments that ended early.
     """
 
     next_epoch: Count = 0
@@ -61,7 +62,7 @@ class EpochQueue:
     requeued: deque[tuple[Count, Span]] = field(default_factory=deque)
 
     def check(self, examples: int, epochs_done: int) -> None:
-        """Verify that every leased example is either done or requeued, as in a checkpoint.
+        """Verify that every assigned example is either done or requeued, as in a checkpoint.
 
         Args:
             examples: Examples per epoch.
@@ -87,15 +88,15 @@ class EpochQueue:
 
 
 @dataclass
-class Leases:
-    """Grants and revokes the leases of a run.
+class RangeAssigner:
+    """Grants and revokes the assignments of a run.
 
     Attributes:
         spec: The run's spec.
-        bound: Steps of the workers that hold a training lease.
-        granted: Number of leases granted so far, for training and evaluation.
-        queue: Examples that remain to be leased.
-        withheld: Leases of evicted workers that are not fenced off yet, each with the number of
+        bound: Steps of the workers that hold a training assignment.
+        granted: Number of assignments granted so far, for training and evaluation.
+        queue: Examples that remain to be assigned.
+        withheld: Assignments of evicted workers that are not fenced off yet, each with the number of
             pushes that the worker reported.
         due: In DiLoCo, the number of the newest synchronization that any worker has begun.
     """
@@ -104,41 +105,41 @@ class Leases:
     bound: StalenessBound
     granted: int = 0
     queue: EpochQueue = field(default_factory=EpochQueue)
-    withheld: dict[Peer, tuple[Lease, int]] = field(default_factory=dict)
+    withheld: dict[Peer, tuple[Assignment, int]] = field(default_factory=dict)
     due: int = 0
 
-    def grant(self, epoch: int, span: Span, *, evaluate: bool = False) -> Lease:
-        """Create a lease with a unique number."""
+    def grant(self, epoch: int, span: Span, *, evaluate: bool = False) -> Assignment:
+        """Create an assignment with a unique number."""
         self.granted += 1
-        return Lease(self.granted, epoch, span, span.start, evaluate)
+        return Assignment(self.granted, epoch, span, span.start, evaluate)
 
     def task_for(
         self, worker: Worker, stride: int, workers: int, statistics: Statistics, *, stopping: bool
     ) -> TrainRange | None:
-        """Return the rest of a worker's lease, granting a new lease if it has none.
+        """Return the rest of a worker's assignment, granting a new one if it has none.
 
         Args:
             worker: The idle worker.
             stride: Examples per push.
             workers: Number of active workers.
             statistics: The run's statistics.
-            stopping: If True, no new lease is granted.
+            stopping: If True, no new assignment is granted.
 
         Returns:
-            The range to train on, or None if nothing can be leased now.
+            The range to train on, or None if nothing can be assigned now.
         """
-        lease = worker.lease
-        if lease is None or lease.evaluate:  # a stale evaluation lease that another worker finished
+        assignment = worker.assignment
+        if assignment is None or assignment.evaluate:  # another worker finished that evaluation
             work = None if stopping else self._next_range(worker, stride, workers, statistics)
             if work is None:
                 return None
-            lease = worker.lease = self.grant(*work)
+            assignment = worker.assignment = self.grant(*work)
             self._enter(worker)
-        stop = lease.span.stop
+        stop = assignment.span.stop
         return TrainRange(
-            lease.number,
-            lease.epoch,
-            lease.position,
+            assignment.number,
+            assignment.epoch,
+            assignment.position,
             stop,
             stride,
             worker.step,
@@ -146,29 +147,29 @@ class Leases:
         )
 
     def _enter(self, worker: Worker) -> None:
-        """Start a lease no earlier than the slowest other worker, so that lag does not accumulate."""
+        """Start a worker no earlier than the slowest other one, so that lag does not accumulate."""
         worker.step = max(worker.step, self.bound.min_step or 0)
         self.bound.enter(worker.step)
 
     def reserve(
         self, worker: Worker, stride: int, workers: int, statistics: Statistics
     ) -> TrainRange | None:
-        """Return the range that follows a worker's training lease, reserving one if it has none.
+        """Return the range that follows a worker's training assignment, reserving one if it has none.
 
         Requeued ranges and the last pushes of an epoch are not reserved: they go to whichever worker
         is idle first, so that none waits for examples that a slower one has not even started. Nor
-        does an SSP worker that holds back all others reserve: its next lease starts at their step,
+        does an SSP worker that holds back all others reserve: its next assignment starts at their step,
         with new weights. The arguments are those of `task_for`.
         """
-        lease, queue = worker.lease, self.queue
-        if lease is None or lease.evaluate:
+        assignment, queue = worker.assignment, self.queue
+        if assignment is None or assignment.evaluate:
             return None
-        step = worker.step + math.ceil(len(lease.remaining) / stride)
+        step = worker.step + math.ceil(len(assignment.remaining) / stride)
         if not worker.reserved:
             if self.spec.table.consistency == "ssp" and self.bound.only_one_before(step):
                 return None
-            unleased = self.spec.examples - queue.epochs.get(queue.next_epoch, Epoch()).assigned
-            if queue.requeued or unleased <= (workers - 1) * stride:
+            unassigned = self.spec.examples - queue.epochs.get(queue.next_epoch, Epoch()).assigned
+            if queue.requeued or unassigned <= (workers - 1) * stride:
                 return None
             if (work := self._next_range(worker, stride, workers, statistics)) is None:
                 return None
@@ -193,26 +194,26 @@ class Leases:
         statistics: Statistics,
         *,
         stopping: bool,
-    ) -> tuple[list[LeasedRange], bool]:
+    ) -> tuple[list[AssignedRange], bool]:
         """Reserve the minibatches that a DiLoCo worker asks for, unless an earlier reply was lost.
 
         Returns:
-            The leases that the worker does not know, and True if there is none to give it now.
+            The assignments that the worker does not know, and True if there is none to give it now.
         """
         held = worker.training  # even the first is new if the worker has reported all that it knows
-        new = [lease for lease in held if lease.number > progress.known]
+        new = [x for x in held if x.number > progress.known]
         drained = stopping or not held or len(held) > MAX_RESERVED
         if progress.wanted and not new and not drained:
             wanted, queue = progress.wanted, self.queue
             if self.spec.validation_examples or queue.next_epoch + 1 >= self.spec.epochs:
-                # Leases shrink toward a barrier, so that the workers reach it together.
+                # Assignments shrink toward a barrier, so that the workers reach it together.
                 assigned = queue.epochs.get(queue.next_epoch, Epoch()).assigned
-                unleased = self.spec.examples_in(queue.next_epoch) - assigned
-                wanted = min(wanted, unleased // (workers * batch_size))
+                unassigned = self.spec.examples_in(queue.next_epoch) - assigned
+                wanted = min(wanted, unassigned // (workers * batch_size))
             work = self._next_range(worker, batch_size, workers, statistics, max(wanted, 1))
             new, drained = ([], True) if work is None else ([self.grant(*work)], False)
             worker.reserved += new
-        return [LeasedRange(x.number, x.epoch, x.span.start, x.span.stop) for x in new], drained
+        return [AssignedRange(x.number, x.epoch, x.span.start, x.span.stop) for x in new], drained
 
     def _next_range(
         self, worker: Worker, stride: int, workers: int, statistics: Statistics, pushes: int = 0
@@ -235,8 +236,11 @@ class Leases:
         if epoch.assigned >= (limit := self.spec.examples_in(number)):
             return None
         by_share = examples // (8 * workers * stride)
-        by_time = int(TARGET_LEASE_SECONDS / worker.push_seconds) if worker.push_seconds else 1
-        start, pushes = epoch.assigned, pushes or max(min(by_share, by_time, MAX_LEASE_PUSHES), 1)
+        by_time = int(TARGET_ASSIGNMENT_SECONDS / worker.push_seconds) if worker.push_seconds else 1
+        start, pushes = (
+            epoch.assigned,
+            pushes or max(min(by_share, by_time, MAX_ASSIGNMENT_PUSHES), 1),
+        )
         epoch.assigned = min(start + pushes * stride, limit)
         if epoch.assigned == examples:
             queue.next_epoch += 1  # before the epoch can finish and be deleted, so it runs once
@@ -250,21 +254,21 @@ class Leases:
         sums: MetricSums,
         statistics: Statistics,
         now: float,
-    ) -> Lease | None:
-        """Record that a worker advanced lease `number` to `position` with one push.
+    ) -> Assignment | None:
+        """Record that a worker advanced assignment `number` to `position` with one push.
 
         Returns:
-            The lease, or None if the report is a duplicate or the lease has ended.
+            The assignment, or None if the report is a duplicate or the assignment has ended.
 
         Raises:
-            BadMessage: The position or the number of examples does not match the lease.
+            BadMessage: The position or the number of examples does not match the assignment.
         """
-        lease = worker.lease
-        if lease is None or lease.number != number or position <= lease.position:
+        assignment = worker.assignment
+        if assignment is None or assignment.number != number or position <= assignment.position:
             return None
-        if position > lease.span.stop or position - lease.position != sums.examples:
-            raise BadMessage(f"reported position {position} does not match {lease}")
-        lease.position = position
+        if position > assignment.span.stop or position - assignment.position != sums.examples:
+            raise BadMessage(f"reported position {position} does not match {assignment}")
+        assignment.position = position
         worker.pushes += 1
         self.bound.advance(worker.step)
         worker.step += 1
@@ -272,8 +276,8 @@ class Leases:
         statistics.count_step(sums, sums.examples, now)
         if self.spec.table.consistency == "asp" and self.spec.diloco is None:
             statistics.staleness.add(worker.step - (self.bound.min_step or 0))
-        self.queue.epochs[lease.epoch].sums.add(sums)
-        return lease
+        self.queue.epochs[assignment.epoch].sums.add(sums)
+        return assignment
 
     def pop_finished_epochs(self) -> list[MetricSums]:
         """Remove completed epochs and return their metrics; an epoch waits for all earlier ones."""
@@ -284,47 +288,47 @@ class Leases:
         return finished
 
     def finish(self, worker: Worker) -> None:
-        """End a worker's completed lease, and continue with the reserved one if there is one."""
+        """End a worker's completed assignment, and continue with the reserved one if there is one."""
         if not worker.reserved:
             self.release(worker)
             return
-        worker.lease = worker.reserved.pop(0)
+        worker.assignment = worker.reserved.pop(0)
         if self.spec.table.consistency == "asp":  # in SSP, it has already pulled for its next step
             self.bound.leave(worker.step)
             self._enter(worker)
 
     def release(self, worker: Worker) -> None:
-        """End a worker's leases, if any, and requeue their unfinished training examples."""
-        lease, worker.lease = worker.lease, None
-        if lease is not None and not lease.evaluate:
+        """End a worker's assignments, if any, and requeue their unfinished training examples."""
+        assignment, worker.assignment = worker.assignment, None
+        if assignment is not None and not assignment.evaluate:
             self.bound.leave(worker.step)
-            self.requeue(lease)
+            self.requeue(assignment)
         self._cancel_reservation(worker)
 
     def _cancel_reservation(self, worker: Worker) -> None:
         while worker.reserved:
             self.requeue(worker.reserved.pop(0))
 
-    def requeue(self, lease: Lease) -> None:
-        """Make the unfinished part of a training lease available again."""
-        if lease.remaining:
-            self.queue.requeued.append((lease.epoch, lease.remaining))
+    def requeue(self, assignment: Assignment) -> None:
+        """Make the unfinished part of a training assignment available again."""
+        if assignment.remaining:
+            self.queue.requeued.append((assignment.epoch, assignment.remaining))
 
     def withhold(self, worker: Worker) -> None:
-        """Hold back an evicted worker's lease until every primary has fenced off the worker."""
+        """Hold back an evicted worker's assignment until every primary has fenced off the worker."""
         self._cancel_reservation(worker)
-        lease, worker.lease = worker.lease, None
-        if lease is not None:
-            self.withheld[worker.id] = (lease, worker.pushes)
-            if not lease.evaluate:
+        assignment, worker.assignment = worker.assignment, None
+        if assignment is not None:
+            self.withheld[worker.id] = (assignment, worker.pushes)
+            if not assignment.evaluate:
                 self.bound.leave(worker.step)
 
     def checkpoint_queue(self, workers: Iterable[Worker]) -> EpochQueue:
-        """Return the queue as if all leases ended now. The result shares its epochs with `self`."""
-        leases = [
-            x for worker in workers for x in (worker.lease, *worker.reserved) if x is not None
+        """Return the queue as if all assignments ended now. It shares its epochs with `self`."""
+        held = [
+            x for worker in workers for x in (worker.assignment, *worker.reserved) if x is not None
         ]
-        leases += [lease for lease, _ in self.withheld.values()]
-        ranges = [(x.epoch, x.remaining) for x in leases if not x.evaluate and x.remaining]
+        held += [x for x, _ in self.withheld.values()]
+        ranges = [(x.epoch, x.remaining) for x in held if not x.evaluate and x.remaining]
         ranges = sorted([*self.queue.requeued, *ranges], key=lambda pair: (pair[0], pair[1].start))
         return replace(self.queue, requeued=deque(ranges))
