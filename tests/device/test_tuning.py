@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -90,13 +91,17 @@ def test_corrupt_cache_is_ignored(opencl: OpenCLEngine, text: str) -> None:
     assert tuning.load(opencl.device) is None
 
 
-def test_search_respects_timeout_and_restores_configs(device: DeviceContext, gemm: Gemm) -> None:
+def test_search_respects_timeout_and_restores_configs(
+    device: DeviceContext, gemm: Gemm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0, perf_counter=time.perf_counter)
+    monkeypatch.setattr(tuning, "time", clock)
     gemm.configs = CONFIGS
-    start = time.monotonic()
-    results = list(tuning.search(device, gemm, tuning.QUICK_CONFIGS, 0.2))
-    assert time.monotonic() - start < 2
-    assert [result.shape for result in results] == list(SHAPE_CLASSES[: len(results)])
-    assert len(results) < len(SHAPE_CLASSES)
+    results = []
+    for result in tuning.search(device, gemm, tuning.QUICK_CONFIGS[:2], 1.0):
+        results.append(result)
+        clock.monotonic = lambda: 2.0  # the time is up after the first class
+    assert [result.shape for result in results] == [SHAPE_CLASSES[0]]
     assert all(
         result.speedup >= tuning.MIN_SPEEDUP if result.config else result.speedup == 1
         for result in results

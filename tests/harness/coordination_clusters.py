@@ -310,7 +310,7 @@ def run_embedded(scenario: Scenario) -> None:
 
 
 def run_remote(scenario: Scenario) -> None:
-    """Run a scenario on the remote backend, with one socket per peer, in real time."""
+    """Run a scenario on the remote backend, with one socket per peer, in virtual time."""
     from paramserver.cluster.coordination.store.remote import dial
     from paramserver.rpc.tcp.network import TcpNetwork
     from paramserver.rpc.tcp.server import Server
@@ -318,7 +318,8 @@ def run_remote(scenario: Scenario) -> None:
     from tests.harness.wire import dispatching
 
     async def main() -> None:
-        host = TreeHost()
+        clock = asyncio.get_running_loop().time
+        host = TreeHost(clock)
         secret = b"secret"
         server = Server(
             Identity("test", "host", 1, "host"), secret, dispatching(host.service.handlers)
@@ -328,13 +329,13 @@ def run_remote(scenario: Scenario) -> None:
             await _run(
                 host,
                 lambda: dial(address, TcpNetwork(Identity("test", "peer", 1, "peer"), secret)),
-                time.monotonic,
+                clock,
                 scenario,
             )
         finally:
             await server.close(1.0)
 
-    with asyncio.Runner() as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(main())
 
 

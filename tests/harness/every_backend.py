@@ -11,15 +11,19 @@ from tests.harness.coordination_clusters import RUNNERS, Cluster, run_zookeeper
 X = TypeVar("X")
 
 SLACK = 0.3
-"""Timing tolerance for a loaded machine, in seconds."""
+"""Timing tolerance in seconds for a real ZooKeeper, which cannot run in virtual time."""
+BACKENDS = [
+    *RUNNERS,
+    pytest.param("zookeeper", marks=pytest.mark.system),
+    pytest.param("proxied", marks=pytest.mark.system),
+    pytest.param("ensemble", marks=pytest.mark.long),  # three more Java processes
+]
 
 
 def on_every_backend(
     scenario: Callable[[Cluster], Awaitable[None]],
 ) -> Callable[[str, pytest.FixtureRequest], None]:
-    ensemble = pytest.param("ensemble", marks=pytest.mark.long)  # three more Java processes
-
-    @pytest.mark.parametrize("backend", [*RUNNERS, "zookeeper", ensemble, "proxied"])
+    @pytest.mark.parametrize("backend", BACKENDS)
     def test(backend: str, request: pytest.FixtureRequest) -> None:
         if backend in RUNNERS:
             RUNNERS[backend](scenario)

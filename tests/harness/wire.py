@@ -35,6 +35,7 @@ from paramserver.rpc.wire.handshake import (
 )
 from paramserver.rpc.wire.messages import Ping, Pong, Progress
 from paramserver.rpc.wire.registry import RequestMessage, decode, encode, message
+from tests.harness.virtual_time import VirtualLoop
 
 SECRET = b"a secret of 32 bytes for the tests"
 ME = Identity("north", "shard-1", 1)
@@ -59,12 +60,19 @@ def both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., 
     return _on_loops(test, list(LOOPS))
 
 
-def both_loops_slow(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Like `both_loops`, for a test that takes seconds: it is `long` except on the peers' loop."""
-    *others, preferred = LOOPS
-    return _on_loops(
-        test, [*(pytest.param(name, marks=pytest.mark.long) for name in others), preferred]
-    )
+def in_virtual_time(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Like `both_loops`, but run the test only on a `VirtualLoop`."""
+    return _on_loops(test, ["virtual"])
+
+
+def with_timers(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Like `both_loops`, for a test of the transport's timeouts.
+
+    The default tier runs it in virtual time, which is asyncio's loop with another clock. The system
+    tier runs it in real time on the peers' loop, because uvloop has timers of its own.
+    """
+    *_, preferred = LOOPS
+    return _on_loops(test, ["virtual", pytest.param(preferred, marks=pytest.mark.system)])
 
 
 def _on_loops(
@@ -82,7 +90,7 @@ def _on_loops(
             me = asyncio.current_task()
             await until(lambda: asyncio.all_tasks() == {me})
 
-        with asyncio.Runner(loop_factory=LOOPS[loop_name]) as runner:
+        with asyncio.Runner(loop_factory={**LOOPS, "virtual": VirtualLoop}[loop_name]) as runner:
             runner.run(guarded())
         assert left == []
 
@@ -97,9 +105,11 @@ def _on_loops(
 
 async def until(condition: Callable[[], bool], seconds: float = SECONDS) -> None:
     """Poll ``condition`` on every loop iteration; sleeping could miss a transient state."""
+    # Virtual time advances only while all tasks sleep.
+    interval = 0.01 if isinstance(asyncio.get_running_loop(), VirtualLoop) else 0
     async with asyncio.timeout(seconds):
         while not condition():
-            await asyncio.sleep(0)
+            await asyncio.sleep(interval)
 
 
 # Messages

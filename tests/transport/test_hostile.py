@@ -35,7 +35,6 @@ from tests.harness.wire import (
     Raw,
     Reply,
     both_loops,
-    both_loops_slow,
     connected,
     frame,
     framed,
@@ -45,6 +44,7 @@ from tests.harness.wire import (
     reply_with_size,
     serving,
     until,
+    with_timers,
 )
 
 HELLO = frame(ClientHandshake(YOU, SECRET, 5.0).hello)
@@ -139,7 +139,7 @@ async def test_random_bytes_and_resets_leak_nothing() -> None:
         await still_serves(server)
 
 
-@both_loops
+@with_timers
 async def test_silent_client_gets_handshake_timeout_error() -> None:
     async with serving(reply_with_size, handshake_timeout=0.05) as server:
         async with raw_client(server.address, handshake_first=False, tls=False) as raw:
@@ -150,7 +150,7 @@ async def test_silent_client_gets_handshake_timeout_error() -> None:
         await still_serves(server)
 
 
-@both_loops_slow
+@with_timers
 async def test_a_connected_peer_outlives_the_timeout_of_the_handshake() -> None:
     async with (
         serving(reply_with_size, handshake_timeout=1.0) as server,

@@ -22,6 +22,7 @@ from paramserver.rpc.tcp.server import Server
 from paramserver.rpc.wire.frames import Flags
 from paramserver.rpc.wire.messages import Ping, Pong
 from tests.harness.faults.proxy import Proxy
+from tests.harness.virtual_time import block_loop, takes
 from tests.harness.wire import (
     ME,
     SECONDS,
@@ -31,7 +32,6 @@ from tests.harness.wire import (
     Raw,
     Reply,
     both_loops,
-    both_loops_slow,
     connected,
     frame,
     raw_client,
@@ -39,6 +39,7 @@ from tests.harness.wire import (
     reply_with_size,
     serving,
     until,
+    with_timers,
 )
 
 IDLE_TIMEOUT = 0.5
@@ -71,7 +72,7 @@ async def pooled(idle_timeout: float = IDLE_TIMEOUT) -> AsyncIterator[Connection
 
 @pytest.mark.parametrize("size", [0, 1000, 32 << 20])
 @pytest.mark.parametrize("to_clients", [False, True], ids=["requests lost", "answers lost"])
-@both_loops_slow
+@with_timers
 async def test_retry_uses_new_connection_within_timeout(to_clients: bool, size: int) -> None:
     async with (
         serving(reply_with_size, idle_timeout=IDLE_TIMEOUT) as server,
@@ -80,16 +81,14 @@ async def test_retry_uses_new_connection_within_timeout(to_clients: bool, size: 
     ):
         await pool.request(address, Query("x"), [b""], timeout=5)  # opens the bulk connection
         proxy.lose(to_clients=to_clients)
-        begun = time.monotonic()
-        with pytest.raises(ConnectionLost, match=r"reply: no data from .* for 0\.\d s"):
+        with takes(less_than=TIMEOUT), pytest.raises(ConnectionLost, match="reply: no data from"):
             await pool.request(address, Query("x"), [bytes(size)], timeout=TIMEOUT)
-        assert time.monotonic() - begun < TIMEOUT
         reply = await pool.request(address, Query("x"), [bytes(size)], timeout=5)
         assert reply == Reply("x", size)
 
 
 @pytest.mark.parametrize("to_clients", [False, True], ids=["requests lost", "answers lost"])
-@both_loops_slow
+@with_timers
 async def test_idle_half_open_connection_closes_on_both_ends(to_clients: bool) -> None:
     async with (
         serving(reply_with_size, idle_timeout=IDLE_TIMEOUT / 2) as server,
@@ -100,7 +99,7 @@ async def test_idle_half_open_connection_closes_on_both_ends(to_clients: bool) -
         await until(lambda: connection.closed and not server.connections)
 
 
-@both_loops
+@with_timers
 async def test_handshake_timeout_leaves_time_to_retry() -> None:
     async with (
         serving(reply_with_size) as server,
@@ -116,7 +115,7 @@ async def test_handshake_timeout_leaves_time_to_retry() -> None:
         assert (await pool.request(address, Query("x"), timeout=TIMEOUT)) == Reply("x")
 
 
-@both_loops
+@with_timers
 async def test_unresponsive_unix_socket_peer_times_out(tmp_path: Path) -> None:
     async with (
         serving(
@@ -135,7 +134,7 @@ async def test_unresponsive_unix_socket_peer_times_out(tmp_path: Path) -> None:
 # Healthy connections
 
 
-@both_loops_slow
+@with_timers
 async def test_slow_handler_keeps_connection_alive() -> None:
     async def slow(request: Request) -> Response:
         await asyncio.sleep(3 * IDLE_TIMEOUT)
@@ -148,7 +147,7 @@ async def test_slow_handler_keeps_connection_alive() -> None:
         assert (await connection.request(Query("x"), timeout=5)) == Reply("x")
 
 
-@both_loops_slow
+@with_timers
 async def test_backpressure_keeps_connection_alive() -> None:
     """The server cannot read pings meanwhile, so it sends unsolicited pongs."""
     budget = ReceiveBudget(1 << 20)
@@ -173,7 +172,7 @@ async def test_backpressure_keeps_connection_alive() -> None:
         assert (await asked) == Reply("x", 1 << 20)
 
 
-@both_loops_slow
+@with_timers
 async def test_slow_body_keeps_connection_alive_in_both_directions() -> None:
     """The ping is behind the body, so the receiver sends unsolicited pongs."""
     body = bytes(2000)
@@ -209,7 +208,7 @@ async def test_slow_body_keeps_connection_alive_in_both_directions() -> None:
         await answered.wait()
 
 
-@both_loops_slow
+@with_timers
 async def test_local_pause_does_not_close_connection() -> None:
     async with (
         serving(reply_with_size, idle_timeout=IDLE_TIMEOUT) as server,
@@ -218,7 +217,7 @@ async def test_local_pause_does_not_close_connection() -> None:
         for _ in range(3):
             asked = asyncio.create_task(connection.request(Query("x"), timeout=60))
             await asyncio.sleep(IDLE_TIMEOUT / TICKS_PER_IDLE_TIMEOUT)
-            time.sleep(2 * IDLE_TIMEOUT)  # noqa: ASYNC251
+            block_loop(2 * IDLE_TIMEOUT)
             assert (await asked) == Reply("x")
 
 
@@ -243,7 +242,7 @@ async def test_pong_is_skipped_while_bytes_are_buffered() -> None:
         assert sender._written - written == len(frame(Reply("x"), 2, Flags.REPLY))
 
 
-@both_loops
+@with_timers
 async def test_close_during_ping_leaks_nothing() -> None:
     pinged = asyncio.Event()
 
@@ -291,7 +290,8 @@ def serving_elsewhere(idle_timeout: float) -> Any:
         thread.join()
 
 
-@both_loops_slow
+@pytest.mark.system  # the server has a thread of its own, so this runs in real time
+@both_loops
 async def test_blocked_client_reconnects_transparently() -> None:
     idle_timeout = IDLE_TIMEOUT  # which also bounds each handshake with the other thread
     with serving_elsewhere(idle_timeout) as (address, server):
@@ -312,7 +312,7 @@ def _compute_until(condition: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
-@both_loops
+@with_timers
 async def test_one_ping_serves_both_ends_of_idle_connection() -> None:
     async with (
         serving(reply_with_size, idle_timeout=IDLE_TIMEOUT / 2) as server,

@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 
 from paramserver.errors import DeadlineExceeded
 from paramserver.rpc.requests import Request, Response
 from paramserver.rpc.wire.frames import Flags
+from tests.harness.virtual_time import takes
 from tests.harness.wire import (
     Query,
     Raw,
     Reply,
-    both_loops,
-    both_loops_slow,
     connected,
     frame,
     raw_server,
     reply_with_size,
     serving,
+    with_timers,
 )
 from tests.transport.test_idle_timeout import pooled, proxied
 
@@ -35,7 +34,7 @@ def download(request: Request[Query]) -> Response:
 
 
 @pytest.mark.parametrize("direction", ["put", "get"])
-@both_loops_slow
+@with_timers
 async def test_slow_transfer_and_the_one_behind_it_outlast_the_timeout(direction: str) -> None:
     async with (
         serving(download, idle_timeout=TIMEOUT) as server,
@@ -51,7 +50,7 @@ async def test_slow_transfer_and_the_one_behind_it_outlast_the_timeout(direction
         assert replies == [Reply(direction), Reply("behind")]
 
 
-@both_loops
+@with_timers
 async def test_control_request_does_not_queue_behind_bulk_data() -> None:
     async with (
         serving(reply_with_size) as server,
@@ -67,7 +66,7 @@ async def test_control_request_does_not_queue_behind_bulk_data() -> None:
         await upload
 
 
-@both_loops
+@with_timers
 async def test_trickling_reply_times_out() -> None:
     async def trickle(raw: Raw) -> None:
         header, _, _ = await raw.read()
@@ -78,15 +77,13 @@ async def test_trickling_reply_times_out() -> None:
 
     done = asyncio.Event()
     async with raw_server(trickle) as address, connected(address, idle_timeout=TIMEOUT) as client:
-        start = time.monotonic()
-        with pytest.raises(DeadlineExceeded):
+        with takes(less_than=3 * TIMEOUT), pytest.raises(DeadlineExceeded):
             await client.request(Query("get"), timeout=TIMEOUT, into=[bytearray(len(BODY))])
-        assert time.monotonic() - start < 3 * TIMEOUT
         done.set()
 
 
 @pytest.mark.parametrize("direction", ["put", "get"])
-@both_loops_slow
+@with_timers
 async def test_later_transfers_do_not_keep_a_stuck_request_alive(direction: str) -> None:
     async def handler(request: Request[Query]) -> Response:
         if request.message.word == "stuck":

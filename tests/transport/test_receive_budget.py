@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import socket
 import threading
-import time
 from collections.abc import AsyncIterator
 
 import pytest
@@ -16,13 +15,13 @@ from paramserver.rpc.tcp.connection import MAX_UNSENT, Connection
 from paramserver.rpc.tcp.server import STALL_CHECK_INTERVAL
 from paramserver.rpc.wire.frames import Flags, Limits
 from paramserver.shard.dense.sums import MAX_HELD_BYTES
+from tests.harness.virtual_time import block_loop
 from tests.harness.wire import (
     SECONDS,
     Query,
     Raw,
     Reply,
     both_loops,
-    both_loops_slow,
     connected,
     frame,
     raw_client,
@@ -31,6 +30,7 @@ from tests.harness.wire import (
     reply_with_size,
     serving,
     until,
+    with_timers,
 )
 
 LARGE = 32 << 20
@@ -204,7 +204,7 @@ async def test_cancel_keeps_connection_if_body_flushes_in_time(
 
 
 @pytest.mark.parametrize(("word", "count"), [("large", 1000), ("small", 20_000)])
-@both_loops_slow
+@with_timers
 async def test_slow_reader_has_bounded_memory_and_blocks_no_one(word: str, count: int) -> None:
     piece = bytes(1 << 20)
     small = bytes(60_000)
@@ -237,7 +237,7 @@ def _waiting(connection: Connection) -> int:
     return connection._sender.buffered
 
 
-@both_loops_slow
+@both_loops
 async def test_large_transfers_in_both_directions_do_not_deadlock() -> None:
     body = bytes(48 << 20)
 
@@ -267,7 +267,7 @@ async def test_partial_body_is_released_on_close() -> None:
             await connection.request(Query("x"), [bytes(1 << 20)], timeout=5)
 
 
-@both_loops
+@with_timers
 async def test_client_stalled_mid_frame_is_disconnected() -> None:
     budget = ReceiveBudget(1 << 20)
     async with serving(reply_with_size, budget=budget, idle_timeout=0.5) as server:
@@ -283,7 +283,7 @@ async def test_client_stalled_mid_frame_is_disconnected() -> None:
             assert b"no data from " in await raw.rest()
 
 
-@both_loops
+@with_timers
 async def test_client_that_never_reads_is_disconnected() -> None:
     sent = []
     body = bytes(LARGE)
@@ -298,7 +298,7 @@ async def test_client_that_never_reads_is_disconnected() -> None:
         assert len(await raw.rest()) < LARGE
 
 
-@both_loops
+@with_timers
 async def test_server_stalled_mid_reply_is_disconnected() -> None:
     def half(number: int) -> bytes:
         return frame(Reply("x"), number, Flags.REPLY, b"half", announce=1000)
@@ -315,7 +315,7 @@ async def test_server_stalled_mid_reply_is_disconnected() -> None:
 
 
 @pytest.mark.parametrize("brings", [b"", b"x"], ids=["nothing", "a byte now and then"])
-@both_loops_slow
+@with_timers
 async def test_stalled_uploads_are_closed_to_free_memory(brings: bytes) -> None:
     size = 1 << 20
     budget = ReceiveBudget(4 * size)
@@ -339,7 +339,7 @@ async def test_stalled_uploads_are_closed_to_free_memory(brings: bytes) -> None:
         assert (await asked) == Reply("x", size)
 
 
-@both_loops
+@with_timers
 async def test_only_as_many_stalled_uploads_as_needed_are_closed() -> None:
     size = 1 << 20
     budget = ReceiveBudget(4 * size)
@@ -369,7 +369,7 @@ async def test_only_as_many_stalled_uploads_as_needed_are_closed() -> None:
             assert (await raw.read())[1] == Reply("x", size)
 
 
-@both_loops_slow
+@with_timers
 async def test_server_pause_closes_no_uploads() -> None:
     size = 1 << 20
     budget = ReceiveBudget(2 * size)
@@ -383,7 +383,7 @@ async def test_server_pause_closes_no_uploads() -> None:
         asked = asyncio.create_task(other.request(Query("x"), [bytes(2 * size)], timeout=5))
         await until(lambda: len(server._arriving) == 1)
         slow.send(bytes(size // 2))
-        time.sleep(3 * STALL_CHECK_INTERVAL)  # noqa: ASYNC251
+        block_loop(3 * STALL_CHECK_INTERVAL)
         slow.send(bytes(size // 2 - 4))
         assert (await slow.read())[1] == Reply("x", size)
         assert (await asked) == Reply("x", 2 * size)

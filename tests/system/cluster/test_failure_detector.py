@@ -1,10 +1,11 @@
 """The failure detector over real sockets: refused connections and bulk transfers.
 
-All other cases run on virtual time, in `tests/simulation/test_failure_detector.py`.
+All other cases run on the simulated network, in `tests/simulation/test_failure_detector.py`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator
@@ -20,6 +21,7 @@ from paramserver.peer.peer import Peer
 from paramserver.shard.replication.messages import ReplicateSlices
 from tests.harness.cluster import until
 from tests.harness.faults.proxy import Proxy
+from tests.harness.wire import in_virtual_time
 
 SECRET = b"a secret of 32 bytes for the tests"
 OWN, ADVERTISED = "127.0.0.2", "127.0.0.3"
@@ -36,9 +38,10 @@ def config(**cluster: Any) -> PeerConfig:
 async def monitored(caplog: pytest.LogCaptureFixture) -> AsyncIterator[tuple[Peer, Peer, Proxy]]:
     """Yield a leader, a spare peer that it monitors, and the proxy in front of the spare."""
     caplog.set_level(logging.DEBUG)
-    async with Peer(config(), new_identity("leader"), SECRET).running() as leader:
+    clock = asyncio.get_running_loop().time
+    async with Peer(config(), new_identity("leader"), SECRET, clock=clock).running() as leader:
         behind_proxy = config(host=OWN, advertise=ADVERTISED)
-        spare = Peer(behind_proxy, new_identity("spare"), SECRET, join=leader.address)
+        spare = Peer(behind_proxy, new_identity("spare"), SECRET, join=leader.address, clock=clock)
         async with spare.running():
             port = spare.address.rpartition(":")[2]
             proxy = Proxy(f"{OWN}:{port}", int(port), host=ADVERTISED)
@@ -50,6 +53,7 @@ async def monitored(caplog: pytest.LogCaptureFixture) -> AsyncIterator[tuple[Pee
                 await proxy.close()
 
 
+@in_virtual_time
 async def test_bulk_transfer_does_not_delay_probes(caplog: pytest.LogCaptureFixture) -> None:
     async with monitored(caplog) as (leader, spare, proxy):
         proxy.rate = 4e6
@@ -60,11 +64,12 @@ async def test_bulk_transfer_does_not_delay_probes(caplog: pytest.LogCaptureFixt
         assert "is unreachable" not in caplog.text
 
 
+@in_virtual_time
 async def test_dead_peer_is_removed_within_a_second(caplog: pytest.LogCaptureFixture) -> None:
     async with monitored(caplog) as (leader, spare, proxy):
         # Its session stays open, like that of a process that crashed.
         await spare._listener.close(0.1)
         await proxy.close()
         spare.coordinator.members._own_info = None
-        await until(lambda: "spare" not in leader.coordinator.members.current, 1.5)
+        await until(lambda: "spare" not in leader.coordinator.members.current, 1.0)
         await until(lambda: leader.coordinator.removals.removed == {tuple(spare.me)})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
@@ -26,6 +25,8 @@ from paramserver.peer.peer import Peer
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster
 from tests.harness.faults.proxy import Proxy
+from tests.harness.virtual_time import takes
+from tests.harness.wire import in_virtual_time
 
 ADD = Optimizer(learning_rate=1.0)
 """With learning rate 1, a push subtracts the gradient from the weights."""
@@ -72,7 +73,10 @@ def shard(**keys: Any) -> Peer:
     """Return a peer that hosts the coordinator, leads, and holds slices."""
     config = PeerConfig(cluster=ClusterConfig(timeout=4.0, **keys))
     engine = partial(open_optimizer_device, "numpy")
-    return Peer(config, new_identity("shard"), SECRET, shard=True, open_optimizer_device=engine)
+    clock = asyncio.get_running_loop().time
+    return Peer(
+        config, new_identity("shard"), SECRET, shard=True, open_optimizer_device=engine, clock=clock
+    )
 
 
 @contextlib.asynccontextmanager
@@ -113,6 +117,7 @@ async def calls_of(client: SnapshotClient) -> dict[str, Callable[[], Awaitable[A
     }
 
 
+@in_virtual_time
 async def test_every_call_retries_refused_connections() -> None:
     async with behind_proxy(5.0) as (client, proxy):
         loop = asyncio.get_running_loop()
@@ -126,18 +131,17 @@ async def test_every_call_retries_refused_connections() -> None:
             assert (await (await client.open_table(name)).pull() == value).all(), name
 
 
+@in_virtual_time
 async def test_every_call_times_out_and_names_the_silent_peer() -> None:
     async with behind_proxy(0.8) as (client, proxy):
         calls = await calls_of(client)
         proxy.frozen = True
 
-        async def expect_timeout(name: str, call: Callable[[], Awaitable[Any]]) -> None:
-            began = time.monotonic()
-            with pytest.raises(RequestFailed, match=ADVERTISED):
+        async def expect_timeout(call: Callable[[], Awaitable[Any]]) -> None:
+            with takes(less_than=0.8 + 0.1), pytest.raises(RequestFailed, match=ADVERTISED):
                 await call()
-            assert time.monotonic() - began < 0.8 + 0.5, name
 
-        await asyncio.gather(*(expect_timeout(name, call) for name, call in calls.items()))
+        await asyncio.gather(*map(expect_timeout, calls.values()))
 
 
 async def test_create_and_push_apply_once_if_the_reply_is_lost() -> None:

@@ -245,7 +245,7 @@ def secret(folder: Path, name: str) -> tuple[str, str]:
 
 def test_peer_with_a_different_secret_is_not_a_member(tmp_path: Path, zookeeper: str) -> None:
     address = f"{zookeeper}/{tmp_path.name}"
-    there = ("--zookeeper", address, "--set", "cluster.timeout=50")
+    there = ("--zookeeper", address, "--set", "cluster.timeout=3600")
     with peer(tmp_path, address, "shard", *secret(tmp_path, "right")) as shard:
         shard.wait_until(lambda: "listening on" in shard.stderr)
         flag, wrong = secret(tmp_path, "wrong")
@@ -254,11 +254,9 @@ def test_peer_with_a_different_secret_is_not_a_member(tmp_path: Path, zookeeper:
             ("nodes", "start", flag, wrong, "--set", "device.select=numpy"),
             ("nodes", "train", "digits", "--set", f"cluster.secret_file={wrong}"),
         ]:
-            began = time.monotonic()
-            done = run(*command, *there, cwd=tmp_path)
+            done = run(*command, *there, cwd=tmp_path)  # fails if it waits for the timeout
             assert done.returncode == 3, (command, done.stderr)
             assert "hold different secrets" in done.stderr.splitlines()[-1]
-            assert time.monotonic() - began < 40, "it must not wait for the timeout"
         assert members(shard) == ["shard"]
         assert shard.process.poll() is None
 

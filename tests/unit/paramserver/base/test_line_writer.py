@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from types import FrameType
 from typing import Any
 
@@ -29,10 +28,9 @@ def test_stalled_stream_does_not_block() -> None:
         written.append(line)
 
     writer = LineWriter(write)
-    began = time.monotonic()
     for number in range(2 * MAX_LINES):
         writer(str(number))
-    assert time.monotonic() - began < CLOSE_TIMEOUT
+    assert written == [], "every call returned while the stream was stalled"
     moves.set()
     writer.close()
     assert MAX_LINES <= len(written) <= MAX_LINES + 1, "excess lines were dropped"

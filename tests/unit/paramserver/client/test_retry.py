@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 from typing import Any
 
@@ -26,7 +25,8 @@ from paramserver.errors import (
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.shard.messages import Push, PushReply
 from tests.harness.fake_peers import FakePeer, fake_peers, open_map_client
-from tests.harness.wire import both_loops
+from tests.harness.virtual_time import takes
+from tests.harness.wire import both_loops, in_virtual_time
 
 SIZE = 16 * 1024
 SLICES = 16
@@ -95,7 +95,7 @@ async def test_retry_after_regrouping_is_not_marked_first() -> None:
         assert [one.first for one in old.requests] == [False, False]
 
 
-@both_loops
+@in_virtual_time
 async def test_dropped_table_fails_immediately() -> None:
     async with fake_peers(1) as (peer,), open_map_client(peer.address) as (pool, maps):
         peer.map = cluster_map(1, peer)
@@ -107,15 +107,13 @@ async def test_dropped_table_fails_immediately() -> None:
 
         peer.reply = drop
         later = [cluster_map(3, peer, attempt=3), ClusterMap(revision=2)]
-        began = time.monotonic()
         for text in ("no table 't' in the cluster; existing tables: none", "dropped and recreated"):
-            with pytest.raises(UnknownTable, match=text):
+            with takes(less_than=1.0), pytest.raises(UnknownTable, match=text):
                 await table(pool, maps, 60.0).push(np.ones(SIZE, np.float32))
             maps.view.map = cluster_map(2, peer)
-        assert time.monotonic() - began < 5
 
 
-@both_loops
+@in_virtual_time
 async def test_timeout_names_a_peer_that_lost_its_slices() -> None:
     async with fake_peers(1) as (peer,), open_map_client(peer.address) as (pool, maps):
         peer.map = cluster_map(1, peer)
@@ -125,13 +123,15 @@ async def test_timeout_names_a_peer_that_lost_its_slices() -> None:
             raise UnknownTable("no slice of table 't' is held here")
 
         peer.reply = reject
-        began = time.monotonic()
-        with pytest.raises(DeadlineExceeded, match=f"peer at {peer.address} .*was restarted"):
+        with (
+            takes(at_least=0.2, less_than=0.5),
+            pytest.raises(DeadlineExceeded, match=f"peer at {peer.address} .*was restarted"),
+        ):
             await table(pool, maps, 0.4).pull()
-        assert 0.2 < time.monotonic() - began < 0.9
         assert len(peer.requests) > 1
 
 
+@in_virtual_time
 async def test_wait_for_chain_version() -> None:
     async with fake_peers(1) as (peer,), open_map_client(peer.address) as (pool, maps):
         peer.map = cluster_map(1, peer)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 
@@ -12,15 +11,15 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import LocalMap, MapPoller, MapView
 from paramserver.errors import DeadlineExceeded, Unreachable
 from tests.harness.fake_peers import fake_peers, open_map_client
-from tests.harness.virtual_time import VirtualLoop, elapse
-from tests.harness.wire import Raw, both_loops, raw_server
+from tests.harness.virtual_time import VirtualLoop, elapse, takes
+from tests.harness.wire import Raw, in_virtual_time, raw_server
 
 
 async def say_nothing(raw: Raw) -> None:
     await raw.rest()
 
 
-@both_loops
+@in_virtual_time
 async def test_next_peer_is_tried_if_one_refuses_connections_or_is_silent() -> None:
     async with fake_peers(1) as (peer,), raw_server(say_nothing) as silent:
         peer.map = ClusterMap(revision=7)
@@ -30,7 +29,7 @@ async def test_next_peer_is_tried_if_one_refuses_connections_or_is_silent() -> N
                 assert maps.view.map.revision == 7
 
 
-@both_loops
+@in_virtual_time
 async def test_map_members_are_tried_once_the_seed_peer_is_gone() -> None:
     async with fake_peers(2) as (first, member), open_map_client(first.address) as (_, maps):
         first.map = ClusterMap(revision=1, members=(member.member,))
@@ -41,7 +40,7 @@ async def test_map_members_are_tried_once_the_seed_peer_is_gone() -> None:
         assert maps.view.map.revision == 2
 
 
-@both_loops
+@in_virtual_time
 async def test_peer_with_a_stale_map_is_skipped() -> None:
     async with (
         fake_peers(2) as (behind, ahead),
@@ -57,14 +56,13 @@ async def test_peer_with_a_stale_map_is_skipped() -> None:
         assert maps.view.map.revision == 4
 
 
-@both_loops
+@in_virtual_time
 async def test_waits_time_out_and_name_the_peer() -> None:
     async with raw_server(say_nothing) as silent, open_map_client(silent) as (_, maps):
-        started = time.monotonic()
-        assert not await maps.wait_for_newer(0, 0.2)
-        with pytest.raises(DeadlineExceeded, match=silent):
+        with takes(less_than=0.3):
+            assert not await maps.wait_for_newer(0, 0.2)
+        with takes(less_than=0.3), pytest.raises(DeadlineExceeded, match=silent):
             await maps.refresh(0.2)
-        assert time.monotonic() - started < 0.9
     async with open_map_client("127.0.0.1:1", "127.0.0.1:2") as (_, maps):
         with pytest.raises(Unreachable, match="127.0.0.1:1"):
             await maps.refresh(0.2)

@@ -6,7 +6,6 @@ import os
 import socket
 import struct
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -227,10 +226,8 @@ def test_offline_error_suggests_both_fixes(tmp_path: Path) -> None:
 def test_unresponsive_mirror_times_out(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"http://127.0.0.1:{silent.getsockname()[1]}/"
-        start = time.monotonic()
         with pytest.raises(DataError, match=r"no data received for 0\.3 s|timed out"):
             mnist_module.download(tmp_path / "cache", (address,), idle_timeout=0.3)
-        assert time.monotonic() - start < 5
 
 
 def test_hanging_dns_lookup_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

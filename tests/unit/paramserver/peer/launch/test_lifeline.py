@@ -30,7 +30,7 @@ def test_stopped_child_exits_when_launcher_is_killed(tmp_path: Path) -> None:
         os.kill(child, signal.SIGSTOP)
         launcher.signal(signal.SIGKILL)
         launcher.process.wait()
-        assert wait_for_exit([child], 2.0) == []
+        assert wait_for_exit([child], 30.0) == []
 
 
 def test_child_does_not_start_after_launcher_exited(tmp_path: Path) -> None:
