@@ -24,7 +24,7 @@ services:
   shard:
     <<: *peer
     hostname: shard
-    command: paramserver serve --embedded --listen 0.0.0.0:7000 --secret-file /run/secrets/cluster
+    command: paramserver start --embedded --listen 0.0.0.0:7000 --secret-file /run/secrets/cluster
 
   worker-1:
     <<: *peer
@@ -44,7 +44,7 @@ services:
     profiles: [train]
     volumes: [./runs:/srv/runs]
     entrypoint: >-
-      node train --join shard:7000 --set cluster.secret_file=/run/secrets/cluster
+      paramserver train --join shard:7000 --set cluster.secret_file=/run/secrets/cluster
       --set cluster.min_workers=2
     command: digits
 

@@ -2,7 +2,7 @@
 
 Start a cluster, then run this script:
 
-    paramserver serve --embedded --listen 127.0.0.1:7000
+    paramserver start --embedded --listen 127.0.0.1:7000
     python examples/custom_solver.py 127.0.0.1:7000
 
 The method is that of Barzilai and Borwein (1988), whose step size follows from two dot products. The

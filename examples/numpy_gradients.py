@@ -2,7 +2,7 @@
 
 Start a shard, then run this script in as many terminals as you like; workers can join at any time:
 
-    paramserver serve --embedded --listen 127.0.0.1:7000
+    paramserver start --embedded --listen 127.0.0.1:7000
     python examples/numpy_gradients.py 127.0.0.1:7000
 
 All workers share one table of weights, which persists until you drop it:

@@ -21,7 +21,7 @@ def main() -> None:
 
 
 def node() -> None:
-    """Run ``node``."""
+    """Run ``node``, which is the same command as ``paramserver worker``."""
     _run("node")
 
 

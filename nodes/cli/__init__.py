@@ -1,1 +1,1 @@
-"""The subcommands of ``paramserver`` and ``node`` that need models, datasets or recipes."""
+"""The subcommands of ``paramserver`` that need models, datasets or recipes."""

@@ -89,21 +89,14 @@ def evaluate(
 def predict(
     model: ModelArgument,
     data: Annotated[
-        Path | None,
+        Path,
         typer.Argument(
             metavar="DATA", help="Table (.csv, .jsonl, .parquet), .npz, .npy or images."
         ),
-    ] = None,
+    ],
     output: Annotated[
         Path | None,
         typer.Option("--output", "-o", help="Output file (.csv or .npy). Default: CSV on stdout."),
-    ] = None,
-    listen: Annotated[
-        str | None,
-        typer.Option(
-            metavar="[HOST:]PORT",
-            help="Serve predictions over HTTP instead. Default host: loopback.",
-        ),
     ] = None,
     label: Label = None,
     header: Header = None,
@@ -111,15 +104,6 @@ def predict(
     device: HostOrDevice = "numpy",
 ) -> None:
     """Predict classes with their probabilities, or regression targets."""
-    if listen is not None:
-        if (data, output, label, header, sql) != (None,) * 5:
-            raise UserError("--listen takes rows over HTTP: omit DATA and the options for files")
-        from nodes.cli.serving import serve_predictions  # slow to import
-
-        serve_predictions(load_run(model), listen, device)
-        return
-    if data is None:
-        raise UserError("pass DATA to predict, or --listen PORT to serve predictions")
     if output is not None and output.suffix.lower() not in (".csv", ".npy"):
         raise UserError(f"--output {output}: must end in .csv or .npy")
     if output is not None and not output.absolute().parent.is_dir():

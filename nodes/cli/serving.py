@@ -1,13 +1,16 @@
-"""``paramserver predict --listen``: serve a model over HTTP until a signal arrives."""
+"""The ``paramserver serve`` command: serve a model over HTTP until a signal arrives."""
 
 from __future__ import annotations
 
 import asyncio
+from typing import Annotated
+
+import typer
 
 from nodes.builtin.inference.evaluation import open_forward
 from nodes.builtin.inference.serving.predictor import Predictor
 from nodes.builtin.inference.serving.service import PredictionService
-from nodes.builtin.inference.trained import TrainedModel
+from nodes.cli.model import HostOrDevice, ModelArgument, load_run
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo
 from paramserver.cli.signals import Signals
@@ -15,20 +18,23 @@ from paramserver.config.address import is_loopback, split_address
 from paramserver.errors import UserError
 
 
-def serve_predictions(trained: TrainedModel, listen: str, device: str) -> None:
-    """Serve a model, and exit by the signal that ends the service.
-
-    Args:
-        trained: The model.
-        listen: ``HOST:PORT``, or a port on loopback.
-        device: The value of ``--device``.
-    """
+def serve(
+    model: ModelArgument,
+    listen: Annotated[
+        str,
+        typer.Option(metavar="[HOST:]PORT", help="Address to listen on. Default host: loopback."),
+    ] = "8000",
+    device: HostOrDevice = "numpy",
+) -> None:
+    """Serve a model's predictions over HTTP, until Ctrl-C or SIGTERM."""
     try:
         host, port = split_address(f"127.0.0.1:{listen}" if listen.isdecimal() else listen)
     except ValueError as error:
         raise UserError(f"--listen {listen}: {error}") from None
 
-    async def serve(predictor: Predictor) -> Signals:
+    trained = load_run(model)
+
+    async def run(predictor: Predictor) -> Signals:
         stop = asyncio.Event()
         signals = Signals(lambda _: stop.set())
         signals.install()
@@ -40,5 +46,5 @@ def serve_predictions(trained: TrainedModel, listen: str, device: str) -> None:
         return signals
 
     with open_forward(device, trained) as (forward, _):
-        signals = run_loop(serve(Predictor(trained, forward)))
+        signals = run_loop(run(Predictor(trained, forward)))
     signals.reraise()

@@ -88,13 +88,16 @@ def worker(
     role_set = set(roles.split(","))
     if not role_set <= {"shard", "worker"} or "worker" not in role_set:
         raise UserError(
-            f"--roles {roles}: must be worker or shard,worker; for a shard, use `paramserver serve`"
+            f"--roles {roles}: must be worker or shard,worker; for a shard, use `paramserver start`"
         )
     flags = listener_flags(listen, secret_file, insecure, zookeeper)
     loaded = load_listener(config, set_, {**flags, "device.select": device})
     launched = lifeline is not None or bootstrap is not None
     if script and not launched and not os.path.isfile(script[0]):
-        raise UserError(f"{script[0]}: no such script; a cluster's address goes after --join")
+        hint = "a cluster's address goes after --join"
+        if script[0].isalpha():  # such as `node train`
+            hint = "this command only starts a worker: see `paramserver --help` for the others"
+        raise UserError(f"{script[0]}: no such script; {hint}")
     start_logging(verbose, root=not script)
     check_join(join)
     if script:
@@ -118,7 +121,7 @@ def worker(
     address = loaded.config.cluster.zookeeper.address
     if (join and zookeeper) or not (join or address or launched):
         raise UserError(
-            "specify one coordinator: --join HOST:PORT (a `paramserver serve --embedded` peer) "
+            "specify one coordinator: --join HOST:PORT (a `paramserver start --embedded` peer) "
             "or --zookeeper HOST:PORT (cluster.zookeeper.address)"
         )
     device_config = loaded.config.device

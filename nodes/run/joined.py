@@ -111,7 +111,7 @@ def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int)
         commands.append(f"`{shlex.join(['paramserver', 'worker', *options])}`")
     if not shards:
         lacks.append("a shard")
-        commands.append(f"`{shlex.join(['paramserver', 'serve', *options])}`")
+        commands.append(f"`{shlex.join(['paramserver', 'start', *options])}`")
     return (
         f"cluster {cluster.name} at {address} lacks {' and '.join(lacks)}",
         f"start one with {' and one with '.join(commands)}, or {_without_cluster(plan)}",

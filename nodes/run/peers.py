@@ -204,10 +204,10 @@ def plan_peers(recipe: Recipe, run: str, directory: Path, slot: int = 0) -> Peer
     devices = islice(cycle(gpus or [select]), slot * count, None)
     shares = partition_cores(count) if local else [set()] * count
     for name, cores in zip(workers, shares, strict=True):
-        options = ("start", "--name", name, "--roles", role, "--device", next(devices), *common)
+        options = ("worker", "--name", name, "--roles", role, "--device", next(devices), *common)
         threads = recipe.device.cores or launch.cpus or max(len(cores), 1)
         pinned = frozenset(cores if threads <= len(cores) else ())
-        commands[name] = Command("nodes", options, environment(threads), pinned, launch.gpus)
+        commands[name] = Command("paramserver", options, environment(threads), pinned, launch.gpus)
     job = Job(run, commands, cluster.worker_count + shards, launch, directory, cluster.advertise)
     return Peers(job, frozenset(workers))
 

@@ -27,6 +27,8 @@ UsageError: type[Exception] = next(
 )
 """Click's base exception, looked up indirectly because Typer does not export it."""
 EXTRA_ARGUMENTS = "Got unexpected extra argument(s)"
+SHARD_OPTIONS = ("--embedded", "--join", "--zookeeper", "--roles", "--config")
+"""Options that show that a user of ``serve``, the prediction service, wants to start a shard."""
 
 
 _exit_callbacks: list[Callable[[], None]] = []
@@ -63,8 +65,7 @@ def run_app(app: Callable[..., Any], program: str) -> None:
         raise SystemExit(code if isinstance(code, int) else 0)
     except UsageError as error:
         if type(error).__name__ == "NoArgsIsHelpError":
-            print(error)  # the message is the help text
-            raise SystemExit(UserError.exit_code) from None
+            raise SystemExit(UserError.exit_code) from None  # Typer has printed the help
         context = getattr(error, "ctx", None)
         path = context.command_path if context is not None else program
         _fail(program, f"{_usage_text(error)}: see `{path} --help`", UserError.exit_code)
@@ -131,6 +132,8 @@ def _usage_text(error: BaseException) -> str:
     known = [name for param in params for name in param.opts]
     keys = " (set config keys with --set KEY=VALUE)" if "--set" in known else ""
     option = str(getattr(error, "option_name", ""))
+    if option in SHARD_OPTIONS and context.info_name == "serve":
+        return f"unknown option {option} (to start a shard, use `paramserver start`)"
     if kind == "NoSuchOption":
         after = " (options go after the command)" if hasattr(context.command, "commands") else ""
         hint = _key_hint(context, option) or did_you_mean(option, known) or keys or after
@@ -156,8 +159,8 @@ def _key_hint(context: Any, option: str) -> str:
 
 def _example(context: Any, option: str = "") -> str:
     """Return the command's first example that uses ``option`` as an error suffix, or ""."""
-    lines = (context.command.epilog or "").splitlines()
-    return next((f" (as in `{line}`)" for line in lines if option in line), "")
+    lines = (context.command.epilog or "").splitlines()[1:]  # the first line is the heading
+    return next((f" (as in `{line.strip()}`)" for line in lines if option in line), "")
 
 
 def _fail(program: str, text: str, code: int) -> None:

@@ -1,4 +1,4 @@
-"""The secret that ``serve`` generates for a new cluster, and the commands with which others join."""
+"""The secret that ``start`` generates for a new cluster, and the commands with which others join."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ LocalRun = Annotated[
 Secret = Annotated[
     Path | None,
     typer.Option(
-        help="File with the cluster's secret. Default: the one that `serve` wrote.",
+        help="File with the cluster's secret. Default: the one that `start` wrote.",
         rich_help_panel=CLUSTER_PANEL,
     ),
 ]
@@ -116,7 +116,7 @@ def without_zookeeper(config: PeerConfig) -> PeerConfig:
 def listener_flags(
     listen: str | None, secret_file: Path | None, insecure: bool | None, zookeeper: str | None
 ) -> dict[str, object]:
-    """Map the options that `serve` and `worker` share to configuration keys; None means unset.
+    """Map the options that `start` and `worker` share to configuration keys; None means unset.
 
     Raises:
         UserError: ``listen`` is not HOST:PORT.

@@ -224,7 +224,7 @@ class ClusterConfig(Section):
         advertise: The host name to announce to other peers instead of ``host``.
         secret_file: A private file with the shared secret, at least 32 random bytes, that
             authenticates peers and clients and encrypts their traffic. Beyond loopback and without
-            ``tls``, it defaults to ``~/.paramserver-NAME.secret``, which ``serve`` creates when it
+            ``tls``, it defaults to ``~/.paramserver-NAME.secret``, which ``start`` creates when it
             starts the cluster NAME.
         tls: Your own certificates, instead of the secret or in addition to it.
         insecure: Whether to allow unencrypted connections from other machines if there is no

@@ -96,7 +96,7 @@ class Drain:
         if chains and not self._can_hand_off():
             raise NotReady(
                 f"cannot drain {name}: no other shard can take its {pluralize(slices, 'slice')}; "
-                "start one with `paramserver serve`"
+                "start one with `paramserver start`"
             )
         if not self._requested.is_set():
             if (reason := await self._mark_leaving(mine, LEAVE_TIMEOUT)) is not None:

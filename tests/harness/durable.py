@@ -53,7 +53,7 @@ def shards(
         for _ in range(count):
             join = ("--join", _address(processes[0])) if processes and not zookeeper else None
             coordinator = ("--zookeeper", zookeeper) if zookeeper else join or ("--embedded",)
-            running = Running("paramserver", "serve", *coordinator, *options, cwd=directory)
+            running = Running("paramserver", "start", *coordinator, *options, cwd=directory)
             processes.append(stack.enter_context(running))
         yield Shards(processes)
 

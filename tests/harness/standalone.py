@@ -24,7 +24,7 @@ DEVICE = {"PARAMSERVER_DEVICE__SELECT": "auto"}
 COMMANDS = {
     "spare": ("paramserver", "start", "--roles", "none"),
     "shard": ("paramserver", "start"),
-    "worker": ("nodes", "start"),
+    "worker": ("paramserver", "worker"),
 }
 
 
@@ -85,5 +85,5 @@ def train(address: str, *arguments: str, cwd: Path) -> Running:
     """Start training on digits with the peers registered at the ZooKeeper ``address``."""
     both = ("--set", "cluster.min_workers=2", "--zookeeper", address)
     return Running(
-        "nodes", "train", "digits", "--json", *both, *SHORT_TIMEOUTS, *arguments, cwd=cwd
+        "paramserver", "train", "digits", "--json", *both, *SHORT_TIMEOUTS, *arguments, cwd=cwd
     )

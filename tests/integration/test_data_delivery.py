@@ -53,7 +53,7 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Reference:
     np.savetxt(directory / "rows.csv", rows, "%d", ",", header=header, comments="")
     (directory / "rows.toml").write_text(RECIPE)
     arguments = ("rows.toml", "--data", "rows.csv", "--peers", "1", "--output", "run", "--json")
-    done = run("nodes", "train", *arguments, cwd=directory, seconds=200)
+    done = run("paramserver", "train", *arguments, cwd=directory, seconds=200)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["accuracy"] > 0.8
     table, model = directory / "rows.csv", directory / "run/model.safetensors"
@@ -78,11 +78,11 @@ def test_worker_on_another_machine_trains_its_share(reference: Reference, tmp_pa
             arguments += ("--secret-file", str(secret), "--set", "device.select=numpy")
             env = {**THROTTLED_ENV, "PARAMSERVER_CACHE_DIR": str(cache)}
             return stack.enter_context(
-                Running("nodes", *arguments, cwd=tmp_path, prefix=prefix, **env)
+                Running("paramserver", *arguments, cwd=tmp_path, prefix=prefix, **env)
             )
 
         assert subprocess.run([*far, "test", "-e", private / "rows.csv"], check=False).returncode
-        shard = start(near, private, "serve", "--embedded", "--listen", address)
+        shard = start(near, private, "start", "--embedded", "--listen", address)
         shard.wait_until(lambda: "others join" in shard.stderr)
         start(near, private, "worker", "--join", address, "--name", "near")
         remote = start(
@@ -114,7 +114,7 @@ def test_run_from_s3_survives_kills_and_the_loss_of_its_cache(
             return {*tmp_path.glob("run/checkpoints/[!.]*")}
 
         before, often = checkpoints(), ("--set", "checkpoint.every=1")
-        with Running("nodes", *arguments, *often, cwd=tmp_path, **THROTTLED_ENV) as running:
+        with Running("paramserver", *arguments, *often, cwd=tmp_path, **THROTTLED_ENV) as running:
             running.wait_until(lambda: bool(checkpoints() - before), 200)
             pids = [running.process.pid, *running.children().values()]
             signal_all(pids, signal.SIGKILL)
@@ -125,11 +125,11 @@ def test_run_from_s3_survives_kills_and_the_loss_of_its_cache(
     shutil.rmtree(cache)
     kill_after_a_checkpoint(*resume, "--peers=2")
     minio.put("kills/rows.csv", reference.table.removesuffix(b"2\n") + b"1\n")
-    refused = run("nodes", *resume, "--peers=1", cwd=tmp_path, seconds=200)
+    refused = run("paramserver", *resume, "--peers=1", cwd=tmp_path, seconds=200)
     assert refused.returncode == 2
     assert f"{url} has changed" in refused.stderr
     minio.put("kills/rows.csv", reference.table)
-    done = run("nodes", *resume, "--peers=3", cwd=tmp_path, seconds=200)
+    done = run("paramserver", *resume, "--peers=3", cwd=tmp_path, seconds=200)
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "run/model.safetensors").read_bytes() == reference.model
     written = b"".join(path.read_bytes() for path in tmp_path.glob("run/**/*.*") if path.is_file())
@@ -142,16 +142,16 @@ def test_worker_fetches_from_a_shared_cache_in_s3(
     reference: Reference, minio: Minio, tmp_path: Path
 ) -> None:
     (tmp_path / "rows.csv").write_bytes(reference.table)
-    serve = ("serve", "--embedded", "--listen", "127.0.0.1:0", "--set", "device.select=numpy")
-    with Running("nodes", *serve, cwd=tmp_path) as shard:
+    serve = ("start", "--embedded", "--listen", "127.0.0.1:0", "--set", "device.select=numpy")
+    with Running("paramserver", *serve, cwd=tmp_path) as shard:
         shard.wait_until(lambda: "others join" in shard.stderr)
         join = ("--join", shard.stderr.partition("--join ")[2].partition(";")[0])
         worker = ("worker", *join, "--device", "numpy", "--verbose")
         cache = str(tmp_path / "own")
-        with Running("nodes", *worker, cwd=tmp_path, PARAMSERVER_CACHE_DIR=cache) as remote:
+        with Running("paramserver", *worker, cwd=tmp_path, PARAMSERVER_CACHE_DIR=cache) as remote:
             arguments = (reference.recipe, "--data", "rows.csv", *join, "--output", "run")
             shared = ("--set", f"cluster.shared_cache=s3://{BUCKET}/shared")
-            done = run("nodes", "train", *arguments, *shared, cwd=tmp_path, seconds=200)
+            done = run("paramserver", "train", *arguments, *shared, cwd=tmp_path, seconds=200)
     assert done.returncode == 0, done.stderr
     assert "fetched blob" not in remote.stderr
     published = {Path(item["path"]).name for item in minio.store.list("shared").collect()}

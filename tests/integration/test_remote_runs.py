@@ -119,7 +119,7 @@ async def test_resume_after_a_kill_during_an_upload(
     link, env = proxy
     link.pattern, link.allowed = rb"PUT \S+/parts/state\.safetensors", 1
     output = ("--output", f"s3://{BUCKET}/killed")
-    with Running("nodes", *DIGITS, *ENDLESS, *output, cwd=tmp_path, **env) as running:
+    with Running("paramserver", *DIGITS, *ENDLESS, *output, cwd=tmp_path, **env) as running:
 
         def is_half_uploaded() -> bool:
             return link.stalled and len(folders(minio, "killed")) == 2
@@ -144,7 +144,7 @@ async def test_training_continues_through_an_outage(
         written.update(path.name for path in list_checkpoints(directory / "checkpoints"))
         return len(written) > 5 and "uploads are failing" in running.stderr
 
-    with Running("nodes", *DIGITS, *ENDLESS, "--output", url, cwd=tmp_path, **env) as running:
+    with Running("paramserver", *DIGITS, *ENDLESS, "--output", url, cwd=tmp_path, **env) as running:
         await asyncio.to_thread(
             running.wait_until, lambda: bool(committed(minio, "outage")), PATIENCE
         )
@@ -168,7 +168,7 @@ async def test_failed_final_upload_loses_nothing(
     (link, env), url = proxy, f"s3://{BUCKET}/unfinished"
     link.pattern = rb"PUT \S+/checkpoints/"
     options = ("--epochs", "1", "--output", url, "--set", "checkpoint.upload_timeout=1")
-    with Running("nodes", *DIGITS, *options, cwd=tmp_path, **env) as running:
+    with Running("paramserver", *DIGITS, *options, cwd=tmp_path, **env) as running:
         code, result = await asyncio.to_thread(running.finish, PATIENCE)
     assert (code, result["status"], committed(minio, "unfinished")) == (75, "failed", ())
     assert f"the files are in {tmp_path / result['output']}" in running.stderr

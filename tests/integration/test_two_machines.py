@@ -1,4 +1,4 @@
-"""A cluster of two machines without a cluster manager, from the commands that ``serve`` prints."""
+"""A cluster of two machines without a cluster manager, from the commands that ``start`` prints."""
 
 import shlex
 import shutil
@@ -19,10 +19,10 @@ ADDRESS = f"{NEAR_ADDRESS}:7000"
 TIMEOUT = 240.0
 
 
-def printed(serve: Running, start: str) -> list[str]:
+def printed(shard: Running, start: str) -> list[str]:
     """Return the words of the printed command that begins with ``start``."""
-    serve.wait_until(lambda: "paramserver train" in serve.stderr, TIMEOUT)
-    (line,) = (line for line in serve.stderr.splitlines() if line.startswith(f"  {start}"))
+    shard.wait_until(lambda: "paramserver train" in shard.stderr, TIMEOUT)
+    (line,) = (line for line in shard.stderr.splitlines() if line.startswith(f"  {start}"))
     return shlex.split(line)
 
 
@@ -37,11 +37,11 @@ def test_printed_commands_join_and_train_without_showing_the_secret(tmp_path: Pa
             prefix = near if machine == "near" else far
             return stack.enter_context(Running(*words, cwd=tmp_path, prefix=prefix, **env))
 
-        command = ("paramserver", "serve", "--embedded", "--listen", ADDRESS)
-        serve = start("near", *command)
-        worker = printed(serve, "paramserver worker")
+        command = ("paramserver", "start", "--embedded", "--listen", ADDRESS)
+        shard = start("near", *command)
+        worker = printed(shard, "paramserver worker")
         assert worker == ["paramserver", "worker", "--join", ADDRESS]
-        _, option, source, destination = printed(serve, "scp")
+        _, option, source, destination = printed(shard, "scp")
         assert (option, destination) == ("-p", "~/")
         host, _, name = source.partition(":")
         assert host.endswith(f"@{NEAR_ADDRESS}")
@@ -54,11 +54,11 @@ def test_printed_commands_join_and_train_without_showing_the_secret(tmp_path: Pa
         assert f"copy ~/{Path(name).name} from the machine that started the cluster" in line
 
         shutil.copy2(name, homes["far"])  # as scp -p does
-        serve.process.kill()
-        serve.process.wait()
-        serve = start("near", *command)
-        train = printed(serve, "paramserver train")
-        assert f"using the secret in {name}" in serve.stderr
+        shard.process.kill()
+        shard.process.wait()
+        shard = start("near", *command)
+        train = printed(shard, "paramserver train")
+        assert f"using the secret in {name}" in shard.stderr
         start("far", *worker)
         driver = start("near", *train, "--epochs", "1", "--json")
         code, result = driver.finish(TIMEOUT)

@@ -23,7 +23,7 @@ spec:
       {{- include "paramserver.labels" $shard | nindent 6 }}
   template:
     {{- include "paramserver.pod" (list . "shard" .Values.shards) | nindent 4 }}
-      {{- include "paramserver.peer" (list . (list "serve") .Values.shards.resources 1) | nindent 6 }}
+      {{- include "paramserver.peer" (list . (list "start") .Values.shards.resources 1) | nindent 6 }}
 ---
 {{ include "paramserver.disruptionBudget" $shard }}
 {{- end }}

@@ -120,7 +120,7 @@ def add_table(
         )
     shards = available_shards(view)
     if not shards:
-        raise NotReady("the cluster has no shard to store a table: run `paramserver serve`")
+        raise NotReady("the cluster has no shard to store a table: run `paramserver start`")
     place = partial(view.map.with_table, name, spec, replicas=view.replicas, creation=creation)
     cluster_map = place_table(view, name, shards, place)
     size = len(json.dumps(cluster_map.dump()))

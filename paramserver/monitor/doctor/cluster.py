@@ -69,7 +69,7 @@ async def check_cluster(
         findings.problem(str(error))
         return findings.end()
     if not members:
-        findings.problem(f"cluster {cluster.name} has no peers", "Run `paramserver serve`.")
+        findings.problem(f"cluster {cluster.name} has no peers", "Run `paramserver start`.")
         return findings.end()
     findings.heading("Connections")
     async with contextlib.AsyncExitStack() as stack:

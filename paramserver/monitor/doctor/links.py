@@ -60,7 +60,7 @@ async def measure_cluster(
     shards = [member for member in staying if "shard" in member.roles]
     workers = [member for member in staying if "worker" in member.roles]
     if not shards:
-        raise NotReady(f"cluster {config.name} has no shard: run `paramserver serve`")
+        raise NotReady(f"cluster {config.name} has no shard: run `paramserver start`")
     network = TcpNetwork(Identity(config.name, *new_identity(None), "client"), secret, config.tls)
     links, replicas = {}, config.replicas
     # A shard on this machine says nothing about the network, so one worker elsewhere is tried too.

@@ -10,7 +10,7 @@ from paramserver.peer.launch.launcher import PeerStatus
 
 PROGRESS_PREFIX = "first start: "
 """Marks the lines in which a peer explains a slow startup."""
-ERROR_PREFIXES = ("node: ", "paramserver: ")
+ERROR_PREFIX = "paramserver: "
 """Mark the line with which a command fails."""
 MAX_QUOTED = 300
 """Maximum characters quoted from any other line."""
@@ -33,7 +33,7 @@ def startup_progress(output: str) -> list[str]:
 def failure_reason(output: str) -> str | None:
     """Return the error message or the exception with which a peer's output ends, if any."""
     lines = [line for line in output.splitlines() if line.strip()]
-    if own := [line for line in lines if line.startswith(ERROR_PREFIXES)]:
+    if own := [line for line in lines if line.startswith(ERROR_PREFIX)]:
         return own[-1].partition(": ")[2]
     if _NOT_INSTALLED.search(output):
         return "paramserver is not installed there: install it on every machine"

@@ -1,4 +1,4 @@
-"""Starts ``paramserver serve`` processes with a storage, for the benchmarks of durable tables."""
+"""Starts ``paramserver start`` processes with a storage, for the benchmarks of durable tables."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ async def durable_shards(directory: Path, count: int, settings: Settings) -> Asy
         for index in range(count):
             log = directory / f"shard-{index}.log"
             coordinator = ("--join", addresses[0]) if addresses else ("--embedded",)
-            command = ["paramserver", "serve", *coordinator, *(f"--set={key}" for key in keys)]
+            command = ["paramserver", "start", *coordinator, *(f"--set={key}" for key in keys)]
             processes.append(await start_module(command, settings.cores, log))
             deadline = time.monotonic() + START_TIMEOUT
             while not (found := re.findall(r"listening on (\S+)", log.read_text())):
                 if processes[-1].returncode is not None or time.monotonic() > deadline:
-                    raise NotReady(f"paramserver serve did not start: {log_tail(log)}")
+                    raise NotReady(f"paramserver start did not start: {log_tail(log)}")
                 await asyncio.sleep(POLL_INTERVAL)
             addresses += found
         yield Shards(addresses[0], [process.pid for process in processes])

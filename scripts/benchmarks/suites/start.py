@@ -66,7 +66,7 @@ class Startup:
         start = time.time()
         with log.open("wb") as errors:
             process = await asyncio.create_subprocess_exec(
-                *pinned_command(self._settings.cores, "nodes", "train", "digits"),
+                *pinned_command(self._settings.cores, "paramserver", "train", "digits"),
                 *("--epochs=1", f"--output={output}", device),
                 env=os.environ | {name: str(path) for name, path in self._caches.items()},
                 stdin=asyncio.subprocess.DEVNULL,

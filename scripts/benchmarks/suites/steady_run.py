@@ -170,7 +170,7 @@ class SteadyRun:
 
     def _command(self, arguments: Sequence[str]) -> list[str]:
         """Return the module that trains, followed by its arguments."""
-        return ["nodes", *arguments]
+        return ["paramserver", *arguments]
 
     async def _stop(self, process: asyncio.subprocess.Process) -> None:
         await kill_run(process)

@@ -195,7 +195,9 @@ async def start_training(
     recipe: str, options: Sequence[str], cores: tuple[int, ...], output: Path, log: Path
 ) -> asyncio.subprocess.Process:
     """Start `paramserver train` on ``cores``; see `train_arguments`."""
-    return await start_module(["nodes", *train_arguments(recipe, options, output)], cores, log)
+    return await start_module(
+        ["paramserver", *train_arguments(recipe, options, output)], cores, log
+    )
 
 
 async def start_module(

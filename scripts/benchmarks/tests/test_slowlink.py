@@ -110,7 +110,7 @@ def test_hosts_and_their_processes_exit_with_the_benchmark(number: signal.Signal
 
 def _is_server(process: psutil.Process) -> bool:
     try:
-        return "serve" in process.cmdline()
+        return "--embedded" in process.cmdline()
     except psutil.Error:
         return False
 

@@ -7,7 +7,7 @@
         print(run.seconds_until_recovered(5.0), run.finish())
 
 One shard, which is also the scheduler, and two workers train on digits. They are children of
-`node train`, or standalone peers that coordinate through ZooKeeper.
+`paramserver train`, or standalone peers that coordinate through ZooKeeper.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class WaitFailed(Exception):
 class PausableRun:
     """A context manager that starts a run in ``directory`` and kills its processes on exit.
 
-    With a ``zookeeper`` address the peers are standalone; otherwise `node train` starts them.
-    ``options`` are extra arguments for `node train`.
+    With a ``zookeeper`` address the peers are standalone; otherwise `paramserver train` starts them.
+    ``options`` are extra arguments for `paramserver train`.
     """
 
     def __init__(
@@ -131,18 +131,18 @@ class PausableRun:
             time.sleep(0.02)
 
     def finish(self) -> tuple[int, dict[str, Any]]:
-        """Wait for the run's end; return the exit code of `node train`, and its result."""
+        """Wait for the run's end; return the exit code of `paramserver train`, and its result."""
         driver = self._processes[DRIVER]
         out, _ = driver.communicate(timeout=FINISH_TIMEOUT)
         return driver.returncode, json.loads(out)
 
     def terminate(self) -> None:
-        """Send SIGTERM to `node train`."""
+        """Send SIGTERM to `paramserver train`."""
         self._processes[DRIVER].terminate()
 
     @property
     def stderr(self) -> str:
-        """The stderr output of `node train` so far."""
+        """The stderr output of `paramserver train` so far."""
         return self._log(DRIVER).read_text(errors="replace")
 
     def model(self) -> str:
@@ -155,21 +155,21 @@ class PausableRun:
     def _launch(self) -> None:
         if self._zookeeper_args:
             for name in (SCHEDULER, *WORKERS):
-                module = "paramserver" if name == SCHEDULER else "nodes"
+                command = "start" if name == SCHEDULER else "worker"
                 self._start(
                     name,
-                    module,
-                    "start",
+                    "paramserver",
+                    command,
                     "--name",
                     name,
                     *self._zookeeper_args,
                     *self._timeout_args,
                 )
             both = ("--set", f"cluster.min_workers={len(WORKERS)}")
-            self._start(DRIVER, "nodes", *self._train, *self._zookeeper_args, *both)
+            self._start(DRIVER, "paramserver", *self._train, *self._zookeeper_args, *both)
         else:
             topology = ("--shards", "1", "--workers", str(len(WORKERS)))
-            self._start(DRIVER, "nodes", *self._train, *topology)
+            self._start(DRIVER, "paramserver", *self._train, *topology)
         self.wait_until(lambda: None not in self._workers().values(), START_TIMEOUT)
 
     def _start(self, name: str, module: str, *arguments: str) -> None:

@@ -1,7 +1,7 @@
 """Kills the peers of training runs and checks the results: ``scripts/chaos training``.
 
 A fault-free baseline run comes first. Then the run is repeated while its peers are killed one at a
-time, each only when all slices are fully replicated. `node train` replaces them, so no work may
+time, each only when all slices are fully replicated. `paramserver train` replaces them, so no work may
 be lost.
 """
 
@@ -47,7 +47,7 @@ RULE_OF_THREE = 3.0
 
 @dataclass(frozen=True, slots=True)
 class Training:
-    """A run of `node train` on ``peers`` peers."""
+    """A run of `paramserver train` on ``peers`` peers."""
 
     recipe: str
     epochs: int
@@ -60,7 +60,7 @@ class Training:
             ("--set", f"train.microbatches={self.peers}") if self.consistency == "bsp" else ()
         )
         return [
-            *(sys.executable, "-m", "nodes", "train", self.recipe, "--json"),
+            *(sys.executable, "-m", "paramserver", "train", self.recipe, "--json"),
             *("--epochs", str(self.epochs), "--peers", str(self.peers)),
             *("--consistency", self.consistency, "--output", str(output), *microbatches),
             *("--set", f"cluster.replicas={REPLICAS}", "--set", "train.max_restarts=0"),

@@ -85,7 +85,7 @@ class Sandbox:
             for process, words in self.processes().items()
             if Path(words[0]).name.startswith("python")
             and "--name" in words
-            and {"start", "--"} & set(words)
+            and {"start", "worker"} & set(words)
         }
 
 

@@ -56,7 +56,7 @@ async def test_resume_reports_missing_peers_and_leaves_the_run_unchanged(tmp_pat
     options = ["--join", address, "--set", f"cluster.secret_file={secret}"]
     for text in (str(caught.value), next(line for line in said if "waiting" in line)):
         assert f"cluster local at {address} lacks a shard" in text
-        assert f"`{shlex.join(['paramserver', 'serve', *options])}`" in text
+        assert f"`{shlex.join(['paramserver', 'start', *options])}`" in text
         assert (
             f"on this machine with `paramserver train --resume '{directory}' --set train.epochs=3`"
             in text

@@ -29,7 +29,9 @@ def ipv6_machine() -> tuple[str, ...]:
 def test_local_run_needs_no_ipv4(tmp_path: Path) -> None:
     arguments = ("train", "iris", "--epochs", "2", "--device", "numpy", "--json")
     with Running(
-        *("nodes", *arguments, "--set", "cluster.host=::1"), cwd=tmp_path, prefix=ipv6_machine()
+        *("paramserver", *arguments, "--set", "cluster.host=::1"),
+        cwd=tmp_path,
+        prefix=ipv6_machine(),
     ) as training:
         code, result = training.finish()
         assert (code, result["status"]) == (0, "done"), training.stderr
@@ -37,7 +39,7 @@ def test_local_run_needs_no_ipv4(tmp_path: Path) -> None:
 
 
 def test_ipv6_address_is_printed_in_brackets(tmp_path: Path) -> None:
-    listen = ("serve", "--embedded", "--listen", "[::1]:0", "--set", "device.select=numpy")
+    listen = ("start", "--embedded", "--listen", "[::1]:0", "--set", "device.select=numpy")
     with Running("paramserver", *listen, cwd=tmp_path) as peer:
         peer.wait_until(lambda: "others join" in peer.stderr)
         (address,) = re.findall(r"--join (\S+);", peer.stderr)

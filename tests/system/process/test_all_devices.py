@@ -26,10 +26,10 @@ def test_each_worker_gets_its_own_name_device_and_port() -> None:
 
 
 def test_one_worker_per_device_runs_until_the_command_is_stopped(tmp_path: Path) -> None:
-    with Running("paramserver", "serve", "--embedded", "--roles", "none", cwd=tmp_path) as host:
+    with Running("paramserver", "start", "--embedded", "--roles", "none", cwd=tmp_path) as host:
         host.wait_until(lambda: "others join" in host.stderr)
         (address,) = re.findall(r"--join (\S+);", host.stderr)
-        command = ("start", "--join", address, "--device", "all", "--name", "box")
+        command = ("--join", address, "--device", "all", "--name", "box")
         with Running("nodes", *command, cwd=tmp_path, POCL_DEVICES="pthread pthread") as workers:
             workers.wait_until(lambda: workers.stderr.count("listening on") == 2, 100)
             children = workers.children()

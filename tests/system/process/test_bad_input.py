@@ -24,16 +24,16 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 
 def fails(code: int, *arguments: str, cwd: Path, **env: str) -> str:
     """Run a command that must exit with `code`; return its error line, checked against the JSON."""
-    done = run("nodes", *arguments, cwd=cwd, **env)
+    done = run("paramserver", *arguments, cwd=cwd, **env)
     assert done.returncode == code, done.stderr
     assert "Traceback" not in done.stderr
-    lines = [line for line in done.stderr.splitlines() if line.startswith("node: ")]
+    lines = [line for line in done.stderr.splitlines() if line.startswith("paramserver: ")]
     assert len(lines) == 1, done.stderr
     if "--json" in arguments:
         result = json.loads(done.stdout)
         assert result["status"] == "failed"
         assert result["error"] in lines[0]
-    return lines[0].removeprefix("node: ")
+    return lines[0].removeprefix("paramserver: ")
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_invalid_argument_is_reported(tmp_path: Path, arguments: list[str], expe
         (["train", "iris", "--data", "PIPE", "--set=data.source=csv"], "it is a pipe, not a file"),
         (["predict", "PIPE", "rows.csv"], "it is a pipe, not a file"),
         (["train", "--resume", "checkpoint"], "manifest.json: it is a pipe, not a file"),
-        (["start", "--join", "127.0.0.1:1", "--secret-file", "PIPE"], "it is a pipe, not a file"),
+        (["worker", "--join", "127.0.0.1:1", "--secret-file", "PIPE"], "it is a pipe, not a file"),
     ],
 )
 def test_pipes_and_devices_are_not_read(
@@ -95,7 +95,7 @@ def test_each_config_error_gets_its_own_line(tmp_path: Path) -> None:
     (tmp_path / "bad.toml").write_text(
         '[model]\nlayers = [{units = 4}, {units = 0}]\n[data]\nsource = "digits"\n[train]\nepoch = 3\n'
     )
-    done = run("nodes", "config", "check", "bad.toml", cwd=tmp_path)
+    done = run("paramserver", "config", "check", "bad.toml", cwd=tmp_path)
     assert done.returncode == 2
     lines = done.stderr.splitlines()
     assert any("bad.toml: model.layers.1.units: must be positive" in line for line in lines)
@@ -177,7 +177,7 @@ def test_no_device_says_what_to_install(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_worker_with_an_unknown_device_exits_with_code_3(tmp_path: Path) -> None:
-    done = run("nodes", "start", "--join", "127.0.0.1:1", "--device", "abacus", cwd=tmp_path)
+    done = run("paramserver", "worker", "--join", "127.0.0.1:1", "--device", "abacus", cwd=tmp_path)
     assert done.returncode == 3
     assert "abacus" in done.stderr
 
@@ -197,7 +197,7 @@ def test_unreachable_join_address_is_reported(tmp_path: Path) -> None:
         nobody.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{nobody.getsockname()[1]}"
         line = fails(
-            *(3, "start", "--join", address, "--device", "numpy", "--set", "cluster.timeout=2"),
+            *(3, "worker", "--join", address, "--device", "numpy", "--set", "cluster.timeout=2"),
             cwd=tmp_path,
         )
     assert address in line
@@ -213,7 +213,7 @@ def test_peer_survives_a_wrong_secret_and_garbage(tmp_path: Path) -> None:
     ) as running:
         running.wait_until(lambda: "others join" in running.stderr)
         (address,) = re.findall(r"--join (\S+);", running.stderr)
-        join = ["start", "--join", address, "--device", "numpy", "--secret-file"]
+        join = ["worker", "--join", address, "--device", "numpy", "--secret-file"]
         assert "secret" in fails(3, *join, "two", cwd=tmp_path)
         host, port = address.split(":")
         for garbage in (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", os.urandom(4096), b"PS\x01" * 1000):
@@ -224,7 +224,7 @@ def test_peer_survives_a_wrong_secret_and_garbage(tmp_path: Path) -> None:
                 raw.sendall(garbage)
                 while raw.recv(4096):
                     pass
-        with Running("nodes", *join, "one", cwd=tmp_path) as worker:
+        with Running("paramserver", *join, "one", cwd=tmp_path) as worker:
             worker.wait_until(lambda: "listening on" in worker.stderr)
             worker.process.terminate()
             worker.process.wait(60)

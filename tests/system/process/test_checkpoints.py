@@ -55,7 +55,7 @@ def kill_and_resume(tmp_path: Path, seed: int, kills: int, epochs: int, max_dela
     while True:
         topology = rng.choice(TOPOLOGIES)
         throttled = SLOW_WORKERS if killed < kills else {}
-        with Running("nodes", *command, *topology, cwd=tmp_path, **throttled) as running:
+        with Running("paramserver", *command, *topology, cwd=tmp_path, **throttled) as running:
             if killed >= kills:
                 code, result = running.finish(400.0)
                 assert (code, result["status"]) == (0, "done"), running.stderr
@@ -88,13 +88,15 @@ def test_killed_run_resumes_bit_identically_on_another_topology(tmp_path: Path) 
     hold, epochs = Hold(tmp_path, gradients=100), 4
     first = (*DIGITS, "--epochs", str(epochs), "--output", "killed", "--peers", "2")
     often, saved = ("--set", "checkpoint.every=0.2"), "killed/checkpoints/[!.]*"
-    with Running("nodes", *first, *often, cwd=tmp_path, **SLOW_WORKERS, **hold.env) as running:
+    with Running(
+        "paramserver", *first, *often, cwd=tmp_path, **SLOW_WORKERS, **hold.env
+    ) as running:
         running.wait_until(lambda: "step" in running.stderr)
         early = {*tmp_path.glob(saved)}
         running.wait_until(lambda: bool({*tmp_path.glob(saved)} - early))
         kill_all(running)
     assert 0 < load_latest(tmp_path / "killed", print).step < epochs * 45
-    done = run("nodes", "train", "--json", "--resume", "killed", "--peers", "1", cwd=tmp_path)
+    done = run("paramserver", "train", "--json", "--resume", "killed", "--peers", "1", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     check_undisturbed(tmp_path, json.loads(done.stdout), epochs)
 
@@ -107,7 +109,7 @@ def test_twenty_kills_at_random_moments(tmp_path: Path, seed: int) -> None:
 
 def test_sigterm_to_the_last_replica_checkpoints_the_run(tmp_path: Path) -> None:
     arguments = ["train", "digits", "--epochs", "100000", "--json", "--peers", "1"]
-    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+    with Running("paramserver", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "step" in running.stderr)
         os.kill(running.children()["peer-0"], signal.SIGTERM)
         code, result = running.finish()
@@ -123,7 +125,7 @@ def test_sigterm_to_the_last_replica_checkpoints_the_run(tmp_path: Path) -> None
 @pytest.mark.long
 def test_sigterm_hands_off_slices(tmp_path: Path) -> None:
     arguments = ["train", "digits", "--epochs", "8", "--peers", "3", "--json"]
-    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+    with Running("paramserver", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "3 workers" in running.stderr)
         leaver = running.children()["peer-0"]  # holds the first slices and the scheduler
         os.kill(leaver, signal.SIGTERM)
@@ -137,16 +139,16 @@ def test_sigterm_hands_off_slices(tmp_path: Path) -> None:
 def test_copied_checkpoint_includes_its_best_model(tmp_path: Path) -> None:
     small = ("--peers", "1", "--device", "numpy")
     arguments = [*("train", "digits", "--epochs", "2", "--set", "data.validation=0.2"), *small]
-    done = run("nodes", *arguments, "--json", "--output", "one", cwd=tmp_path)
+    done = run("paramserver", *arguments, "--json", "--output", "one", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     (made,) = (tmp_path / "one" / "checkpoints").iterdir()
     copy = shutil.copytree(made, tmp_path / "copy")
     arguments = ["train", "--resume", str(copy), "--epochs", "3", "--json"]
-    again = run("nodes", *arguments, cwd=tmp_path)
+    again = run("paramserver", *arguments, cwd=tmp_path)
     assert again.returncode == 0, again.stderr
     directory = json.loads(again.stdout)["output"]
     assert (tmp_path / directory / "best.safetensors").exists()
-    twice = run("nodes", *arguments, cwd=tmp_path)
+    twice = run("paramserver", *arguments, cwd=tmp_path)
     assert twice.returncode == 2, "must not overwrite a run that may be further along"
     assert f"continue with --resume {directory}" in twice.stderr
 
@@ -158,7 +160,7 @@ def test_sigterm_shuts_a_worker_down_gracefully(tmp_path: Path) -> None:
         *("--shards", "1", "--workers", "2"),
     ]
     hold = Hold(tmp_path, gradients=50)
-    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
+    with Running("paramserver", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
         running.wait_until(lambda: "2 workers" in running.stderr)
         leaver = running.children()["worker-1"]
         os.kill(leaver, signal.SIGTERM)
@@ -177,7 +179,7 @@ def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
     assert "no local run in progress" in none.stderr
     arguments = ["train", "digits", "--epochs", "100000", "--json", "--peers", "1"]
     idle = {**THROTTLED_ENV, **Hold(tmp_path, gradients=50).env}  # leaves the CPU to the commands
-    with Running("nodes", *arguments, cwd=tmp_path, **env, **idle) as running:
+    with Running("paramserver", *arguments, cwd=tmp_path, **env, **idle) as running:
         running.wait_until(lambda: "step" in running.stderr)
         seen = json.loads(run("paramserver", "status", "--json", cwd=tmp_path, **env).stdout)
         roles = {peer["name"]: len(peer["roles"]) for peer in seen["peers"]}
@@ -193,7 +195,7 @@ def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
         assert (directory / "manifest.json").exists()
         output = directory.parent.parent
         for arguments in (["--resume", str(output)], ["digits", "--output", str(output)]):
-            twice = run("nodes", "train", *arguments, cwd=tmp_path, **env)
+            twice = run("paramserver", "train", *arguments, cwd=tmp_path, **env)
             assert twice.returncode == 2, "the running launcher must lock the directory"
             assert str(output) in twice.stderr
         for value, code in (("32", 0), ("1000000", 2), ("many", 2)):
@@ -204,7 +206,15 @@ def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
         code, result = running.finish()
     assert (code, result["status"]) == (-signal.SIGTERM, "stopped")
     done = run(
-        *("nodes", "train", "--resume", str(directory), "--set", "train.optimizer=adam", "--json"),
+        *(
+            "paramserver",
+            "train",
+            "--resume",
+            str(directory),
+            "--set",
+            "train.optimizer=adam",
+            "--json",
+        ),
         cwd=tmp_path,
     )
     assert done.returncode == 2

@@ -29,7 +29,7 @@ def test_three_runs_match_their_solo_checksums_beside_a_diverging_one(tmp_path: 
     with contextlib.ExitStack() as stack:
 
         def start(*arguments: str) -> Running:
-            running = Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env)
+            running = Running("paramserver", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env)
             return stack.enter_context(running)
 
         def start_peer(name: str) -> Running:
@@ -42,7 +42,7 @@ def test_three_runs_match_their_solo_checksums_beside_a_diverging_one(tmp_path: 
             return start(*TRAIN, *join, "--output", output, *more)
 
         def status() -> dict[str, Any]:
-            done = run("nodes", "status", "--json", *join, cwd=tmp_path)
+            done = run("paramserver", "status", "--json", *join, cwd=tmp_path)
             assert done.returncode == 0, done.stderr
             return json.loads(done.stdout)
 
@@ -54,7 +54,7 @@ def test_three_runs_match_their_solo_checksums_beside_a_diverging_one(tmp_path: 
             names = {peer["name"] for table in tables for peer in table["peers"]}
             return victim not in names and all(table["replicas"] == 2 for table in tables)
 
-        host = start("serve", "--embedded", "--roles", "none")
+        host = start("start", "--embedded", "--roles", "none")
         host.wait_until(lambda: "others join" in host.stderr)
         join = ("--join", re.findall(r"--join (\S+);", host.stderr)[0])
         names = ("peer-0", "peer-1", "peer-2", "worker-3", "worker-4")
@@ -62,10 +62,10 @@ def test_three_runs_match_their_solo_checksums_beside_a_diverging_one(tmp_path: 
         drivers = [train(f"shared-{seed}", "--seed", seed) for seed in SEEDS]
         host.wait_until(lambda: sum(map(bool, steps())) == 3, 120.0)
 
-        ambiguous = run("nodes", "checkpoint", *join, cwd=tmp_path)
+        ambiguous = run("paramserver", "checkpoint", *join, cwd=tmp_path)
         assert (ambiguous.returncode, "select one with --run" in ambiguous.stderr) == (2, True)
         name = re.findall(r"run (digits-[\w-]+)", drivers[1].stderr)[0]
-        saved = run("nodes", "checkpoint", "--run", name, *join, cwd=tmp_path)
+        saved = run("paramserver", "checkpoint", "--run", name, *join, cwd=tmp_path)
         assert "shared-2/checkpoints/" in saved.stdout, saved.stderr
 
         diverging = train("diverging", "--set", "train.learning_rate=1e30")

@@ -23,7 +23,7 @@ def test_learning_rate_and_disabled_worker_survive_a_resume(tmp_path: Path) -> N
 
     arguments = ["digits", "--epochs", "100000", "--json", "--peers", "2", "--output", str(output)]
     hold = Hold(tmp_path, gradients=5)  # leaves the CPU to the commands
-    with Running("nodes", "train", *arguments, cwd=tmp_path, **env, **hold.env) as running:
+    with Running("paramserver", "train", *arguments, cwd=tmp_path, **env, **hold.env) as running:
         log = output / "events.jsonl"
         running.wait_until(
             lambda: (
@@ -42,7 +42,7 @@ def test_learning_rate_and_disabled_worker_survive_a_resume(tmp_path: Path) -> N
     assert stopped["status"] == "stopped"
     epochs = stopped["epochs"] + 1
     again = ["--resume", str(output), "--set", f"train.epochs={epochs}", "--json"]
-    done = run("nodes", "train", *again, cwd=tmp_path, seconds=100.0, **env)
+    done = run("paramserver", "train", *again, cwd=tmp_path, seconds=100.0, **env)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["examples"] == epochs * 1438
     events = [json.loads(line) for line in log.read_text().splitlines()]

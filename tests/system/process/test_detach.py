@@ -394,7 +394,7 @@ def test_another_machine_downloads_the_model_of_a_run_that_failed_over(tmp_path:
         serving = f"exec 3<>/dev/tcp/127.0.0.1/{port} && echo srvr >&3 && grep -q Mode: <&3"
         probe = f"until ({serving}) 2>/dev/null; do sleep 0.1; done"
         subprocess.run([*near, "timeout", str(PATIENCE), "bash", "-c", probe], check=True)
-        serve = ("serve", f"--listen={NEAR_ADDRESS}:0", f"--set=cluster.storage={inside}/storage")
+        serve = ("start", f"--listen={NEAR_ADDRESS}:0", f"--set=cluster.storage={inside}/storage")
         shards = {one: start(inside / one, *serve, "--name", one) for one in ("a", "b")}
         worker = start(inside / "worker", "worker")
         for one in (*shards.values(), worker):

@@ -33,7 +33,7 @@ needs_level = pytest.mark.skipif(
 @needs_level
 def test_run_on_a_cpu_unknown_to_the_compiler(tmp_path: Path) -> None:
     done = run(
-        *("nodes", "train", "digits", "--epochs=3", "--json", "--device", "PoCL 3.0"),
+        *("paramserver", "train", "digits", "--epochs=3", "--json", "--device", "PoCL 3.0"),
         cwd=tmp_path,
         PYTHONPATH=UNKNOWN_CPU,
     )
@@ -47,7 +47,7 @@ def test_run_on_a_cpu_unknown_to_the_compiler(tmp_path: Path) -> None:
 @needs_pip_pocl
 def test_native_target_failure_shows_the_compiler_error(tmp_path: Path) -> None:
     done = run(
-        *("nodes", "train", "digits", "--json", "--device", "PoCL 3.0"),
+        *("paramserver", "train", "digits", "--json", "--device", "PoCL 3.0"),
         "--set=device.target_cpu=native",
         cwd=tmp_path,
         PYTHONPATH=UNKNOWN_CPU,
@@ -62,7 +62,7 @@ def test_native_target_failure_shows_the_compiler_error(tmp_path: Path) -> None:
 
 
 def test_missing_device_is_a_one_line_error_with_code_3(tmp_path: Path) -> None:
-    done = run("nodes", "train", "digits", "--json", cwd=tmp_path, POCL_DEVICES="none")
+    done = run("paramserver", "train", "digits", "--json", cwd=tmp_path, POCL_DEVICES="none")
     if any(info.platform != POCL for info in devices()):
         pytest.skip("this host has a device beside PoCL's")
     assert done.returncode == 3, done.stderr

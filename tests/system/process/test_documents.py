@@ -135,20 +135,22 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     (tmp_path / "peer.toml").write_text(peer)
     checked = run("paramserver", "config", "check", "--config", "peer.toml", cwd=tmp_path)
     assert (checked.returncode, checked.stderr) == (0, "valid\n")
-    (line,) = re.findall(r"^ExecStart=/opt/paramserver/bin/%i (.*)$", unit, re.MULTILINE)
-    for module, role in [("paramserver", "shard"), ("nodes", "worker")]:
+    (line,) = re.findall(
+        r"^ExecStart=/opt/paramserver/bin/paramserver %i (.*)$", unit, re.MULTILINE
+    )
+    for command in ("start", "worker"):
         words = line.replace("%l-%i", "b-1").replace("/etc/paramserver/peer.toml", "own.toml")
         own = tmp_path / "own.toml"
         own.write_text('[cluster]\nname = "lab"\n[cluster.zookeeper]\naddress = "127.0.0.1:1"\n')
         quick = ("--set", "cluster.timeout=0.5", "--set", "device.select=numpy")
-        done = run(module, *words.split(), *quick, cwd=tmp_path)
-        assert done.returncode == 3, role
+        done = run("paramserver", command, *words.split(), *quick, cwd=tmp_path)
+        assert done.returncode == 3, command
         assert "ZooKeeper 127.0.0.1:1" in done.stderr
     if shutil.which("systemd-analyze") is None:
         pytest.skip("NO SYSTEMD-ANALYZE: the unit file itself was not checked")
-    for name in ("paramserver", "node"):
+    for name in ("start", "worker"):
         service = tmp_path / f"paramserver@{name}.service"
-        program = tmp_path / "bin" / name
+        program = tmp_path / "bin" / "paramserver"
         program.parent.mkdir(exist_ok=True)
         program.write_text("#!/bin/sh\n")
         program.chmod(0o755)

@@ -37,7 +37,7 @@ def test_man_in_the_middle_learns_and_changes_nothing(kind: str, tmp_path: Path)
         "status.host": FAR_ADDRESS,
         "status.port": STATUS_PORT,
     }
-    command = ["serve", "--embedded", "--name=private-peer", f"--listen={FAR_ADDRESS}:{PORT}"]
+    command = ["start", "--embedded", "--name=private-peer", f"--listen={FAR_ADDRESS}:{PORT}"]
     command += [*options, *(f"--set={key}={value}" for key, value in keys.items())]
     (hidden := tmp_path / "hidden").mkdir()
     with (
@@ -71,7 +71,7 @@ def test_commands_train_across_machines_with_certificates(tmp_path: Path) -> Non
             running = Running("paramserver", *words, cwd=tmp_path, prefix=prefix, **env)
             return stack.enter_context(running)
 
-        shard = start(near, "serve", "--embedded", "--listen", address)
+        shard = start(near, "start", "--embedded", "--listen", address)
         shard.wait_until(lambda: "others join" in shard.stderr)
         start(far, "worker", "--join", address)
         train = ("train", "digits", "--epochs", "1", "--json")

@@ -85,7 +85,6 @@ def test_compose_file_uses_valid_options(tmp_path: Path) -> None:
     yaml = pytest.importorskip("yaml", reason="NO PYYAML: deploy/compose.yaml was not read")
     services = yaml.safe_load((EXAMPLES.parent / "deploy/compose.yaml").read_text())["services"]
     assert len([item for item in services.values() if "profiles" not in item]) == 3
-    modules = {"paramserver": "paramserver", "node": "nodes"}
     options: dict[tuple[str, str], set[str]] = {}
     for service in services.values():
         assert service["image"] == "paramserver"
@@ -96,5 +95,5 @@ def test_compose_file_uses_valid_options(tmp_path: Path) -> None:
         )
     assert len(options) == 3
     for (program, action), used in options.items():
-        help_ = run(modules[program], action, "--help", cwd=tmp_path, COLUMNS="200").stdout
+        help_ = run(program, action, "--help", cwd=tmp_path, COLUMNS="200").stdout
         assert used <= set(help_.split()), (program, action)

@@ -67,7 +67,7 @@ def test_firewalled_shard_is_reported_by_name(tmp_path: Path) -> None:
             pytest.skip("NO NETWORK OF ONE'S OWN: the kernel has no nftables for this user")
 
         def serve(machine: Sequence[str], name: str, *words: str) -> Running:
-            words = ("serve", "--name", name, "--set", "status.port=8080", *words)
+            words = ("start", "--name", name, "--set", "status.port=8080", *words)
             peer = Running("paramserver", *words, cwd=tmp_path, prefix=machine, **env)
             stack.enter_context(peer).wait_until(lambda: "listening on" in peer.stderr)
             return peer

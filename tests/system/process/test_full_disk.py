@@ -89,7 +89,9 @@ def test_training_continues_while_the_disk_is_full(tmp_path: Path) -> None:
         *("--output", str(disk / "out"), "--set", "checkpoint.every=0.3"),
     ]
     prefix = small_disk(disk, "4m")
-    with Running("nodes", *arguments, cwd=tmp_path, prefix=prefix, **THROTTLED_ENV) as running:
+    with Running(
+        "paramserver", *arguments, cwd=tmp_path, prefix=prefix, **THROTTLED_ENV
+    ) as running:
         there = Path(f"/proc/{running.process.pid}/root{disk}")
         made = there / "out" / "checkpoints"
         running.wait_until(lambda: made.is_dir() and any(made.glob("[!.]*")))

@@ -42,7 +42,7 @@ class Machine:
         self, user: User, home: str | None, *options: str, **env: str
     ) -> subprocess.CompletedProcess[str]:
         """Train digits as `user` with the given HOME; see `run`."""
-        command = ("nodes", "train", "digits", "--epochs=1", "--json", *options)
+        command = ("paramserver", "train", "digits", "--epochs=1", "--json", *options)
         return self.run(user, home, *command, **env)
 
     def run(
@@ -160,5 +160,5 @@ def test_cache_directory_of_another_user_is_rejected(machine: Machine) -> None:
 def check_rejected(done: subprocess.CompletedProcess[str], expected: str) -> None:
     assert done.returncode == 3, done.stderr
     (line,) = done.stderr.splitlines()
-    assert line.startswith(f"node: {expected}")
-    assert json.loads(done.stdout)["error"] == line.removeprefix("node: ")
+    assert line.startswith(f"paramserver: {expected}")
+    assert json.loads(done.stdout)["error"] == line.removeprefix("paramserver: ")

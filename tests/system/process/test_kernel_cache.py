@@ -28,7 +28,7 @@ def test_each_kernel_is_built_once_per_host(tmp_path: Path) -> None:
     (bin_ / "ld").chmod(0o755)
     for epochs in ("1", "2"):
         done = run(
-            *("nodes", "train", "digits", "--device", "portable"),
+            *("paramserver", "train", "digits", "--device", "portable"),
             *("--epochs", epochs, "--output", str(tmp_path / epochs)),
             cwd=tmp_path,
             PATH=f"{bin_}:/usr/bin:/bin",

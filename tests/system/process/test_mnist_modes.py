@@ -37,7 +37,7 @@ def test_mnist_converges_with_a_tenth_of_the_pushes(
         settings = [f"mode={mode}", "train.local_steps=10", f"seed={seed}"]
         sets = [word for one in settings for word in ("--set", one)]
         done = run(
-            *("nodes", "train", "mnist", "--json", "--epochs", "5"),
+            *("paramserver", "train", "mnist", "--json", "--epochs", "5"),
             *("--consistency", consistency, *sets, *more),
             cwd=tmp_path,
             seconds=300,

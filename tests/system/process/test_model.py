@@ -25,7 +25,18 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, A
     """The directory and the result of a finished run."""
     directory = tmp_path_factory.mktemp("trained")
     done = run(
-        *("nodes", "train", "digits", "--json", "--epochs", "8", "--peers", "1", "--output", "run"),
+        *(
+            "paramserver",
+            "train",
+            "digits",
+            "--json",
+            "--epochs",
+            "8",
+            "--peers",
+            "1",
+            "--output",
+            "run",
+        ),
         *("--set", "data.validation=0.1"),
         cwd=directory,
     )
@@ -48,7 +59,7 @@ def test_cli_and_library_predictions_match(
     images, labels = load_digits(return_X_y=True)
     model = nodes.load(trained[0])
     wanted = model.predict(images)
-    done = run("nodes", "predict", str(trained[0]), str(digits), cwd=tmp_path)
+    done = run("paramserver", "predict", str(trained[0]), str(digits), cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     header, *rows = csv.reader(done.stdout.splitlines())
     assert header == ["class", *(f"p_{number}" for number in range(10))]
@@ -60,7 +71,7 @@ def test_cli_and_library_predictions_match(
 
     np.save(tmp_path / "images.npy", images.astype(np.uint8).reshape(-1, 8, 8))
     arguments = ["images.npy", "--device", "auto", "-o", "probabilities.npy"]
-    done = run("nodes", "predict", str(trained[0]), *arguments, cwd=tmp_path)
+    done = run("paramserver", "predict", str(trained[0]), *arguments, cwd=tmp_path)
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert "device: 0:" in done.stderr
     np.testing.assert_allclose(np.load(tmp_path / "probabilities.npy"), wanted, rtol=1e-5, atol=0)
@@ -69,7 +80,7 @@ def test_cli_and_library_predictions_match(
 def test_evaluate_matches_the_run_result(
     tmp_path: Path, trained: tuple[Path, dict[str, Any]], digits: Path
 ) -> None:
-    done = run("nodes", "evaluate", str(trained[0]), "--json", cwd=tmp_path)
+    done = run("paramserver", "evaluate", str(trained[0]), "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "device: 0:" in done.stderr
     metrics = json.loads(done.stdout)
@@ -80,7 +91,7 @@ def test_evaluate_matches_the_run_result(
     assert np.trace(metrics["confusion"]) == round(metrics["accuracy"] * 359)
 
     place = str(trained[0] / "model.safetensors")
-    done = run("nodes", "evaluate", place, str(digits), "--device", "numpy", cwd=tmp_path)
+    done = run("paramserver", "evaluate", place, str(digits), "--device", "numpy", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("rows 1,797  accuracy 0.9")
     assert "device: numpy" in done.stderr
@@ -114,11 +125,11 @@ def test_invalid_argument_is_a_one_line_error(
     recipe = json.dumps({**model.recipe, "data": data})
     write_model(other, model.weights, model.model, model.schema, recipe)
     places = {"MODEL": str(trained[0]), "OTHER": str(other)}
-    done = run("nodes", *(places.get(one, one) for one in arguments), cwd=tmp_path)
+    done = run("paramserver", *(places.get(one, one) for one in arguments), cwd=tmp_path)
     assert done.returncode == 2, done.stderr
     assert done.stdout == ""
     (line,) = done.stderr.splitlines()
-    assert line.startswith("node: ")
+    assert line.startswith("paramserver: ")
     assert expected in line
 
 
@@ -138,7 +149,7 @@ def test_closed_or_full_stdout_leaves_no_traceback(
     code: int,
     expected: str | None,
 ) -> None:
-    line = f"{sys.executable} -m nodes predict {trained[0]} {digits} {redirection}"
+    line = f"{sys.executable} -m paramserver predict {trained[0]} {digits} {redirection}"
     done = subprocess.run(
         ["bash", "-c", f"set -o pipefail; {line}"],
         cwd=tmp_path,
@@ -168,7 +179,8 @@ def test_regression_from_csv_to_predictions(tmp_path: Path) -> None:
     """
     (tmp_path / "plane.toml").write_text(recipe)
     done = run(
-        *("nodes", "train", "plane.toml", "--json", "--output", "run", "--peers", "1"), cwd=tmp_path
+        *("paramserver", "train", "plane.toml", "--json", "--output", "run", "--peers", "1"),
+        cwd=tmp_path,
     )
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
@@ -176,7 +188,7 @@ def test_regression_from_csv_to_predictions(tmp_path: Path) -> None:
     assert result["test_loss"] < 0.02, "the target is standardized to variance 1"
     assert result["metrics"]["r2"] > 0.98
     assert result["metrics"]["mae"] < 1, "in the units of y, whose standard deviation is 6"
-    done = run("nodes", "evaluate", "run", "--json", cwd=tmp_path)
+    done = run("paramserver", "evaluate", "run", "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     metrics = json.loads(done.stdout)
     assert (metrics["rows"], metrics["loss"]) == (80, pytest.approx(result["test_loss"], rel=1e-5))
@@ -184,7 +196,7 @@ def test_regression_from_csv_to_predictions(tmp_path: Path) -> None:
         (result["metrics"]["r2"], result["metrics"]["mae"]), rel=1e-4
     )
     (tmp_path / "new.csv").write_text("a,b\n1,1\n0,0\n")
-    done = run("nodes", "predict", "run", "new.csv", cwd=tmp_path)
+    done = run("paramserver", "predict", "run", "new.csv", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     header, *found = done.stdout.split()
     assert header == "y"

@@ -28,7 +28,7 @@ def test_worker_behind_nat_trains_with_diloco(tmp_path: Path) -> None:
             running = Running("paramserver", *words, cwd=tmp_path, prefix=prefix, **env)
             return stack.enter_context(running)
 
-        shard = start(near, "serve", "--embedded", "--listen", JOIN)
+        shard = start(near, "start", "--embedded", "--listen", JOIN)
         shard.wait_until(lambda: "others join" in shard.stderr)
         worker = start(inside, "worker", "--join", JOIN, "--listen", "10.78.0.2:7001")
         worker.wait_until(lambda: "listening on" in worker.stderr)

@@ -27,8 +27,10 @@ def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Pa
         name, address = named.groups()
         join = ("--join", address, *quick)
         with (
-            Running("nodes", "start", *join, cwd=tmp_path) as worker,
-            Running("nodes", "start", "--name", "b", "--verbose", *join, cwd=tmp_path) as other,
+            Running("paramserver", "worker", *join, cwd=tmp_path) as worker,
+            Running(
+                "paramserver", "worker", "--name", "b", "--verbose", *join, cwd=tmp_path
+            ) as other,
         ):
             worker.wait_until(lambda: "listening on" in worker.stderr)
             host.wait_until(lambda: "(3 peers)" in host.stderr)
@@ -45,7 +47,7 @@ def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Pa
     assert logged[-3:] == [
         "worker b disconnected (2 peers)",
         f"the coordinator at {address} is unreachable: waiting for it",
-        f"node: the coordinator at {address} was unreachable for 3 s and no run is active: "
+        f"paramserver: the coordinator at {address} was unreachable for 3 s and no run is active: "
         "restart the peer that hosts it, then this peer",
     ]
     assert len(logged) <= 5, "no duplicate or debug messages"

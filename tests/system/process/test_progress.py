@@ -167,7 +167,7 @@ class InTerminal(Running):
         return self.process.wait()
 
 
-ENDLESS = ("nodes", "train", "digits", "--epochs", "100000", "--output", "out")
+ENDLESS = ("paramserver", "train", "digits", "--epochs", "100000", "--output", "out")
 
 
 def test_terminal_shows_progress_until_the_run_ends(tmp_path: Path) -> None:
@@ -216,7 +216,7 @@ def test_terminal_shows_progress_until_the_run_ends(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_typed_line_closes_the_status_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PARAMSERVER_STATUS__LINGER", "600")
-    command = ("nodes", "train", "iris", "--epochs", "1", "--output", "out")
+    command = ("paramserver", "train", "iris", "--epochs", "1", "--output", "out")
     with InTerminal(*command, cwd=tmp_path, columns=100) as running:
         running.wait_until(lambda: "status page open for 600 s" in running.stderr)
         running.type("ls\n")

@@ -31,7 +31,7 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
     with contextlib.ExitStack() as stack:
 
         def serve(name: str, *options: str) -> Running:
-            arguments = ("serve", "--name", name, "--set", "device.select=numpy", *secret, *options)
+            arguments = ("start", "--name", name, "--set", "device.select=numpy", *secret, *options)
             return stack.enter_context(Running("paramserver", *arguments, cwd=tmp_path))
 
         first = serve("a", "--embedded")
@@ -62,7 +62,7 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
             3,
             "",
             f"paramserver: cannot drain a: no other shard can take its {SLICES} slices; start one "
-            "with `paramserver serve`\n",
+            "with `paramserver start`\n",
         )
         stop = threading.Event()
 

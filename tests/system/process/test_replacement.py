@@ -26,7 +26,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The SHA-256 of the model from a run without faults."""
     directory = tmp_path_factory.mktemp("undisturbed")
     alone = ("--peers", "1", "--device", "numpy", "--output", "out")
-    done = run("nodes", *TRAIN, *alone, cwd=directory)
+    done = run("paramserver", *TRAIN, *alone, cwd=directory)
     assert done.returncode == 0, done.stderr
     return digest(directory / "out")
 
@@ -34,7 +34,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
 def test_killed_peer_is_replaced(tmp_path: Path, undisturbed: str) -> None:
     arguments = [*TRAIN, "--peers", "3", "--set", "cluster.replicas=2", "--output", "out"]
     hold = Hold(tmp_path, gradients=50)
-    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
+    with Running("paramserver", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
         running.wait_until(lambda: "training on 3 workers" in running.stderr)
         victim = running.children()["peer-1"]
         os.kill(victim, signal.SIGKILL)
@@ -54,7 +54,7 @@ def test_killed_peer_is_replaced(tmp_path: Path, undisturbed: str) -> None:
 def test_training_continues_promptly_after_a_peer_is_killed(tmp_path: Path, victim: str) -> None:
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
     unhurried = ("--set", "cluster.timeout=60")  # a request may wait for a quarter of that
-    with Running("nodes", *arguments, *unhurried, cwd=tmp_path, **THROTTLED_ENV) as running:
+    with Running("paramserver", *arguments, *unhurried, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "training on 2 workers" in running.stderr)
         running.wait_until(lambda: "  step " in running.stderr)
         os.kill(running.children()[victim], signal.SIGKILL)
@@ -71,7 +71,7 @@ def test_run_restarts_from_its_checkpoint_if_all_peers_die(
 ) -> None:
     arguments = [*TRAIN, "--peers", "2", "--set", "checkpoint.every=0.3", "--output", "out"]
     hold = Hold(tmp_path, gradients=100)
-    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
+    with Running("paramserver", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
         running.wait_until(lambda: any((tmp_path / "out/checkpoints").glob("[!.]*")))
         signal_all(running.children().values(), signal.SIGKILL)
         hold.release()
@@ -90,12 +90,12 @@ def test_run_restarts_from_its_checkpoint_if_all_peers_die(
 def test_restart_excludes_a_drained_peer(tmp_path: Path, by_command: bool) -> None:
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
     checkpoints = ("--set", "checkpoint.every=0.3", "--output", "out")
-    with Running("nodes", *arguments, *checkpoints, cwd=tmp_path, **THROTTLED_ENV) as running:
+    with Running("paramserver", *arguments, *checkpoints, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: any((tmp_path / "out/checkpoints").glob("[!.]*")))
         peers = running.children()
         if by_command:
             (name,) = set(re.findall(r"run (digits-[\w-]+):", running.stderr))
-            drained = run("nodes", "drain", "peer-1", "--run", name, cwd=tmp_path)
+            drained = run("paramserver", "drain", "peer-1", "--run", name, cwd=tmp_path)
             assert drained.stdout.endswith("it is safe to stop\n"), drained.stderr
         else:
             os.kill(peers["peer-1"], signal.SIGTERM)

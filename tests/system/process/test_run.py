@@ -244,7 +244,7 @@ def test_ctrl_c_ends_the_code_after_the_loop(home: Path) -> None:
 
 @pytest.mark.long
 def test_a_standing_cluster_provides_the_shards_but_no_workers(home: Path) -> None:
-    with Running("paramserver", "serve", "--embedded", cwd=home, **ENV) as shard:
+    with Running("paramserver", "start", "--embedded", cwd=home, **ENV) as shard:
         shard.wait_until(lambda: "others join with" in shard.stderr)
         (address,) = re.findall(r"others join with --join ([\d.:]+)", shard.stderr)
         with Running(

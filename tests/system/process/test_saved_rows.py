@@ -26,7 +26,7 @@ TRAIN = (
 
 def test_a_run_that_fills_its_shard_resumes_with_more_memory(tmp_path: Path) -> None:
     def command(*arguments: str) -> tuple[int, str, dict[str, object]]:
-        done = run("nodes", *arguments, "--peers", "1", "--json", cwd=tmp_path, seconds=400)
+        done = run("paramserver", *arguments, "--peers", "1", "--json", cwd=tmp_path, seconds=400)
         return done.returncode, done.stderr, json.loads(done.stdout)
 
     write_clicks(tmp_path / "clicks.csv")

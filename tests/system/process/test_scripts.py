@@ -29,7 +29,7 @@ case "$*" in
 *'-m pip install'*)
   echo "pip ${!#}" >>"$RECORD"
   [[ -z ${PIP_FAILS:-} ]] || { echo 'no matching distribution' && exit 1; }
-  for program in node ruff mypy lint-imports mkdocs; do cp "$TOOL" "${0%/*}/$program"; done
+  for program in paramserver ruff mypy lint-imports mkdocs; do cp "$TOOL" "${0%/*}/$program"; done
   ;;
 *'-m paramserver_kernels.device'*)
   echo probe >>"$RECORD.probes"
@@ -39,7 +39,7 @@ case "$*" in
 esac
 """
 
-# Replaces node, ruff, mypy and the like: prints its name, its arguments and its environment.
+# Replaces paramserver, ruff, mypy and the like: prints its name, its arguments and its environment.
 FAKE_TOOL = r"""
 echo "${0##*/}"
 printf '<%s>' "$@"
@@ -110,7 +110,7 @@ def checkout(tmp_path: Path) -> Checkout:
         checkout.add_executable(name, FAKE_TOOL)
     checkout.add_executable("bin/apt-get", FAKE_APT)
     checkout.add_executable("bin/python3", FAKE_PYTHON)
-    checkout.add_executable("bin/node", "exit 88")  # Node.js, which must never be run
+    checkout.add_executable("bin/paramserver", "exit 88")  # another installation must not be run
     return checkout
 
 
@@ -135,7 +135,7 @@ def pip_installs(checkout: Checkout) -> list[str]:
 )
 def test_run_forwards_arguments(checkout: Checkout, given: list[str], recipe: list[str]) -> None:
     program, arguments, _ = checkout.call("run", *given)[0].splitlines()
-    assert program == "node"
+    assert program == "paramserver"
     assert arguments == "".join(f"<{argument}>" for argument in ["train", *recipe, *given])
 
 

@@ -49,11 +49,11 @@ def test_chains_avoid_a_slow_link_unless_all_shards_share_a_placement_group(
             running = Running("paramserver", *words, cwd=tmp_path, prefix=prefix, **env)
             return stack.enter_context(running)
 
-        first = start(near, "serve", "--embedded", "--listen", JOIN)
+        first = start(near, "start", "--embedded", "--listen", JOIN)
         first.wait_until(lambda: "others join" in first.stderr)
         others = [
-            start(near, "serve", "--join", JOIN, "--listen", f"{NEIGHBOR_ADDRESS}:0"),
-            start(far, "serve", "--join", JOIN, "--listen", f"{FAR_ADDRESS}:0", "--name=laptop"),
+            start(near, "start", "--join", JOIN, "--listen", f"{NEIGHBOR_ADDRESS}:0"),
+            start(far, "start", "--join", JOIN, "--listen", f"{FAR_ADDRESS}:0", "--name=laptop"),
             start(near, "worker", "--join", JOIN),
         ]
         first.wait_until(lambda: all("listening on" in peer.stderr for peer in others), 120)

@@ -40,7 +40,9 @@ def write_clicks(path: Path) -> None:
 
 def test_deepfm_is_bit_identical_under_kills_and_a_joining_shard(tmp_path: Path) -> None:
     write_clicks(tmp_path / "clicks.csv")
-    alone = run("nodes", *TRAIN, "--peers", "1", "--output", "alone", cwd=tmp_path, seconds=400)
+    alone = run(
+        "paramserver", *TRAIN, "--peers", "1", "--output", "alone", cwd=tmp_path, seconds=400
+    )
     assert alone.returncode == 0, alone.stderr
     expected = json.loads(alone.stdout)
 
@@ -51,13 +53,15 @@ def test_deepfm_is_bit_identical_under_kills_and_a_joining_shard(tmp_path: Path)
 
         def start(*arguments: str) -> Running:
             env = SLOW_WORKERS | hold.env
-            return stack.enter_context(Running("nodes", *arguments, *common, cwd=tmp_path, **env))
+            return stack.enter_context(
+                Running("paramserver", *arguments, *common, cwd=tmp_path, **env)
+            )
 
-        coordinator = start("serve", "--embedded", "--name", "a")
+        coordinator = start("start", "--embedded", "--name", "a")
         coordinator.wait_until(lambda: "others join" in coordinator.stderr)
         (address,) = re.findall(r"--join (\S+);", coordinator.stderr)
         join = ("--join", address)
-        shard = start("serve", "--name", "b", *join)
+        shard = start("start", "--name", "b", *join)
         workers = [start("worker", "--name", f"w{number}", *join) for number in range(3)]
         client = paramserver.connect_sync(address, secret_file=tmp_path / "secret", timeout=60)
         stack.enter_context(client)
@@ -78,7 +82,7 @@ def test_deepfm_is_bit_identical_under_kills_and_a_joining_shard(tmp_path: Path)
         trains_on()
         workers[0].signal(signal.SIGKILL)
         trains_on()
-        joined = start("serve", "--name", "c", *join)
+        joined = start("start", "--name", "c", *join)
         training.wait_until(lambda: replicated_on("a", "b", "c"), 200)
         shard.signal(signal.SIGKILL)
         training.wait_until(lambda: replicated_on("a", "c"), 200)

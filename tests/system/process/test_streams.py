@@ -12,7 +12,7 @@ from tests.harness.process import environment
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
-TRAIN = f"{sys.executable} -m nodes train iris --peers 1 --device numpy"
+TRAIN = f"{sys.executable} -m paramserver train iris --peers 1 --device numpy"
 
 
 def shell(command: str, cwd: Path) -> subprocess.CompletedProcess[str]:

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 
 
 def test_digits_reaches_its_accuracy_and_writes_model_and_logs(tmp_path: Path) -> None:
-    done = run("nodes", "train", "digits", "--json", cwd=tmp_path)
+    done = run("paramserver", "train", "digits", "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert result["status"] == "done"
@@ -43,7 +43,7 @@ def test_digits_reaches_its_accuracy_and_writes_model_and_logs(tmp_path: Path) -
 )
 def test_dedicated_shards_and_workers(tmp_path: Path, consistency: str, peers: str) -> None:
     arguments = [*peers.split(), "--consistency", consistency]
-    done = run("nodes", "train", "iris", "--json", *arguments, cwd=tmp_path)
+    done = run("paramserver", "train", "iris", "--json", *arguments, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert result["examples"] == 40 * 120
@@ -59,7 +59,7 @@ def test_bsp_model_file_is_identical_on_any_topology(tmp_path: Path) -> None:
     ):
         done = run(
             *(
-                "nodes",
+                "paramserver",
                 "train",
                 "digits",
                 "--json",
@@ -87,7 +87,7 @@ def test_work_of_a_dead_or_frozen_worker_is_reassigned(
         *("train", "digits", "--json", "--shards", "1", "--workers", "3"),
         *("--consistency", consistency, "--epochs", "15", "--set", "cluster.timeout=5"),
     ]
-    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+    with Running("paramserver", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "3 workers" in running.stderr)  # all have joined the run
         victim = running.children()["worker-1"]
         os.kill(victim, number)
@@ -108,7 +108,7 @@ def test_work_of_a_dead_or_frozen_worker_is_reassigned(
 
 def test_peers_exit_when_the_launcher_is_killed(tmp_path: Path) -> None:
     with Running(
-        *("nodes", "train", "digits", "--epochs", "10000"), cwd=tmp_path, **THROTTLED_ENV
+        *("paramserver", "train", "digits", "--epochs", "10000"), cwd=tmp_path, **THROTTLED_ENV
     ) as running:
         running.wait_until(lambda: "step" in running.stderr)
         children = list(running.children().values())
@@ -120,7 +120,7 @@ def test_peers_exit_when_the_launcher_is_killed(tmp_path: Path) -> None:
 
 
 def test_peers_exit_if_the_launcher_dies_before_bootstrap(tmp_path: Path) -> None:
-    with Running("nodes", "train", "digits", cwd=tmp_path) as running:
+    with Running("paramserver", "train", "digits", cwd=tmp_path) as running:
         running.wait_until(lambda: len(running.children()) == 2)
         children = list(running.children().values())
         running.signal(signal.SIGKILL)
@@ -131,7 +131,7 @@ def test_peers_exit_if_the_launcher_dies_before_bootstrap(tmp_path: Path) -> Non
 def test_signal_stops_the_run_gracefully(tmp_path: Path) -> None:
     # test_progress.py sends SIGINT and SIGHUP, through a terminal.
     arguments = ["train", "digits", "--epochs", "10000", "--json"]
-    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+    with Running("paramserver", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "step" in running.stderr)
         running.signal(signal.SIGTERM)
         code, result = running.finish()
@@ -144,7 +144,7 @@ def test_signal_stops_the_run_gracefully(tmp_path: Path) -> None:
 @pytest.mark.parametrize("late", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_signal_before_the_run_starts_reports_stopped(tmp_path: Path, late: bool) -> None:
     with Running(
-        "nodes", "train", "digits", "--epochs", "10000", "--json", cwd=tmp_path
+        "paramserver", "train", "digits", "--epochs", "10000", "--json", cwd=tmp_path
     ) as running:
         running.wait_until(lambda: len(running.children()) == 2)
         children = list(running.children().values())
@@ -168,7 +168,7 @@ def test_losing_the_last_replica_names_the_peer(tmp_path: Path) -> None:
         "cluster.timeout=5",
     )
     arguments = ["train", "digits", "--epochs", "10000", "--json", *no_recovery]
-    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+    with Running("paramserver", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: "step" in running.stderr)
         os.kill(running.children()["peer-1"], signal.SIGKILL)
         code, result = running.finish()

@@ -34,7 +34,7 @@ def test_csv_trains_without_a_recipe_and_predicts_on_new_files(tmp_path: Path) -
     write("flowers.csv", "", "kind", "width", "color")
     arguments = ["--label", "kind", "--epochs", "5", "--peers", "1"]
     done = run(
-        "nodes", "train", "flowers.csv", *arguments, "--output", "run", "--json", cwd=tmp_path
+        "paramserver", "train", "flowers.csv", *arguments, "--output", "run", "--json", cwd=tmp_path
     )
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
@@ -43,13 +43,13 @@ def test_csv_trains_without_a_recipe_and_predicts_on_new_files(tmp_path: Path) -
     assert "classification of column 'kind'" in done.stderr
     assert done.stderr.count("left out: column 'Unnamed: 0'") == 1
 
-    checked = run("nodes", "config", "show", "run/recipe.toml", cwd=tmp_path)
+    checked = run("paramserver", "config", "show", "run/recipe.toml", cwd=tmp_path)
     assert checked.returncode == 0, checked.stderr
     shown = dict(line.split()[:2] for line in checked.stdout.splitlines())
     assert (shown["data.label"], shown["train.epochs"]) == ('"kind"', "5")
 
     write("new.csv", "color", "", "width")
-    done = run("nodes", "predict", "run", "new.csv", cwd=tmp_path)
+    done = run("paramserver", "predict", "run", "new.csv", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     predictions = [line.partition(",")[0] for line in done.stdout.splitlines()[1:]]
     assert len(predictions) == 300
@@ -60,7 +60,7 @@ def test_csv_trains_without_a_recipe_and_predicts_on_new_files(tmp_path: Path) -
         > 0.9
     )
     write("less.csv", "color")
-    done = run("nodes", "predict", "run", "less.csv", cwd=tmp_path)
+    done = run("paramserver", "predict", "run", "less.csv", cwd=tmp_path)
     assert done.returncode == 2
     assert (
         "less.csv: missing columns that the model was trained on: 'width' (found 'color'"

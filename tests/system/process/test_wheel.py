@@ -87,7 +87,7 @@ def test_modules_in_the_working_directory_are_ignored(
 ) -> None:
     for name in ("nodes", "paramserver_kernels", "random"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('a user module was imported')\n")
-    installed.assert_trains(installed.program("node"), cwd=tmp_path)
+    installed.assert_trains(installed.program("paramserver"), cwd=tmp_path)
 
 
 @pytest.mark.long
@@ -97,8 +97,8 @@ def test_wheel_trains_in_an_empty_environment(wheel: Path, tmp_path: Path) -> No
         pytest.skip("the package index is unreachable")
     environment = Environment(tmp_path / "venv", share_dependencies=False)
     environment.pip("install", "--quiet", wheel, timeout=600)
-    environment.assert_trains(environment.program("node"), cwd=tmp_path)
-    environment.assert_trains(environment.program("python"), "-m", "nodes", cwd=tmp_path)
+    environment.assert_trains(environment.program("paramserver"), cwd=tmp_path)
+    environment.assert_trains(environment.program("python"), "-m", "paramserver", cwd=tmp_path)
 
 
 @pytest.mark.long
@@ -118,7 +118,8 @@ def startup_error(environment: Environment, cwd: Path, **variables: str) -> str:
     """Check that every entry point exits with code 3 and the same one-line error; return it."""
     messages = set()
     for program, *command in (
-        ("node", environment.program("node"), *TRAIN),
+        ("node", environment.program("node"), "--join", "127.0.0.1:1"),
+        ("paramserver", environment.program("paramserver"), *TRAIN),
         ("paramserver", environment.program("paramserver"), "start", "--embedded"),
         ("paramserver", environment.program("python"), "-m", "paramserver", "doctor"),
     ):

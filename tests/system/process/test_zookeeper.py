@@ -122,7 +122,7 @@ def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
         with peer(tmp_path, address, "shard-2", **DEVICE) as again:
             again.wait_until(lambda: "listening on" in again.stderr)
             resume = ("--resume", str(folder), "--zookeeper", address)
-            with Running("nodes", "train", "--json", *resume, cwd=tmp_path) as training:
+            with Running("paramserver", "train", "--json", *resume, cwd=tmp_path) as training:
                 code, result = training.finish()
     assert (code, result["status"]) == (0, "done")
     assert final_weights(folder).tobytes() == train_single_process(8)
@@ -224,7 +224,8 @@ def steps_of(training: Running) -> int:
 
 
 @pytest.mark.parametrize(
-    "command", [("paramserver", "start"), pytest.param(("nodes", "start"), marks=pytest.mark.long)]
+    "command",
+    [("paramserver", "start"), pytest.param(("paramserver", "worker"), marks=pytest.mark.long)],
 )
 def test_unreachable_zookeeper_gives_a_one_line_error(
     tmp_path: Path, command: tuple[str, str]
@@ -251,8 +252,8 @@ def test_peer_with_a_different_secret_is_not_a_member(tmp_path: Path, zookeeper:
         flag, wrong = secret(tmp_path, "wrong")
         for command in [
             ("paramserver", "start", flag, wrong),
-            ("nodes", "start", flag, wrong, "--set", "device.select=numpy"),
-            ("nodes", "train", "digits", "--set", f"cluster.secret_file={wrong}"),
+            ("paramserver", "worker", flag, wrong, "--set", "device.select=numpy"),
+            ("paramserver", "train", "digits", "--set", f"cluster.secret_file={wrong}"),
         ]:
             done = run(*command, *there, cwd=tmp_path)  # fails if it waits for the timeout
             assert done.returncode == 3, (command, done.stderr)

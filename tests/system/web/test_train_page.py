@@ -14,7 +14,7 @@ from tests.system.process.test_progress import BOTTLENECK, InTerminal
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-TRAIN = ("nodes", "train", "digits", "--epochs", "10", "--output", "out")
+TRAIN = ("paramserver", "train", "digits", "--epochs", "10", "--output", "out")
 VALIDATED = ("--set", "data.validation=0.1")
 
 

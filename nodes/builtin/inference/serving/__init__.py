@@ -1,1 +1,1 @@
-"""The HTTP prediction service of ``paramserver predict --listen``."""
+"""The HTTP prediction service of ``paramserver serve``."""

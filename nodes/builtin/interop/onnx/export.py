@@ -33,7 +33,7 @@ def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
     if trained.rows:
         raise ModelError(
             f"{trained.path}: ONNX cannot express layer {next(iter(trained.rows))}'s sparse table: "
-            "serve the model with `paramserver predict --listen`"
+            "serve the model with `paramserver serve`"
         )
     if trained.weights.nbytes > MAX_WEIGHT_BYTES:
         raise ModelError(f"{trained.path}: its weights exceed the 2 GiB of an ONNX file")

@@ -70,7 +70,7 @@ def check_names(findings: Findings) -> None:
     elif commands:
         ours = f"{scripts} or " if is_our_script(scripts) else ""
         findings.note(
-            f"node on PATH is another program, {commands[0]}: run {ours}`python -m nodes` instead"
+            f"node on PATH is another program, {commands[0]}: run {ours}`paramserver worker` instead"
         )
     else:
-        findings.note("node is not on PATH: run `python -m nodes` instead")
+        findings.note("node is not on PATH: run `paramserver worker` instead")

@@ -59,7 +59,7 @@ class EngineRun(SteadyRun):
         self._engine = engine
 
     def _command(self, arguments: Sequence[str]) -> list[str]:
-        return on_engine(self._engine, "nodes", *arguments, ON_ENGINE)
+        return on_engine(self._engine, "paramserver", *arguments, ON_ENGINE)
 
     async def _stop(self, process: Process) -> None:
         await terminate(process)

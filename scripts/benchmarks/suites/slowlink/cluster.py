@@ -93,7 +93,7 @@ class Cluster:
             options = "--embedded", "--roles=none", f"--listen={self.address}"
             first = self.network.hosts[0]
             await _joined(
-                *await self._start(first, "coordinator", "paramserver", "serve", *options)
+                *await self._start(first, "coordinator", "paramserver", "start", *options)
             )
             for started in [await self._start_peer(index) for index in range(len(self.roles))]:
                 await _joined(*started)
@@ -140,8 +140,8 @@ class Cluster:
         # The name of a killed peer is taken until its session expires.
         name = f"{host.name}-{token_hex(2)}" if index in self._peers else host.name
         options = f"--roles={roles}", f"--listen={host.address}:0", f"--join={self.address}"
-        module = "nodes" if "worker" in roles else "paramserver"
-        self._peers[index], log = await self._start(host, name, module, "start", *options)
+        command = "worker" if "worker" in roles else "start"
+        self._peers[index], log = await self._start(host, name, "paramserver", command, *options)
         return self._peers[index], log
 
     async def _start(
@@ -171,7 +171,7 @@ async def run_driver(
     """
     arguments = *train_arguments(recipe, set_options(keys), output), *options
     log, env = output.with_suffix(".log"), environments.for_ours(len(host.cores))
-    async with host.running("nodes", *arguments, log=log, env=env) as process:
+    async with host.running("paramserver", *arguments, log=log, env=env) as process:
         try:
             out, _ = await asyncio.wait_for(process.communicate(), RUN_TIMEOUT)
         except TimeoutError:

@@ -142,7 +142,7 @@ async def _plan(cluster: Cluster, recipe: str, sets: list[str], log: Path) -> di
     host = cluster.network.hosts[-1]
     arguments = "plan", recipe, "--json", *(f"--set={text}" for text in sets), *cluster.join_options
     env = environments.for_ours(len(host.cores))
-    async with host.running("nodes", *arguments, log=log, env=env) as process:
+    async with host.running("paramserver", *arguments, log=log, env=env) as process:
         try:
             out, _ = await asyncio.wait_for(process.communicate(), RUN_TIMEOUT)
         except TimeoutError:

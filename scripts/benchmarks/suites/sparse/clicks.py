@@ -150,7 +150,7 @@ async def _train(
     toml = json.JSONEncoder(ensure_ascii=False, separators=(", ", " = ")).encode
     text = "".join(f"{key} = {toml(value)}\n" for key, value in keys.items())
     await asyncio.to_thread(recipe.write_text, text, "utf-8")
-    command = ["nodes", *train_arguments(str(recipe), [], output)]
+    command = ["paramserver", *train_arguments(str(recipe), [], output)]
     log, env = output.with_suffix(".log"), {**os.environ, DIRECTORY_VARIABLE: f"{directory}/blocks"}
     start = time.perf_counter()
     process = await start_module(command, cores, log, env)

@@ -170,7 +170,7 @@ class Paramserver(System):
     async def _start(self, run: Running) -> None:
         options = f"--peers={PEERS}", f"--set=cluster.replicas={self._replicas}"
         output = f"--output={run.directory / 'run'}"
-        command = ["nodes", "run", *options, output, *self._script(run, "paramserver")]
+        command = ["paramserver", "run", *options, output, *self._script(run, "paramserver")]
         run.launchers.append(await start_module(command, self._cores, run.log(), for_baseline()))
 
 

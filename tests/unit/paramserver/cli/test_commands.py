@@ -1,20 +1,35 @@
-"""Both executables: identical subcommands, help output, and suggestions for typos."""
+"""The tree of commands: help pages, and usage errors with suggestions."""
 
 from __future__ import annotations
 
+import re
 import sys
+from collections.abc import Iterator
 
 import pytest
 
-from nodes.cli.main import ALIASES, COMMANDS, main
+from nodes.cli.main import PARAMSERVER, main
+from paramserver.cli.commands import Command, Group
 
-ALL = {name: command for group in COMMANDS.values() for name, command in group.items()}
+
+def walk(group: Group, prefix: str = "") -> Iterator[tuple[str, Command]]:
+    """Yield every command with its words, such as "config check"."""
+    for name, one in group.commands.items():
+        if isinstance(one, Group):
+            yield from walk(one, f"{prefix}{name} ")
+        else:
+            yield prefix + name, one
+
+
+ALL = dict(walk(PARAMSERVER))
 
 
 def run(capsys: pytest.CaptureFixture[str], program: str, *words: str) -> tuple[int, str, str]:
     """Run a program in this process; return its exit code and what it printed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "argv", [program, *words])
+        patch.setattr("typer.rich_utils.MAX_WIDTH", 80)
+        patch.setattr("typer.rich_utils.FORCE_TERMINAL", False)  # a CI service may ask for colors
         with pytest.raises(SystemExit) as ended:
             main(program)
     out, err = capsys.readouterr()
@@ -22,42 +37,53 @@ def run(capsys: pytest.CaptureFixture[str], program: str, *words: str) -> tuple[
     return ended.value.code, out, err
 
 
-@pytest.mark.parametrize("program", ["paramserver", "node"])
 @pytest.mark.parametrize(
     ("words", "code"), [((), 2), (("--help",), 0), (("config",), 2), (("config", "--help"), 0)]
 )
 def test_help_is_printed_once(
-    capsys: pytest.CaptureFixture[str], program: str, words: tuple[str, ...], code: int
+    capsys: pytest.CaptureFixture[str], words: tuple[str, ...], code: int
 ) -> None:
-    ended, out, err = run(capsys, program, *words)
+    ended, out, err = run(capsys, "paramserver", *words)
     assert (ended, err) == (code, "")
-    assert out.count("Usage:") == out.count("Options:") == 1
-    assert out.endswith("\n")
+    assert out.count("Usage:") == out.count("─ Options ─") == 1
     if "config" not in words:
-        assert all(f"\n  {name}" in out for name in ALL)
+        assert all(f"│ {name} " in out for name in PARAMSERVER.commands)
 
 
-@pytest.mark.parametrize("name", [*ALL, "start"])
-def test_both_programs_have_every_command(capsys: pytest.CaptureFixture[str], name: str) -> None:
-    ours, theirs = (run(capsys, program, name, "--help") for program in ("paramserver", "node"))
-    assert ours[0] == theirs[0] == 0
-    assert f"Usage: paramserver {name} " in ours[1]
-    assert not set("{}") & set(ours[1].splitlines()[0])
-    if name == "start":
-        ours, theirs = (run(capsys, one, ALIASES[one]["start"], "--help") for one in ALIASES)
-        assert ours[1] != theirs[1]
-    else:
-        assert theirs[1] == ours[1].replace("paramserver", "node")
+def test_the_list_of_commands_imports_none_of_them(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(Command, "load")
+    assert run(capsys, "paramserver", "--help")[0] == 0
+
+
+@pytest.mark.parametrize("name", ALL)
+def test_help_fits_80_columns(capsys: pytest.CaptureFixture[str], name: str) -> None:
+    code, out, _ = run(capsys, "paramserver", *name.split(), "--help")
+    assert code == 0
+    assert f"Usage: paramserver {name} " in out
+    assert not re.search(r"--[\w-]*…", out), "an option's name is cut off"
+    assert all(f" paramserver {example} " in out for example in ALL[name].examples)
+
+
+def test_node_is_the_worker_command(capsys: pytest.CaptureFixture[str]) -> None:
+    node = run(capsys, "node", "--help")[1]
+    worker = run(capsys, "paramserver", "worker", "--help")[1]
+    options = [set(re.findall(r"--[\w-]+", text)) for text in (node, worker)]
+    assert options[0] == options[1] | {"--version"}
+    assert " node --join " in node
+    code, _, err = run(capsys, "node", "train", "digits")
+    assert code == 2
+    assert err.startswith("node: train: no such script; this command only starts a worker")
 
 
 def test_options_are_grouped_by_heading(capsys: pytest.CaptureFixture[str]) -> None:
     _, out, _ = run(capsys, "paramserver", "train", "--help")
-    general, _, rest = out.partition("\nPeers to start:\n")
-    peers, _, cluster = rest.partition("\nRunning cluster:\n")
-    assert all(f"  {one} " in general for one in ("--epochs", "--learning-rate", "--optimizer"))
-    assert "  --workers " in peers
-    assert "  --join " in cluster
-    assert "\nExamples:\n  paramserver train digits" in cluster
+    general, _, rest = out.partition("─ Peers to start ─")
+    peers, _, cluster = rest.partition("─ Running cluster ─")
+    assert all(f" {one} " in general for one in ("--epochs", "--learning-rate", "--optimizer"))
+    assert " --workers " in peers
+    assert " --join " in cluster
 
 
 def test_both_programs_print_the_version(capsys: pytest.CaptureFixture[str]) -> None:
@@ -69,17 +95,23 @@ def test_both_programs_print_the_version(capsys: pytest.CaptureFixture[str]) -> 
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("trian", "unknown command 'trian' (did you mean train?): see `node --help`"),
-        ("config chekc", "unknown command 'chekc' (did you mean check?): see `node config --help`"),
+        ("trian", "unknown command 'trian' (did you mean train?): see `paramserver --help`"),
+        (
+            "config chekc",
+            "unknown command 'chekc' (did you mean check?): see `paramserver config --help`",
+        ),
         (
             "train --epoch 3",
-            "unknown option --epoch (did you mean --epochs?): see `node train --help`",
+            "unknown option --epoch (did you mean --epochs?): see",
         ),
         (
             "train --momentum 3",
-            "unknown option --momentum (set config keys with --set KEY=VALUE): see `node train --help`",
+            "unknown option --momentum (set config keys with --set KEY=VALUE): see",
         ),
-        ("train --mode diloco", "unknown option --mode (use --set mode=VALUE): see `node train"),
+        (
+            "train --mode diloco",
+            "unknown option --mode (use --set mode=VALUE): see",
+        ),
         ("run --compression int8", "unknown option --compression (use --set train.compression="),
         ("recipes lenett", "unknown recipe 'lenett' (did you mean lenet?); available: "),
         (
@@ -90,40 +122,50 @@ def test_both_programs_print_the_version(capsys: pytest.CaptureFixture[str]) -> 
         ("config check digits --config a", "pass either a RECIPE or --config with a"),
         ("train digits --optimizer adm", "command line: train.optimizer: must be one of sgd, mom"),
         ("train digits --learning-rate -1", "command line: train.learning_rate: must be a finite"),
-        ("train --epochs x", "Invalid value for '--epochs': must be a valid integer: see `node"),
+        (
+            "train --epochs x",
+            "Invalid value for '--epochs': must be a valid integer: see",
+        ),
         (
             "predict",
-            "Missing argument 'MODEL' (as in `node predict runs/NAME new.csv -o predictions.csv`)",
+            "Missing argument 'MODEL' (as in `paramserver predict runs/NAME new.csv",
         ),
         (
             "train --resume",
-            "--resume needs a value (as in `node train --resume runs/NAME`): see `node train",
+            "--resume needs a value (as in `paramserver train --resume runs/NAME`)",
         ),
         (
             "train a --output",
-            "--output needs a value (use --output <path>): see `node train --help`",
+            "--output needs a value (use --output <path>): see",
         ),
         (
             "train iris 3",
-            "unexpected argument 3 (as in `node train digits --epochs 20`): see `node train",
+            "unexpected argument 3 (as in `paramserver train digits --epochs 20`)",
         ),
         (
             "train iris seed=3",
-            "unexpected argument seed=3 (set config keys with --set KEY=VALUE): see `node",
+            "unexpected argument seed=3 (set config keys with --set KEY=VALUE): see",
         ),
         (
             "drain a a:7000",
-            "unexpected argument a:7000 (as in `node drain NAME --join 127.0.0.1:7000`): see",
+            "unexpected argument a:7000 (as in `paramserver drain NAME --join 127.0.0.1:7000`): see",
         ),
         ("worker a:7000", "a:7000: no such script; a cluster's address goes after --join"),
-        ("--workers 3 train", "unknown option --workers (options go after the command): see `node"),
+        (
+            "--workers 3 train",
+            "unknown option --workers (options go after the command): see",
+        ),
+        (
+            "serve --embedded",
+            "unknown option --embedded (to start a shard, use `paramserver start`)",
+        ),
         ("runs nowhere", "nowhere: no such directory"),
     ],
 )
 def test_usage_error_is_one_line_with_a_suggestion(
     capsys: pytest.CaptureFixture[str], words: str, message: str
 ) -> None:
-    code, out, err = run(capsys, "node", *words.split())
+    code, out, err = run(capsys, "paramserver", *words.split())
     assert (code, out) == (2, "")
     assert err.count("\n") == 1
-    assert err.startswith(f"node: {message}")
+    assert err.startswith(f"paramserver: {message}")

@@ -211,7 +211,7 @@ def test_foreign_node_command_is_only_a_note(
     names.check_names(findings)
     text = " ".join(" ".join(printed).split())
     assert f"node on PATH is another program, {other}: run" in text
-    assert "`python -m nodes` instead" in text
+    assert "`paramserver worker` instead" in text
     assert findings.end() == 0
 
 

@@ -26,7 +26,7 @@ from tests.harness.process import ROOT
 
 def job(**launch: object) -> Job:
     names = ("peer-0", "peer-1")
-    commands = {name: Command("nodes", ("--name", name, "$(X)"), gpus=1) for name in names}
+    commands = {name: Command("paramserver", ("--name", name, "$(X)"), gpus=1) for name in names}
     config = LaunchConfig.model_validate({"kubernetes": {"image": "mine"}, **launch})
     return Job("run", commands, 2, config, Path())
 

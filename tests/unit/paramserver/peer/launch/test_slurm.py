@@ -54,7 +54,7 @@ def test_allocation_and_gpus_are_parsed() -> None:
 )
 def test_capacity_counts_whole_peers_per_node(config: LaunchConfig, room: int) -> None:
     nodes = [Node("a", "a", 8, 8192, 2), Node("b", "b", 4, 1, 0)]  # b's memory is not managed
-    commands = {f"peer-{index}": Command("nodes", (), gpus=config.gpus) for index in range(9)}
+    commands = {f"peer-{index}": Command("paramserver", (), gpus=config.gpus) for index in range(9)}
     check_capacity(Job("run", commands, room, config, Path()), nodes, "it")
     with pytest.raises(NotReady, match=f"^it has room for {room} peers with "):
         check_capacity(Job("run", commands, room + 1, config, Path()), nodes, "it")

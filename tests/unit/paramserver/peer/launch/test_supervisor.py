@@ -31,7 +31,7 @@ class ScriptedLauncher:
         self.output = ""
         self.stopped = False
         self.reports: list[str] = []
-        commands = dict.fromkeys(self.statuses, Command("nodes", ()))
+        commands = dict.fromkeys(self.statuses, Command("paramserver", ()))
         config = LaunchConfig.model_validate({"on": on, "queue_timeout": 100.0})
         job = Job("run", commands, min_peers, config, directory)
         bootstrap = BootstrapInfo("00", "host:1", remote=on != "local")
@@ -214,7 +214,7 @@ def test_replacement_that_slowly_fails_to_join_is_given_up(tmp_path: Path) -> No
 def test_spare_worker_does_not_stand_in_for_a_queued_shard(tmp_path: Path) -> None:
     launcher = ScriptedLauncher(tmp_path, "slurm")
     launcher.statuses |= {"shard-0": RUNNING, "shard-1": QUEUED}
-    commands = dict.fromkeys(launcher.statuses, Command("nodes", ()))
+    commands = dict.fromkeys(launcher.statuses, Command("paramserver", ()))
     job = Job("run", commands, 3, LaunchConfig(on="slurm"), tmp_path)
     supervisor = Supervisor(launcher, job, ("peer-0", "peer-1"), BootstrapInfo("00", "host:1"))
     supervisor.poll(0)

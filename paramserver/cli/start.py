@@ -1,4 +1,4 @@
-"""The ``paramserver serve`` command: start a shard or a spare peer.
+"""The ``paramserver start`` command: start a shard or a spare peer.
 
 The peer modules take half a second to import, so they are imported last: ``--help`` and
 configuration errors appear immediately.
@@ -36,7 +36,7 @@ from paramserver.errors import UserError
 from paramserver.peer.launch.lifeline import die_with_launcher
 
 
-def serve(
+def start(
     join: Join = None,
     zookeeper: ZooKeeper = None,
     embedded: Annotated[
