@@ -9,7 +9,7 @@ tables,
 - `Backend`, on each worker: owns the device, and builds a `Compute` for each run.
 - `Compute`, on each worker: computes gradients and evaluates. If the run has sparse tables, it is
 also a
-  `SparseCompute`. If it has its own optimizer for DiLoCo, it is also an `InPlaceCompute`.
+  `SparseCompute`. If the run takes local steps, it is also a `LocalCompute`.
 
 Data travels as blobs, immutable files named by content hash: `Task.blobs` offers them, and each
 worker downloads those that it needs with a `BlobFetcher`.
@@ -162,79 +162,68 @@ class Compute(Protocol):
             The metrics summed over the examples.
         """
 
-    def train_locally(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        batches: Sequence[Span],
-        rate: float,
-        out: Floats,
-        momentum: float | None = None,
-    ) -> StepResult:
-        """Take one local optimizer step per minibatch (modes ``delta``, ``average`` and ``diloco``).
-
-        The optimizer starts from zero state, except in ``diloco``, where it goes on from the last call.
-
-        Args:
-            weights: The weights to start from; None means those that the previous call started from.
-            epoch: Index of the epoch, from 0.
-            batches: Positions of each minibatch in the epoch's order.
-            rate: Learning rate.
-            out: Receives the weight delta in the mode ``delta``, otherwise the new weights.
-            momentum: Scheduled momentum, or None for the optimizer's default.
-
-        Returns:
-            The metrics summed over all minibatches.
-        """
-
-    def accumulate(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        batches: Sequence[Span],
-        rate: float,
-        out: Floats,
-        add: bool = False,
-    ) -> StepResult:
-        """Take one local SGD step per minibatch and sum the mean gradients (mode ``downpour``).
-
-        Args:
-            weights: The weights to start from; None continues from the previous call's last step.
-            epoch: Index of the epoch, from 0.
-            batches: Positions of each minibatch in the epoch's order; none is empty.
-            rate: Learning rate of the local steps.
-            out: Receives the sum of the mean gradients.
-            add: Add to ``out`` instead of overwriting it.
-
-        Returns:
-            The metrics summed over all minibatches.
-        """
-
     def evaluate(
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
         """Return the metrics summed over examples ``[start, stop)`` of the validation or test split."""
 
 
-@runtime_checkable
-class InPlaceCompute(Protocol):
-    """What a `Compute` adds if it keeps a DiLoCo worker's weights, and has its own inner optimizer.
+class LocalSteps(NamedTuple):
+    """Consecutive optimizer steps that a worker takes on its own copy of the weights.
 
-    ``weights`` is the worker's copy in host memory, float32 [table size], which the `Compute` may
-    train directly. A whole `upload` comes first, and again after an evaluation.
+    Attributes:
+        epoch: Index of the epoch, from 0.
+        batches: Positions of each step's minibatch in the epoch's order. In BSP, some may be empty.
+        rate: The learning rate that the run's schedule gives for ``update``.
+        momentum: The scheduled momentum, or None for the optimizer's default.
+        update: The position of the first step in the run's schedule. In DiLoCo it counts the
+            minibatches of all workers; otherwise it counts the updates of the table.
+        add: True if the result is to be added to that of the previous call. Downpour SGD sets it
+            when a pull falls between two steps of one push.
     """
 
-    def train_in_place(self, epoch: int, batches: Sequence[Span], update: int) -> StepResult:
-        """Take one local step per minibatch, instead of `Compute.train_locally`.
+    epoch: int
+    batches: Sequence[Span]
+    rate: float
+    momentum: float | None = None
+    update: int = 0
+    add: bool = False
+
+
+@runtime_checkable
+class LocalCompute(Protocol):
+    """What a `Compute` adds for the runs that take local steps, which is every mode but "gradient"."""
+
+    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
+        """Take one optimizer step per minibatch, and write what `RunSpec.mode` asks for.
+
+        - "delta": ``out`` receives the old weights minus the new ones, in BSP multiplied by the
+          number of examples. `RunSpec.local_optimizer` starts from zero state in each call.
+        - "average": ``out`` receives the new weights. The optimizer starts from zero state too.
+        - "diloco": ``out`` receives the new weights. The optimizer keeps its state between calls.
+        - "downpour": ``out`` receives the sum of the steps' mean gradients. The optimizer is SGD.
 
         Args:
-            epoch: Index of the epoch, from 0.
-            batches: Positions of each minibatch in the epoch's order.
-            update: The first one's index among the minibatches of the whole run, for schedules.
+            weights: The weights to start from. None means that the worker has pulled no new ones:
+                "downpour" continues from its last step, and the other modes start over from the
+                previous call's weights.
+            steps: The minibatches and the hyperparameters.
+            out: Receives the result, float32 [table size].
 
         Returns:
             The metrics summed over all minibatches.
         """
+
+
+@runtime_checkable
+class InPlaceCompute(LocalCompute, Protocol):
+    """A `LocalCompute` for DiLoCo that keeps the weights itself, and has its own optimizer.
+
+    Its `train_locally` gets no weights and leaves ``out`` alone. Instead, the worker calls `download`
+    and `upload` when a fragment synchronizes. Their ``weights`` is the worker's copy in host memory,
+    float32 [table size], which the `Compute` may train directly. A whole `upload` comes first, and
+    again after an evaluation.
+    """
 
     def download(self, weights: Floats, span: slice) -> None:
         """Write the trained values of every tensor that overlaps ``span`` into ``weights``."""

@@ -29,7 +29,7 @@ from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, new_run_name
 from paramserver.training.result import Result
-from paramserver.training.task import Compute, MicrobatchInfo
+from paramserver.training.task import Compute, LocalSteps, MicrobatchInfo
 from paramserver.training.worker.role import WorkerRole
 from paramserver_kernels.factory import open_engine, open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
@@ -256,9 +256,8 @@ def train_reference(
     train, mode = recipe.train, recipe.mode
     local = None
     if spec.local_optimizer is not None:
-        average = mode == "average"
         local = LocalTraining(
-            optimizer_spec(spec.local_optimizer), spec.local_steps, average=average, weighted=True
+            optimizer_spec(spec.local_optimizer), spec.local_steps, spec.mode, weighted=True
         )
     clip = GradientClip(train.clip_value, train.clip_norm)
     compute = ModelCompute(
@@ -294,7 +293,7 @@ def train_reference(
             else:
                 pieces = piece.split(train.local_steps)
                 rate, momentum, _ = spec.local_optimizer.hyperparameters_at(step)
-                compute.train_locally(weights, epoch, pieces, rate, pushed, momentum)
+                compute.train_locally(weights, LocalSteps(epoch, pieces, rate, momentum), pushed)
             leaves.append(pushed * np.float64(len(piece)) if mode == "average" else pushed.copy())
         total = tree_sum(leaves)
         if mode == "average":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -13,7 +13,14 @@ from paramserver.base.arrays import Floats
 from paramserver.config.sections import DeviceConfig
 from paramserver.config.spec.run import RunSpec
 from paramserver.scheduler.evaluation import Split
-from paramserver.training.task import BlobFetcher, Compute, ReportActivity, StepResult
+from paramserver.training.task import (
+    BlobFetcher,
+    Compute,
+    LocalCompute,
+    LocalSteps,
+    ReportActivity,
+    StepResult,
+)
 from paramserver.training.worker.role import WorkerRole
 
 
@@ -84,15 +91,9 @@ class Wrapped:
         self._after()
         return result
 
-    def train_locally(self, weights: Floats | None, *args: Any) -> StepResult:
+    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         self._before()
-        result = self._inner.train_locally(weights, *args)
-        self._after()
-        return result
-
-    def accumulate(self, weights: Floats | None, *args: Any) -> StepResult:
-        self._before()
-        result = self._inner.accumulate(weights, *args)
+        result = cast(LocalCompute, self._inner).train_locally(weights, steps, out)
         self._after()
         return result
 
@@ -107,11 +108,8 @@ class Poisoned(Wrapped):
     def gradient(self, weights: Floats | None, *args: Any) -> StepResult:
         return self._poison(super().gradient(weights, *args), args[3])
 
-    def train_locally(self, weights: Floats | None, *args: Any) -> StepResult:
-        return self._poison(super().train_locally(weights, *args), args[3])
-
-    def accumulate(self, weights: Floats | None, *args: Any) -> StepResult:
-        return self._poison(super().accumulate(weights, *args), args[3])
+    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
+        return self._poison(super().train_locally(weights, steps, out), out)
 
     def _poison(self, result: StepResult, out: Floats) -> StepResult:
         out[3] = np.nan

@@ -22,7 +22,7 @@ from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
 from paramserver.config.spec.table import TableSpec, optimizer_spec
 from paramserver.monitor.planning.timings import CodecTimings, Timings
 from paramserver.shard.compression.slices import ErrorFeedback, SliceCodec
-from paramserver.training.task import Compute, MicrobatchInfo
+from paramserver.training.task import Compute, LocalCompute, LocalSteps, MicrobatchInfo
 from paramserver.training.worker.diloco import CALL_SECONDS
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 from paramserver_kernels.device.selection import select_device
@@ -143,10 +143,11 @@ def _local_steps(
     compute: Compute, spec: RunSpec, size: int, steps: int, weights: Floats, out: Floats
 ) -> Callable[[], object]:
     """Return a function that takes local steps as a DiLoCo worker does, but at a rate of zero."""
+    assert isinstance(compute, LocalCompute)
     batches, copy = Span(0, size * steps).split(steps), np.empty_like(out)
 
     def call() -> None:
-        compute.train_locally(weights, spec.epochs - 1, batches, 0.0, out)
+        compute.train_locally(weights, LocalSteps(spec.epochs - 1, batches, 0.0), out)
         np.copyto(copy, out)
 
     return call

@@ -109,15 +109,7 @@ def _local_training(spec: RunSpec) -> LocalTraining | None:
     if spec.mode == "gradient":
         return None
     optimizer = (
-        optimizer_spec(spec.local_optimizer)
-        if spec.local_optimizer is not None
-        else OptimizerSpec("sgd")
+        optimizer_spec(spec.local_optimizer) if spec.local_optimizer else OptimizerSpec("sgd")
     )
-    return LocalTraining(
-        optimizer,
-        spec.local_steps if spec.diloco is None else MAX_STEPS_PER_CALL,
-        average=spec.mode in ("average", "diloco"),
-        keeps_state=spec.diloco is not None,
-        weighted=spec.table.consistency == "bsp",
-        accumulates=spec.mode == "downpour",
-    )
+    steps = spec.local_steps if spec.diloco is None else MAX_STEPS_PER_CALL
+    return LocalTraining(optimizer, steps, spec.mode, weighted=spec.table.consistency == "bsp")

@@ -26,7 +26,13 @@ from nodes.builtin.worker.options import BatchPosition, GradientClip, LocalTrain
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
-from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowGradient, StepResult
+from paramserver.training.task import (
+    FULL_BATCH,
+    LocalSteps,
+    MicrobatchInfo,
+    RowGradient,
+    StepResult,
+)
 from paramserver_kernels.codec import CodecRunner
 from paramserver_kernels.engine.interface import Engine
 
@@ -165,34 +171,15 @@ class ModelCompute:
         batch = self._dataset.test_batch if split == "test" else self._dataset.validation_batch
         return batch(span.start, span.stop, x, y)
 
-    def train_locally(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        batches: Sequence[Span],
-        rate: float,
-        out: Floats,
-        momentum: float | None = None,
-    ) -> StepResult:
+    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Take one local optimizer step per non-empty minibatch; with no examples, write zeros."""
-        batches = [span for span in batches if len(span)]
+        batches = [span for span in steps.batches if len(span)]
         if not batches:
             return self._empty_result(weights, out)
-        minibatches = self._minibatches(epoch, batches)
-        return self._learner.local_steps(weights, minibatches, rate, out, momentum)
-
-    def accumulate(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        batches: Sequence[Span],
-        rate: float,
-        out: Floats,
-        add: bool = False,
-    ) -> StepResult:
-        """Take one SGD step per minibatch, and sum the mean gradients into ``out``."""
-        minibatches = self._minibatches(epoch, batches)
-        return self._learner.accumulate(weights, minibatches, rate, out, add=add)
+        minibatches = self._minibatches(steps.epoch, batches)
+        return self._learner.local_steps(
+            weights, minibatches, steps.rate, out, steps.momentum, add=steps.add
+        )
 
     def _empty_result(self, weights: Floats | None, out: Floats) -> StepResult:
         """Write a zero update, and keep ``weights`` for the following calls."""

@@ -56,7 +56,7 @@ class Learner:
         model: The model.
         max_batch: Initial capacity in rows; a larger minibatch reallocates the buffers.
         clip: Gradient clipping, applied to every minibatch.
-        local: Settings for `local_steps` and `accumulate`, which require it.
+        local: Settings for `local_steps`, which requires it.
         pretraining: The layer-wise pretraining schedule of the first epochs.
         class_weights: float32 [classes]; the factor of each class in the loss.
     """
@@ -87,7 +87,7 @@ class Learner:
             steps = local.local_steps
             self._trained = Parameters(model, engine.empty((model.size,)))
             self._optimizer = LocalOptimizer(engine, local.optimizer, model.size, model.state)
-            if local.accumulates:
+            if local.mode == "downpour":
                 self._gradient = Parameters(model, engine.empty((model.size,)))
         self._local = local
         self._earlier_steps = 0  # of the local optimizer, since its state was zeroed
@@ -154,78 +154,50 @@ class Learner:
         rate: float,
         out: Floats,
         momentum: float | None = None,
+        *,
+        add: bool = False,
     ) -> StepResult:
-        """Take one optimizer step per minibatch, starting from ``weights``.
+        """Take one optimizer step per minibatch; see `LocalCompute.train_locally`.
 
         The minibatches' arrays must not change until this call or `wait` returns.
 
         Args:
-            weights: As in `gradient`.
+            weights: float32 [size], or None if the worker has pulled no new ones.
             minibatches: Between one and ``local_steps`` minibatches.
             rate: Learning rate.
-            out: float32 [size]; receives the weights or their delta, as `LocalTraining` specifies.
+            out: float32 [size]; receives what `LocalTraining.mode` selects.
             momentum: Momentum, or None for the optimizer's default.
+            add: In the mode "downpour", add to the previous call's sum instead of overwriting it.
 
         Returns:
             The metrics summed over all minibatches.
         """
-        local = self._local
+        engine, local = self._engine, self._local
         assert local is not None
-        given, gradient = self._host.upload(weights), self._host.result(out)
-        self._earlier_steps *= local.keeps_state
-        if not self._earlier_steps:
+        given, result = self._host.upload(weights), self._host.result(out)
+        if local.mode != "diloco" or not self._earlier_steps:
             self._optimizer.reset()
-        current: Parameters = given
+            self._earlier_steps = 0
+        # Only Downpour needs the result's vector during the steps, so the other modes keep each
+        # step's gradient in it, and save one copy of the model.
+        sums = local.mode == "downpour"
+        gradient = self._gradient if sums else result
+        if sums and not add:
+            vectors.fill(engine, result.flat, 0.0)
+        current = self._trained if sums and weights is None else given
         examples = steps = 0
         for minibatch in minibatches:
-            examples += self._local_step(current, gradient, steps, minibatch, rate, momentum)
-            steps += 1
-            current = self._trained
-        self._earlier_steps += steps
-        if local.average:
-            self._host.download(gradient, out, current.flat)
-        else:
-            factor = examples if local.weighted else 1.0
-            start, new = given.flat, current.flat
-            vectors.difference(self._engine, start, new, gradient.flat, factor=factor)
-            self._host.download(gradient, out)
-        return self._finish(examples, steps, out, minibatch[2])
-
-    def accumulate(
-        self,
-        weights: Floats | None,
-        minibatches: Iterable[Minibatch],
-        rate: float,
-        out: Floats,
-        *,
-        add: bool,
-    ) -> StepResult:
-        """Take one SGD step per minibatch, and sum the mean gradients.
-
-        Args:
-            weights: float32 [size], or None to continue from the previous call's last step.
-            minibatches: As in `local_steps`.
-            rate: Learning rate.
-            out: float32 [size]; receives the sum.
-            add: Add to the previous call's sum instead of overwriting it.
-
-        Returns:
-            The metrics summed over all minibatches.
-        """
-        before, total = self._host.upload(weights), self._host.result(out)
-        if not add:
-            vectors.fill(self._engine, total.flat, 0.0)
-        current: Parameters = before if weights is not None else self._trained
-        examples = steps = 0
-        for minibatch in minibatches:
-            rows = self._local_step(current, self._gradient, steps, minibatch, rate)
-            vectors.affine(
-                self._engine, self._gradient.flat, total.flat, scale=1.0 / rows, accumulate=True
-            )
+            rows = self._local_step(current, gradient, steps, minibatch, rate, momentum)
+            if sums:
+                vectors.affine(engine, gradient.flat, result.flat, scale=1 / rows, accumulate=True)
             examples += rows
             steps += 1
             current = self._trained
-        self._host.download(total, out)
+        self._earlier_steps += steps
+        if local.mode == "delta":
+            factor = examples if local.weighted else 1.0
+            vectors.difference(engine, given.flat, current.flat, result.flat, factor=factor)
+        self._host.download(result, out, None if sums or local.mode == "delta" else current.flat)
         return self._finish(examples, steps, out, minibatch[2])
 
     def evaluate(
@@ -281,7 +253,7 @@ class Learner:
         step: int,
         minibatch: Minibatch,
         rate: float,
-        momentum: float | None = None,
+        momentum: float | None,
     ) -> int:
         """Enqueue one gradient and one update from ``current`` weights; return the number of
         examples.

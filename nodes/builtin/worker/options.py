@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from paramserver.config.spec.run import Mode
 from paramserver.training.task import FULL_BATCH, MicrobatchInfo
 from paramserver_kernels.optimizer import OptimizerSpec
 
@@ -39,20 +40,16 @@ class GradientClip:
 
 @dataclass(frozen=True, slots=True)
 class LocalTraining:
-    """How a worker trains between pushes. By default it pushes the old weights minus the new ones.
+    """How a worker trains between pushes.
 
     Attributes:
         optimizer: The optimizer of the local steps.
-        local_steps: Maximum number of steps per push.
-        average: Push the new weights instead.
-        weighted: Multiply the weight delta by the number of examples.
-        accumulates: Push the sum of the steps' mean gradients instead (Downpour SGD).
-        keeps_state: Continue with the optimizer's state from the previous push (DiLoCo).
+        local_steps: Maximum number of steps per call.
+        mode: Selects the result; see `paramserver.training.task.LocalCompute.train_locally`.
+        weighted: Multiply the result of the mode "delta" by the number of examples.
     """
 
     optimizer: OptimizerSpec
     local_steps: int
-    average: bool = False
+    mode: Mode = "delta"
     weighted: bool = False
-    accumulates: bool = False
-    keeps_state: bool = False

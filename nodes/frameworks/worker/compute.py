@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from queue import SimpleQueue
-from typing import Any, Literal, NoReturn
+from typing import Any, Literal
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.task import description_of
@@ -16,12 +16,13 @@ from paramserver.base.spans import Span
 from paramserver.checkpoint.rows import MappedRows
 from paramserver.config.spec.rows import Ids
 from paramserver.config.spec.run import RunSpec
-from paramserver.errors import ParamserverError, Unsupported, UserError
+from paramserver.errors import ParamserverError, UserError
 from paramserver.scheduler.evaluation import Split
 from paramserver.training.task import (
     FULL_BATCH,
     BlobFetcher,
     Compute,
+    LocalSteps,
     MicrobatchInfo,
     ReportActivity,
     RowReader,
@@ -50,7 +51,7 @@ class Request:
         "gradient",
         "evaluate",
         "release_buffers",
-        "train_in_place",
+        "train_locally",
         "download",
         "upload",
     ]
@@ -192,10 +193,12 @@ class ScriptBackend:
         result: StepResult = self._call(request)
         return result
 
-    def train_in_place(self, epoch: int, batches: Sequence[Span], update: int) -> StepResult:
-        """Let the script's loop and optimizer run; see `InPlaceCompute.train_in_place`."""
-        info = MicrobatchInfo(update)
-        request = Request("train_in_place", self._seed, epoch=epoch, info=info, batches=batches)
+    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
+        """Let the script's loop and optimizer run; see `InPlaceCompute`."""
+        epoch, info = steps.epoch, MicrobatchInfo(steps.update)
+        request = Request(
+            "train_locally", self._seed, epoch=epoch, info=info, batches=steps.batches
+        )
         result: StepResult = self._call(request)
         return result
 
@@ -206,12 +209,6 @@ class ScriptBackend:
     def upload(self, weights: Floats, span: slice) -> None:
         """Overwrite a part of the script's model; see `InPlaceCompute.upload`."""
         self._call(Request("upload", self._seed, span=Span(span.start, span.stop), out=weights))
-
-    def train_locally(self, weights: Floats | None, *_: object, **__: object) -> NoReturn:
-        """Raise `Unsupported`: a script's optimizer cannot start over for each push."""
-        raise Unsupported("a script takes local steps only in the mode diloco")
-
-    accumulate = train_locally
 
 
 def _loop_ended() -> ParamserverError:

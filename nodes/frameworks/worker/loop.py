@@ -204,7 +204,7 @@ class ScriptRun(ABC, Generic[T]):
                 if request.kind == "gradient":
                     result = yield from self._gradient(sampler(True, request.seed), request)
                     request.reply.set_result(result)
-                elif request.kind == "train_in_place":
+                elif request.kind == "train_locally":
                     parts = description.microbatches or 1
                     result = yield from self._local_steps(
                         sampler(True, request.seed), request, parts

@@ -22,7 +22,7 @@ Mode = Literal["gradient", "delta", "average", "downpour", "diloco"]
 MAX_EXAMPLES = 1 << 31
 MAX_LOCAL_STEPS = 10_000
 MAX_STEPS_PER_CALL = 16
-"""In DiLoCo, the most local steps in one call of `Compute.train_locally`."""
+"""In DiLoCo, the most local steps in one call of `LocalCompute.train_locally`."""
 MAX_ATTEMPTS = 1 << 30
 MAX_EPOCHS = 1_000_000
 

@@ -17,7 +17,16 @@ from paramserver.config.spec.rows import Rows
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import UserError
 from paramserver.scheduler.evaluation import Split
-from paramserver.training.task import FULL_BATCH, Compute, MicrobatchInfo, SparseCompute, StepResult
+from paramserver.training.task import (
+    FULL_BATCH,
+    Compute,
+    InPlaceCompute,
+    LocalCompute,
+    LocalSteps,
+    MicrobatchInfo,
+    SparseCompute,
+    StepResult,
+)
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.results import checked, is_plain
 from paramserver.training.worker.rows import RowCall, RowFetcher
@@ -58,6 +67,8 @@ class ComputeThread:
     ) -> None:
         self._spec = spec
         self.compute = compute
+        self.in_place = compute if isinstance(compute, InPlaceCompute) else None
+        self._local = compute if isinstance(compute, LocalCompute) else None
         self._executor = executor
         self._reporter = reporter
         self._rows = RowFetcher(spec.table, table) if spec.table.rows else None
@@ -182,21 +193,39 @@ class ComputeThread:
             UserError: The result's weight, unused ranges, groups or rows are invalid in this run.
             StepPassed, ParamserverError: A read of rows failed.
         """
-        optimizer = self._spec.local_optimizer
+        if self._spec.mode != "gradient":
+            return await self.train_locally(weights, epoch, batches, update, out, fixed_rate), ()
         rows: Rows = ()
         gradient = partial(self.compute.gradient, weights, epoch, span.start, span.stop, out, info)
         if call is not None:
             result, rows = await self._run_with_rows(call, partial(self._sparse_gradient, gradient))
-        elif optimizer is None:
-            result = await self.run(gradient)
         else:
-            rate, momentum, _ = optimizer.hyperparameters_at(update, fixed_rate)
-            result = await self.run(
-                self.compute.train_locally, weights, epoch, batches, rate, out, momentum
-            )
-        return result if info.discarded else self.checked(result, info), rows
+            result = await self.run(gradient)
+        return result if info.discarded else self._checked(result, info), rows
 
-    def checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:
+    async def train_locally(
+        self,
+        weights: Floats | None,
+        epoch: int,
+        batches: Sequence[Span],
+        update: int,
+        out: Floats,
+        fixed_rate: float | None,
+        add: bool = False,
+    ) -> StepResult:
+        """Take one local step per minibatch; `train` and `LocalSteps` describe the arguments.
+
+        Raises:
+            UserError: The `Compute` cannot take the local steps of this run's mode.
+        """
+        if self._local is None or (self.in_place is not None and self._spec.diloco is None):
+            raise UserError(f"this task cannot take the local steps of the mode {self._spec.mode}")
+        rate, momentum, _ = self._spec.optimizer.hyperparameters_at(update, fixed_rate)
+        steps = LocalSteps(epoch, batches, rate, momentum, update, add)
+        result = await self.run(self._local.train_locally, weights, steps, out)
+        return result if self.in_place is not None else self._checked(result)
+
+    def _checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:
         """Validate a training result; see `paramserver.training.worker.results.checked`."""
         spec = self._spec
         if is_plain(result) or not result.finite:

@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
-from paramserver.config.spec.table import Optimizer
 from paramserver.training.task import StepResult
 from paramserver.training.worker.prefetch import WeightPrefetcher
 
@@ -19,15 +18,13 @@ class Downpour:
     """Trains a local copy of the weights, and replaces it with the shards' copy periodically.
 
     The last push of an epoch may cover fewer steps. It still counts as ``local_steps`` steps, which
-    keeps
-    pulls aligned with pushes.
+    keeps pulls aligned with pushes.
 
     Args:
         prefetcher: Pulls the weights.
         local_steps: Steps per push.
         pull_every: Steps per pull.
-        optimizer: Supplies the learning rate schedule.
-        accumulate: `paramserver.training.task.Compute.accumulate`, run on the compute thread.
+        train_locally: Takes the steps; has the signature of `ComputeThread.train_locally`.
     """
 
     def __init__(
@@ -35,14 +32,12 @@ class Downpour:
         prefetcher: WeightPrefetcher,
         local_steps: int,
         pull_every: int,
-        optimizer: Optimizer,
-        accumulate: Callable[..., Awaitable[StepResult]],
+        train_locally: Callable[..., Awaitable[StepResult]],
     ) -> None:
         self._prefetcher = prefetcher
         self._local_steps = local_steps
         self._pull_every = pull_every
-        self._optimizer = optimizer
-        self._accumulate = accumulate
+        self._train_locally = train_locally
         self._pulls = 0
         self._steps_until_pull = 0
         self._pushes_since_pull = 0
@@ -64,11 +59,9 @@ class Downpour:
                 self._steps_until_pull, self._pushes_since_pull = self._pull_every, 0
             now, batches = batches[: self._steps_until_pull], batches[self._steps_until_pull :]
             self._steps_until_pull -= len(now)
-            rate = self._optimizer.rate_at(
-                int(prefetcher.front.versions.min()) + self._pushes_since_pull, fixed_rate
-            )
-            more = result is not None
-            found = await self._accumulate(prefetcher.weights(), epoch, now, rate, out, more)
+            update = int(prefetcher.front.versions.min()) + self._pushes_since_pull
+            weights, add = prefetcher.weights(), result is not None
+            found = await self._train_locally(weights, epoch, now, update, out, fixed_rate, add)
             result = found if result is None else result + found
         assert result is not None
         self._steps_until_pull = max(self._steps_until_pull - missing, 0)

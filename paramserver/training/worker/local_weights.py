@@ -10,7 +10,7 @@ from paramserver.base.arrays import Floats, aligned
 from paramserver.base.spans import Span
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NonFinite
-from paramserver.training.task import InPlaceCompute, StepResult
+from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver_kernels.engine.magnitude import is_finite
 
@@ -27,7 +27,7 @@ class LocalWeights:
     def __init__(self, table: TableSpec, thread: ComputeThread) -> None:
         self.array, self._thread = aligned(table.size), thread
         self._trainable = table.size - table.state
-        self._in_place = thread.compute if isinstance(thread.compute, InPlaceCompute) else None
+        self._in_place = thread.in_place
         self._result = aligned(table.size if self._in_place is None else 0)
 
     def reset(self, weights: Floats) -> None:
@@ -60,11 +60,10 @@ class LocalWeights:
         self, epoch: int, batches: Sequence[Span], update: int, fixed_rate: float | None
     ) -> StepResult:
         """Take one local step per minibatch; see `ComputeThread.train` for the arguments."""
-        thread, span = self._thread, Span(batches[0].start, batches[-1].stop)
-        if self._in_place is not None:
-            return await thread.run(self._in_place.train_in_place, epoch, batches, update)
-        result, _ = await thread.train(
-            self.array, epoch, span, batches, update, self._result, fixed_rate
+        weights = self.array if self._in_place is None else None
+        result = await self._thread.train_locally(
+            weights, epoch, batches, update, self._result, fixed_rate
         )
-        await thread.run(np.copyto, self.array, self._result)
+        if weights is not None:
+            await self._thread.run(np.copyto, weights, self._result)
         return result

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.spans import Span
@@ -88,11 +88,7 @@ class RangeTrainer:
         self._downpour: Downpour | None = None
         if spec.pull_every is not None:
             self._downpour = Downpour(
-                prefetcher,
-                spec.local_steps,
-                spec.pull_every,
-                spec.table.optimizer,
-                self._accumulate,
+                prefetcher, spec.local_steps, spec.pull_every, self._train_locally
             )
         # Not with local steps: weights that lack our last push would repeat it.
         self._prefetches = spec.local_optimizer is None and self._downpour is None
@@ -200,10 +196,9 @@ class RangeTrainer:
                 values = await self._thread.run(self._table.encode, out)
         return Update(result, values, prefetcher.front.versions.tolist(), rows)
 
-    async def _accumulate(self, *arguments: object) -> StepResult:
+    async def _train_locally(self, *arguments: Any) -> StepResult:
         with self._stopwatch.measure("compute"):
-            result = await self._thread.run(self._thread.compute.accumulate, *arguments)
-        return self._thread.checked(result)
+            return await self._thread.train_locally(*arguments)
 
     async def _push(self, minibatch: Minibatch, update: Update) -> bool:
         """Push an update and add it to the pending report; return False if it was refused."""

@@ -16,7 +16,6 @@ class Counting:
 
     def __init__(self, inner: Compute) -> None:
         self._size = len(inner.initial_weights(0))
-        self.train_locally, self.accumulate = inner.train_locally, inner.accumulate
         self.evaluate, self.release_buffers = inner.evaluate, inner.release_buffers
 
     def initial_weights(self, seed: int) -> Floats:

@@ -13,7 +13,7 @@ weight decay, which shrinks the elements of other steps' examples unless they ar
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal
@@ -21,7 +21,6 @@ from typing import Literal
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.base.spans import Span
 from paramserver.config.spec.groups import ParameterGroup, complement
 from paramserver.config.spec.rows import Ids
 from paramserver.config.spec.run import RunSpec
@@ -31,6 +30,7 @@ from paramserver.training.task import (
     FULL_BATCH,
     BlobFetcher,
     Compute,
+    LocalSteps,
     MicrobatchInfo,
     ReportActivity,
     RowGradient,
@@ -119,40 +119,21 @@ class Arithmetic:
             groups=tuple(groups),
         )
 
-    def train_locally(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        pieces: Sequence[Span],
-        rate: float,
-        out: Floats,
-        momentum: float | None = None,
-    ) -> StepResult:
-        """Write the weights after a step of SGD on each piece, as DiLoCo expects."""
-        assert weights is not None
-        self._cache.require(pieces[0].start)
-        out[:] = weights
-        for piece in pieces:
-            marked = out.reshape(-1, self._spec.examples)[:, piece.start : piece.stop]
-            marked -= rate / self._spec.batch_size
-        return _result(sum(map(len, pieces)))
-
-    def accumulate(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        pieces: Sequence[Span],
-        rate: float,
-        out: Floats,
-        more: bool = False,
-    ) -> StepResult:
-        """Add the mean gradient of each piece to ``out``."""
+    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
+        """Write the sum of the mean gradients for Downpour, and the weights after SGD for DiLoCo."""
         marked = out.reshape(-1, self._spec.examples)
-        if not more:
-            marked[:] = 0
-        for piece in pieces:
-            marked[:, piece.start : piece.stop] += 1 / len(piece)
-        return _result(sum(map(len, pieces)))
+        if self._spec.mode == "downpour":
+            if not steps.add:
+                marked[:] = 0
+            for batch in steps.batches:
+                marked[:, batch.start : batch.stop] += 1 / len(batch)
+        else:
+            assert weights is not None
+            self._cache.require(steps.batches[0].start)
+            out[:] = weights
+            for batch in steps.batches:
+                marked[:, batch.start : batch.stop] -= steps.rate / self._spec.batch_size
+        return _result(sum(map(len, steps.batches)))
 
     def evaluate(
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"

@@ -14,6 +14,7 @@ from nodes.builtin.worker.options import LocalTraining
 from paramserver.base.spans import Span
 from paramserver.config.spec.table import optimizer_spec
 from paramserver.scheduler.run import Run
+from paramserver.training.task import LocalSteps
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of, recipe_of, train
 from tests.harness.computes import Poisoned
@@ -46,7 +47,7 @@ async def test_single_worker_delta_mode_matches_local_training(
         epoch, step = divmod(update, 23)
         stops = range(step * 64, min(step * 64 + 64, 1438), 16)
         pieces = [Span(at, min(at + 16, 1438)) for at in stops]
-        compute.train_locally(alone, epoch, pieces, optimizer.rate_at(update), out)
+        compute.train_locally(alone, LocalSteps(epoch, pieces, optimizer.rate_at(update)), out)
         alone = alone - out
     engine.close()
     np.testing.assert_array_equal(weights, alone)

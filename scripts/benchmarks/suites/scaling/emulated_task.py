@@ -17,7 +17,6 @@ from safetensors.numpy import load_file, save_file
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import new_identity
-from paramserver.base.spans import Span
 from paramserver.checkpoint.runs.files import Checkpoint
 from paramserver.config.sections import PeerConfig
 from paramserver.config.spec.run import MAX_EXAMPLES, RunSpec
@@ -28,6 +27,7 @@ from paramserver.training.task import (
     FULL_BATCH,
     BlobFetcher,
     Compute,
+    LocalSteps,
     MicrobatchInfo,
     ReportActivity,
     StepResult,
@@ -151,22 +151,14 @@ class EmulatedDevice:
         time.sleep(max(now + examples * self._seconds_per_example - time.monotonic(), 0.0))
         return StepResult(examples, {"loss": float(examples)})
 
-    def train_locally(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        batches: Sequence[Span],
-        rate: float,
-        out: Floats,
-        momentum: float | None = None,
-    ) -> StepResult:
+    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Like `gradient`, for steps that this device numbers itself; write the new weights."""
         assert weights is not None
-        end, examples = time.monotonic(), sum(map(len, batches))
-        for batch in batches:
+        end, examples = time.monotonic(), sum(map(len, steps.batches))
+        for batch in steps.batches:
             self.step_starts[len(self.step_starts)] = end
             end += len(batch) * self._seconds_per_example
-        np.subtract(weights, rate * len(batches), out=out)
+        np.subtract(weights, steps.rate * len(steps.batches), out=out)
         time.sleep(max(end - time.monotonic(), 0.0))
         return StepResult(examples, {"loss": float(examples)})
 

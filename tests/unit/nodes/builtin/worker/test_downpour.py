@@ -54,17 +54,18 @@ async def test_pull_and_push_intervals_are_independent(
         weights: Floats | None,
         epoch: int,
         pieces: Sequence[Span],
-        rate: float,
+        update: int,
         out: Floats,
+        fixed_rate: float | None,
         more: bool,
     ) -> StepResult:
         calls.append((None if weights is None else int(weights[0]), len(pieces), more))
-        rates.append(rate)
+        rates.append(optimizer.rate_at(update, fixed_rate))
         return StepResult(sum(map(len, pieces)), {"loss": 1.0})
 
     pulls: Any = FakePrefetcher()
     optimizer = Optimizer(learning_rate=[(0, 1.0), (11, 0.5)])
-    own = Downpour(cast(WeightPrefetcher, pulls), 4, every, optimizer, accrue)
+    own = Downpour(cast(WeightPrefetcher, pulls), 4, every, accrue)
     out = np.empty(1, np.float32)
     for steps in (4, 1, 4):  # the second push is the last one of an epoch
         pieces = [Span(at, at + 8) for at in range(0, 8 * steps, 8)]

@@ -20,6 +20,7 @@ from nodes.builtin.worker.options import (
 )
 from nodes.errors import ModelError
 from paramserver.base.spans import Span
+from paramserver.training.task import LocalSteps
 from paramserver_kernels.device.discovery import devices, numpy_device
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
@@ -122,8 +123,12 @@ def test_local_steps_match_the_reference(
     weights, loss, correct = by_hand(engine, model, pairs, spec, clip)
     pulled, out = model.initial_weights(1), np.empty(model.size, np.float32)
     results = {}
-    for key, average, weighted in (("w", True, False), ("d", False, False), ("n", False, True)):
-        local = LocalTraining(spec, local_steps=3, average=average, weighted=weighted)
+    for key, mode, weighted in (
+        ("w", "average", False),
+        ("d", "delta", False),
+        ("n", "delta", True),
+    ):
+        local = LocalTraining(spec, local_steps=3, mode=mode, weighted=weighted)
         learner = Learner(engine, model, 32, clip=clip, local=local)
         # Twice from the same weights: the optimizer's state starts at zero each time.
         for given in (pulled, None):
@@ -149,7 +154,7 @@ def test_local_steps_match_the_reference(
 def test_accumulated_gradients_sum_over_local_steps(
     engine: Engine, digits: Dataset, model: Model, clip: GradientClip
 ) -> None:
-    local = LocalTraining(OptimizerSpec("sgd"), local_steps=3, accumulates=True)
+    local = LocalTraining(OptimizerSpec("sgd"), local_steps=3, mode="downpour")
     learner, plain = Learner(engine, model, 32, clip=clip, local=local), Learner(engine, model, 32)
     pairs, pulled = minibatches(digits), model.initial_weights(1)
     weights, sums, gradient = pulled.copy(), [], np.empty(model.size, np.float32)
@@ -161,15 +166,15 @@ def test_accumulated_gradients_sum_over_local_steps(
         sums.append(mean)
         weights = (weights - RATE * mean).astype(np.float32)
     out = np.empty(model.size, np.float32)
-    result = learner.accumulate(pulled, iter(pairs), RATE, out, add=False)
+    result = learner.local_steps(pulled, iter(pairs), RATE, out, add=False)
     assert (result.examples, result.finite) == (81, True)
     np.testing.assert_allclose(out, sum(sums[:3]), rtol=1e-4, atol=1e-6)
-    learner.accumulate(None, pairs[:1], RATE, out, add=False)
+    learner.local_steps(None, pairs[:1], RATE, out, add=False)
     np.testing.assert_allclose(out, sums[3], rtol=1e-4, atol=1e-6)
-    learner.accumulate(None, pairs[1:], RATE, out, add=True)
+    learner.local_steps(None, pairs[1:], RATE, out, add=True)
     np.testing.assert_allclose(out, sum(sums[3:]), rtol=1e-4, atol=1e-6)
     with pytest.raises(ModelError, match="more minibatches than local_steps \\(3\\)"):
-        learner.accumulate(None, pairs * 2, RATE, out, add=False)
+        learner.local_steps(None, pairs * 2, RATE, out, add=False)
 
 
 @pytest.mark.parametrize(
@@ -224,7 +229,7 @@ def test_staging_limits_do_not_change_the_result(
         monkeypatch.setattr(computes, "MAX_ENQUEUED_STEPS", ahead)
         one = ModelCompute(engine, model, digits, seed=1, max_batch=largest, local=local)
         before, out = engine.waits, np.empty(model.size, np.float32)
-        result = one.train_locally(one.initial_weights(1), 0, pieces, RATE, out)
+        result = one.train_locally(one.initial_weights(1), LocalSteps(0, pieces, RATE), out)
         assert (result.examples, result.finite) == (1200, True)
         seen.append((result, out.tobytes()))
         waits.append(engine.waits - before)
@@ -244,7 +249,7 @@ def test_weights_passed_with_an_empty_batch_are_used_by_later_calls(
     one.gradient(second, 0, 0, 32, wanted)
     for empty in (
         lambda: one.gradient(second, 0, 7, 7, out),
-        lambda: one.train_locally(second, 0, [Span(7, 7)], RATE, out),
+        lambda: one.train_locally(second, LocalSteps(0, [Span(7, 7)], RATE), out),
     ):
         one.gradient(first, 0, 0, 32, out)
         assert empty().examples == 0
