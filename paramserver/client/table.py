@@ -21,7 +21,7 @@ from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.client.rows import PulledRows, RowPayload, pull_rows
 from paramserver.client.steps import PartialSum, StepOutcome, StepPush, body_for
-from paramserver.client.values import check_integer, check_scale, flatten, unflatten
+from paramserver.client.values import check_integer, check_number, flatten, unflatten
 from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
@@ -420,12 +420,9 @@ class TableClient:
             if isinstance(gradient, Encoded)
             else flatten(self.name, gradient, table.spec, finite=finite)
         )
-        scale = check_scale(scale)
-        if (
-            learning_rate is not None
-            and not 0 <= (learning_rate := float(learning_rate)) <= MAX_RATE
-        ):
-            raise UserError(f"learning_rate must be 0 to {MAX_RATE:g}, not {learning_rate}")
+        scale = check_number("scale", scale)
+        if learning_rate is not None:
+            learning_rate = check_number("learning_rate", learning_rate, 0, MAX_RATE)
         payload = RowPayload(self.name, rows, table.slices) if rows else None
         refusals: dict[int, str] = {}  # by slice
         sequence = self._sequence
@@ -537,14 +534,20 @@ class TableClient:
             The outcome, summed over slices.
 
         Raises:
-            UserError: The gradient does not match the table's shapes.
-            NonFinite: The gradient contains NaN or infinity.
+            UserError: The gradient does not match the table's shapes, or a number is out of range.
+                Nothing was sent.
+            NonFinite: The gradient contains NaN or infinity, and nothing was sent; or the step
+                overflowed on a shard, which then accepts no more updates.
             DeadlineExceeded: Other microbatches are still missing. Push this one again: it is not
                 replicated until the step completes, and duplicates are ignored.
         """
         step, microbatch, examples = map(check_integer, (step, microbatch, examples))
         spec = self._spec
-        values = flatten(self.name, gradient, spec, finite=True)
+        if spec.consistency == "bsp" and microbatch >= spec.microbatches:
+            raise UserError(
+                f"microbatch {microbatch} is out of range: a step has {spec.microbatches}"
+            )
+        values = flatten(self.name, gradient, spec)
         push = StepPush(
             self._pool,
             self._router,

@@ -7,6 +7,7 @@ Floats of other widths are rounded to float32; integers and booleans must be exa
 
 from __future__ import annotations
 
+import contextlib
 import math
 import operator
 import sys
@@ -33,6 +34,8 @@ from paramserver_kernels.engine.magnitude import is_finite
 _FLOAT32 = np.dtype(np.float32)
 MAX_EXACT_INTEGER = 1 << 24
 """float32 represents all integers up to this magnitude exactly."""
+MAX_COUNT = 1 << 53
+"""The largest count that a message can carry."""
 MAX_LISTED = 5
 """The maximum number of arrays that an error message lists."""
 
@@ -232,25 +235,27 @@ def check_integer(number: Any) -> int:
     """Convert a step, microbatch index or example count, which may be a numpy integer, to an int.
 
     Raises:
-        UserError: The number is not an integer.
+        UserError: The number is not an integer, is negative, or is too large to be sent.
     """
-    try:
-        return operator.index(number)
-    except TypeError:
-        raise UserError(
-            f"step, microbatch and examples must be integers, not {number!r:.50}"
-        ) from None
+    with contextlib.suppress(TypeError):
+        if 0 <= (integer := operator.index(number)) <= MAX_COUNT:
+            return integer
+    raise UserError(
+        f"step, microbatch and examples must be integers from 0 to 2**53, not {number!r:.50}"
+    )
 
 
-def check_scale(number: Any) -> float:
-    """Convert the scale of a push, which may be a numpy or JAX scalar, to a float.
+def check_number(
+    name: str, number: Any, low: float = -FLOAT32_MAX, high: float = FLOAT32_MAX
+) -> float:
+    """Convert the argument ``name``, which may be a numpy or JAX scalar, to a float.
 
     Raises:
-        UserError: The scale is not a number that is finite in float32.
+        UserError: The argument is not a number from ``low`` to ``high``.
     """
-    if type(number) is float and -FLOAT32_MAX <= number <= FLOAT32_MAX:
-        return number
-    scale = to_scalar(number)
-    if not isinstance(scale, int | float) or not abs(scale) <= FLOAT32_MAX:
-        raise UserError(f"scale must be a finite float32 number, not {number!r:.50}")
-    return float(scale)
+    value = number if type(number) is float else to_scalar(number)
+    if not isinstance(value, int | float) or not low <= value <= high:
+        raise UserError(
+            f"{name} must be a finite number from {low:g} to {high:g}, not {number!r:.50}"
+        )
+    return float(value)

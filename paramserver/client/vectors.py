@@ -5,17 +5,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import sys
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
-from paramserver.client.values import flatten, unflatten
+from paramserver.client.values import check_number, flatten, unflatten
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import ParamserverError, Rejected, UserError
 from paramserver.rpc.pool import ConnectionPool
-from paramserver.shard.vectors.messages import Compute, DotPair, LinearCombination, Term
+from paramserver.shard.vectors.messages import (
+    MAX_DOTS,
+    MAX_TERMS,
+    Compute,
+    DotPair,
+    LinearCombination,
+    Term,
+)
 
 WEIGHTS, GRADIENT = "weights", "gradient"
 """The predefined vectors: the table's weights and, in a solver run, the last step's summed gradient."""
@@ -89,8 +97,10 @@ class TableVectors:
             One dot product for each pair in ``dots``.
 
         Raises:
-            UserError: A vector does not exist, or a new name is invalid or already in use.
-            NonFinite: A new vector would contain NaN or infinity.
+            UserError: A vector does not exist, a new name is invalid or already in use, or a
+                coefficient is not finite. Nothing was sent.
+            NonFinite: A new vector would overflow on a shard. The other shards may have executed
+                the call, so assign "weights" only a vector that an earlier call has computed.
             Rejected: Another client has opened the vectors, or there are too many vectors.
             RequestFailed: A shard did not respond within the timeout.
         """
@@ -104,6 +114,10 @@ class TableVectors:
             ]
             pairs = [DotPair(self._id_of(a), self._id_of(b)) for a, b in dots]
             dropped_ids = [self._id_of(name) for name in drop]
+            if sum(len(one.terms) for one in combinations) > MAX_TERMS or len(pairs) > MAX_DOTS:
+                raise UserError(
+                    f"a call may have at most {MAX_TERMS} terms and {MAX_DOTS} dot products"
+                )
         except UserError:
             self._ids = before
             raise
@@ -125,6 +139,8 @@ class TableVectors:
             NonFinite: The value contains NaN or infinity.
             Rejected, RequestFailed: See `compute`.
         """
+        if name == WEIGHTS:
+            raise UserError("put the new weights under another name, and assign them in compute()")
         values = flatten(self._table, value, self._router.route()[0].spec)
         await self._send((), (), put=(self._register(name), values))
 
@@ -157,7 +173,9 @@ class TableVectors:
     def _term(self, name: str, coefficient: float) -> Term:
         vector, _, other = name.partition(PRODUCT)
         factor = self._id_of(other) if other else None
-        return Term(float(coefficient), self._id_of(vector), factor)
+        limit = sys.float_info.max
+        coefficient = check_number(f"the coefficient of {name!r}", coefficient, -limit, limit)
+        return Term(coefficient, self._id_of(vector), factor)
 
     def _register(self, name: str) -> int:
         """Register a new vector's name, and return its ID."""

@@ -86,7 +86,8 @@ class StepResult:
         sums: Metrics summed over the examples, by name: "loss" and whatever else the task
             measures, such as "accuracy" (the number of correct predictions). Runs report each sum
             divided by the summed ``weight``. `paramserver.config.spec.run.Sums` has the limits.
-        finite: False if the loss, or the update to be pushed, contains NaN or infinity.
+        finite: False if the loss, or the update to be pushed, contains NaN or infinity. The worker
+            also checks the update, unless it comes from a `CheckedCompute`.
         measured: Task-defined statistics of test examples, passed to the driver unchanged.
         weight: What the gradient and ``sums`` are summed over, such as the number of tokens; may be
             0. None means ``examples``. A step's gradient is divided by its summed weight.
@@ -272,6 +273,18 @@ class SparseCompute(Compute, Protocol):
         are left out. In evaluation, ``epoch`` is 0 and ``info`` is `FULL_BATCH`. In BSP it is called
         during the previous step's push, and again for other examples if the plan then changes.
         """
+
+
+@runtime_checkable
+class CheckedCompute(Protocol):
+    """What a `Compute` adds if it checks each update itself, which saves the worker a pass over it.
+
+    Attributes:
+        checks_finite: True promises that `StepResult.finite` is False whenever ``out`` contains NaN
+            or infinity.
+    """
+
+    checks_finite: bool
 
 
 @runtime_checkable

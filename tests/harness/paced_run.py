@@ -134,6 +134,9 @@ class Device:
         out[:] = 0
         return StepResult(len(span), {"loss": float(len(span))}), ()
 
+    async def verified(self, result: StepResult, update: object) -> StepResult:
+        return result
+
     def check_finite(self, *_: object) -> bool:
         return True
 

@@ -79,9 +79,9 @@ class Rig:
             member.start()
             await member.running()
         await asyncio.sleep(1.0)
-        leader = (await self.cluster.members[0].running()).address
+        self.leader = (await self.cluster.members[0].running()).address
         message = CreateTable("t", self.spec.model_dump(mode="json"), False, 1)
-        await self.peer.pool.request(leader, message, timeout=TIMEOUT)
+        await self.peer.pool.request(self.leader, message, timeout=TIMEOUT)
         await asyncio.sleep(1.0)
         await self.client().initialize(INITIAL)
 

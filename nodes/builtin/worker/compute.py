@@ -62,6 +62,8 @@ class ModelCompute:
         class_weights: float32 [classes]; weights the training and validation losses.
     """
 
+    checks_finite = True
+
     def __init__(
         self,
         engine: Engine,

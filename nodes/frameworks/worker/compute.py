@@ -82,6 +82,8 @@ class ScriptBackend:
         on_close: Called when the loop ends, before the open call fails.
     """
 
+    checks_finite = True
+
     def __init__(self, description: Description, device: str, kind: str) -> None:
         self._description, self.device, self.kind = description, device, kind
         self.state: Literal["training", "completed", "left"] = "training"

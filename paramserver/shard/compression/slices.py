@@ -17,7 +17,7 @@ from paramserver.base.arrays import Floats, aligned
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadMessage, NonFinite
 from paramserver_kernels.codec import REFERENCE, Codec, CodecRunner
-from paramserver_kernels.engine.magnitude import is_finite
+from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.errors import MalformedPayload, NotFinite
 
 Bytes = npt.NDArray[np.uint8]
@@ -169,19 +169,23 @@ class ErrorFeedback:
         """Encode slices of ``values``, float32 [size]; by default all.
 
         Raises:
-            NonFinite: The values, with the residual, contain NaN or infinity.
+            NonFinite: The values, with the residual, contain NaN or infinity. The residual is
+                then unchanged.
         """
         codec = self._codec
         indices = range(len(codec.sizes)) if indices is None else sorted(indices)
         starts = [*accumulate([codec.sizes[index] for index in indices], initial=0)]
         spans = dict(zip(indices, map(slice, starts, starts[1:]), strict=True))
         payloads = np.empty(starts[-1], np.uint8)
-        for index, at in spans.items():
-            span = slice(*codec.bounds[index : index + 2])
-            residual = self._residual[span]
-            try:
-                codec.encode(index, values[span], self._runner, residual=residual, out=payloads[at])
-            except NonFinite:
-                residual.fill(0)  # or it would spoil every later gradient
-                raise
+        parts = {index: slice(*codec.bounds[index : index + 2]) for index in indices}
+        # Encoding changes the residual slice by slice. Bounded values cannot make it fail midway.
+        is_safe = all(is_bounded(values[part]) for part in parts.values())
+        before = None if is_safe else self._residual.copy()
+        try:
+            for index, part in parts.items():
+                residual, out = self._residual[part], payloads[spans[index]]
+                codec.encode(index, values[part], self._runner, residual=residual, out=out)
+        except NonFinite:
+            self._residual[:] = 0 if before is None else before
+            raise
         return Encoded(payloads, spans)

@@ -321,6 +321,7 @@ class BspTrainer:
         self._to_compute -= 1
         result, rows, seconds = await self._compute_microbatch(window, step, index, out)
         self._reporter.pending.record_time(compute=seconds)
+        result = await self._thread.verified(result, out)
         if self._spec.uses_solver and not result.finite:
             out[:] = 0  # the line search overshot and will backtrack
             result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})

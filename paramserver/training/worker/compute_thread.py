@@ -19,6 +19,7 @@ from paramserver.errors import UserError
 from paramserver.scheduler.evaluation import Split
 from paramserver.training.task import (
     FULL_BATCH,
+    CheckedCompute,
     Compute,
     InPlaceCompute,
     LocalCompute,
@@ -30,6 +31,7 @@ from paramserver.training.task import (
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.results import checked, is_plain
 from paramserver.training.worker.rows import RowCall, RowFetcher
+from paramserver_kernels.engine.magnitude import is_finite
 
 log = logging.getLogger(__name__)
 
@@ -72,6 +74,7 @@ class ComputeThread:
         self._executor = executor
         self._reporter = reporter
         self._rows = RowFetcher(spec.table, table) if spec.table.rows else None
+        self._checks_finite = isinstance(compute, CheckedCompute) and compute.checks_finite
         self._has_reader = False
         self._ahead: tuple[_Examples, asyncio.Future[RowCall]] | None = None
 
@@ -236,6 +239,16 @@ class ComputeThread:
                 "shards"
             )
         return checked(result, spec, f"microbatch {info.microbatch} of step {info.step}")
+
+    async def verified(self, result: StepResult, update: Floats) -> StepResult:
+        """Return a result whose ``finite`` also covers ``update``, float32 [size].
+
+        Each shard sees only its part of an update. If the check were left to the shards, those with
+        a finite part would apply it.
+        """
+        if self._checks_finite or not result.finite or await self.run(is_finite, update):
+            return result
+        return replace(result, finite=False)
 
     def check_finite(self, result: StepResult, what: str) -> bool:
         """Return True if a result is finite; otherwise put the error into the next report."""

@@ -26,6 +26,7 @@ from paramserver.base.waiting import Notifier, root_cause
 from paramserver.client.pulled_table import PulledTable
 from paramserver.client.table import TableClient
 from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
+from paramserver.errors import NonFinite
 from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, TrainRange
 from paramserver.scheduler.ranges import MAX_RESERVED
 from paramserver.shard.compression.slices import Encoded
@@ -35,6 +36,7 @@ from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.local_weights import LocalWeights
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.stopwatch import Stopwatch
+from paramserver_kernels.engine.magnitude import is_finite
 
 log = logging.getLogger(__name__)
 
@@ -263,8 +265,10 @@ class DilocoTrainer:
         self._pushed[fragment.span] = self._local[fragment.span]
         span, state = self._weights.split(fragment.span)
         shared[state] = self._local[state]  # a round averages the state itself
-        with np.errstate(all="ignore"):  # the shard or the encoder checks it
+        with np.errstate(all="ignore"):
             shared[span] -= self._local[span]
+        if not is_finite(shared[fragment.span]):
+            raise NonFinite("its local steps produced NaN or infinity")
         return self._table.encode(shared, fragment.slices)
 
     async def _exchange(

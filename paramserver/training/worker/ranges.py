@@ -190,6 +190,7 @@ class RangeTrainer:
                     work.learning_rate,
                     call=call,
                 )
+        result = await self._thread.verified(result, out)
         values: Floats | Encoded = out
         if self._spec.table.compression is not None and result.finite:
             with self._stopwatch.measure("network"):

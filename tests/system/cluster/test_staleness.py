@@ -128,7 +128,7 @@ async def test_worker_producing_nan_is_evicted_and_the_others_finish(
     assert np.isfinite(weights).all()
     assert list(states[-1]["evicted"]) == ["peer-1"]
     assert "NaN or infinity" in states[-1]["evicted"]["peer-1"]
-    assert result.pushes["rejected"] == (0 if reports_nan else 1)
+    assert result.pushes["rejected"] == 0, "no shard may get a part of the gradient"
 
 
 async def test_run_fails_as_diverged_if_every_worker_produces_nan(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from paramserver.client.values import check_scale, flatten, split_value, unflatten
+from paramserver.client.values import check_number, flatten, split_value, unflatten
 from paramserver.config.spec.shapes import MAX_SHAPES_BYTES
 from paramserver.config.spec.table import TableSpec, parse_table_spec
 from paramserver.errors import NonFinite, UserError
@@ -235,7 +235,7 @@ def test_pytorch_tensors_are_accepted() -> None:
 
 def test_scale_must_be_a_finite_float32() -> None:
     for half in (0.5, np.float16(0.5), np.float32(0.5), np.array(0.5)):
-        assert check_scale(half) == 0.5
+        assert check_number("scale", half) == 0.5
     for wrong in ("1", None, np.ones(1), np.nan, 1e39, np.float64(-1e39), 10**400):
-        with pytest.raises(UserError, match="scale must be a finite float32 number, not"):
-            check_scale(wrong)
+        with pytest.raises(UserError, match="scale must be a finite number from"):
+            check_number("scale", wrong)

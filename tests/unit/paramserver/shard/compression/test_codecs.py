@@ -192,3 +192,20 @@ def test_view_has_the_exact_state_and_is_lost_if_a_difference_overflows() -> Non
     holder.pull(np.full(300, 3e38, np.float32), 2)
     with pytest.raises(ViewLost):
         holder.pull(np.full(300, -3e38, np.float32), 3)
+
+
+@pytest.mark.parametrize("name", CODECS)
+@pytest.mark.parametrize("bad", [np.nan, np.inf])
+def test_rejected_gradient_leaves_the_error_feedback_unchanged(
+    name: str, bad: float, rng: np.random.Generator
+) -> None:
+    codec, gradient = (
+        codec_of(name, 4096, min_slice_bytes=4096),
+        rng.standard_normal(4096, np.float32),
+    )
+    disturbed, reference = ErrorFeedback(codec), ErrorFeedback(codec)
+    disturbed.encode(gradient)
+    reference.encode(gradient)
+    with pytest.raises(NonFinite), disturbed.withholding([(5, 50)]):
+        disturbed.encode(np.append(gradient[1:], np.float32(bad)))
+    assert (disturbed.encode(gradient).payloads == reference.encode(gradient).payloads).all()
