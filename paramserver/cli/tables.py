@@ -12,6 +12,7 @@ import typer
 
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, format_bytes, format_columns, pluralize
+from paramserver.cli.console import confirm_deletion
 from paramserver.cli.operate import operator
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.errors import UserError
@@ -27,6 +28,9 @@ def tables(
     words: Annotated[
         list[str] | None, typer.Argument(metavar="drop NAME", help="Drop the named tables.")
     ] = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Drop tables that have checkpoints without asking.")
+    ] = False,
     json_: Annotated[bool, typer.Option("--json", help="Print the tables as JSON.")] = False,
     local: LocalRun = None,
     join: Join = None,
@@ -40,13 +44,17 @@ def tables(
     if words and (words[0] != "drop" or not names):
         raise UserError(f"tables {' '.join(words)}: expected `tables` or `tables drop NAME`")
 
-    async def run() -> None:
+    async def run(*, confirmed: bool) -> list[str]:
+        """Return the tables whose checkpoints need a confirmation; nothing is dropped then."""
         async with operator(local, join, zookeeper, secret_file, config, set_) as client:
+            durable = [name for name in names if await client.is_durable(name)]
+            if durable and not confirmed:
+                return durable
             for name in names:
                 await client.drop_table(name)
                 echo(f"dropped table {name}")
             if names:
-                return
+                return []
             documents = describe(await client.cluster_map(), (await client.health()).rows)
             if json_:
                 print(json.dumps(documents))
@@ -54,8 +62,12 @@ def tables(
                 _print(documents)
             else:
                 echo("the cluster has no tables")
+            return []
 
-    run_loop(run())
+    # The question is asked outside the event loop, where Ctrl-C can interrupt it.
+    if durable := run_loop(run(confirmed=yes)):
+        confirm_deletion(f"the weights and checkpoints of {', '.join(durable)}", yes=False)
+        run_loop(run(confirmed=True))
 
 
 class PeerSlices(TypedDict):

@@ -78,6 +78,14 @@ class Operator(Client):
             return None
         return status.state
 
+    async def is_durable(self, table: str) -> bool:
+        """Return True if a table is checkpointed in ``cluster.storage``, or exists only there.
+
+        Raises:
+            UnknownTable: There is no such table, in the cluster or in its storage.
+        """
+        return (await self._find(table)).storage is not None
+
     async def health(self) -> GetHealthReply:
         """Return the cluster's problems, and what its shards hold of sparse tables."""
         return await self._maps.request(GetHealth(), self._timeout)

@@ -21,6 +21,7 @@ class PulledTable:
         versions: The update count of each slice, int64 [slices].
         steps: The BSP step of each slice, int64 [slices].
         committed: All BSP steps below this one were committed on every slice when it was pulled.
+        not_ready: Why the last pull has returned no weights, in the words of a shard.
     """
 
     def __init__(self, spec: TableSpec) -> None:
@@ -29,6 +30,7 @@ class PulledTable:
         self.versions: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
         self.steps: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
         self.committed = 0
+        self.not_ready = ""
 
     def buffer_for(self, group: SliceGroup) -> memoryview:
         """Return the part of `weights` that a group of slices covers, as bytes."""

@@ -208,8 +208,8 @@ async def _deliver(
             if not await retry.backoff():
                 raise DeadlineExceeded(
                     f"{group.member.name} at {group.member.address} does not serve the slices that "
-                    f"the cluster map assigns to it: {rejection}; if it was restarted they are "
-                    "lost, and the table must be dropped"
+                    f"the cluster map assigns to it: {rejection}; it may have been restarted, or be "
+                    "waiting for the new map: see `paramserver status`"
                 ) from None
         except (RequestFailed, NotReady):
             if not await retry.backoff():

@@ -227,29 +227,23 @@ class TableClient:
             float32 views of one newly allocated flat array.
 
         Raises:
-            DeadlineExceeded: A primary did not respond, had no weights, or did not reach ``step``
-                within the timeout.
+            DeadlineExceeded: A primary did not respond, had no weights or no read lease, or did not
+                reach ``step`` within the timeout.
             UnknownTable: The table was dropped.
         """
         spec = self._spec
         buffer = PulledTable(spec)
         step = check_integer(step) if step is not None else None
-        if step:
-            reason = f"has not reached step {step}: the previous step is missing microbatches"
-        else:
-            reason = (
-                "has no weights yet; if the client that created it has exited, drop the table "
-                f"with `paramserver tables drop {self.name}`"
-            )
         try:
             ready = await self.pull_into(buffer, step=step, timeout=self._timeout)
         except DeadlineExceeded as error:
-            if not step:
-                raise
             # The shard's long poll may outlast our timeout, so it may just not be ready.
-            raise DeadlineExceeded(f"{error}; or table {self.name!r} {reason}") from error
+            guess = f"has not reached step {step}" if step else "waits for weights or a read lease"
+            raise DeadlineExceeded(f"{error}; or table {self.name!r} {guess}") from error
         if not ready:
-            raise DeadlineExceeded(f"after {self._timeout:g} s table {self.name!r} {reason}")
+            raise DeadlineExceeded(
+                f"after {self._timeout:g} s table {self.name!r} {buffer.not_ready}"
+            )
         self._pulled, self._step = buffer.versions.tolist(), int(buffer.steps.min())
         return unflatten(spec, buffer.weights)
 
@@ -283,11 +277,10 @@ class TableClient:
         """
         deadline = Deadline(timeout)
         pending = set(range(self._router.route()[0].slices) if slices is None else slices)
-        not_ready = False
+        buffer.not_ready = ""
         committed: list[int] = []
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> bool:
-            nonlocal not_ready
             message = Pull(self.name, slice_refs(entry, group), step, uncommitted)
             if approximate and self._views is not None:
                 reply = await self._views.pull(message, group, buffer.weights, entry.attempt, retry)
@@ -304,7 +297,8 @@ class TableClient:
                 buffer.record_versions(group.indices, reply.versions)
                 pending.difference_update(group.indices)
                 committed.append(reply.committed)
-            not_ready = not_ready or not reply.ready
+            else:
+                buffer.not_ready = reply.reason
             return reply.ready
 
         while pending:
@@ -319,7 +313,7 @@ class TableClient:
                     slices=slices,
                 )
             except DeadlineExceeded:
-                if not not_ready:
+                if not buffer.not_ready:
                     raise
                 return False  # the deadline cut off a long poll at a shard that is not ready
             deadline.frozen = True  # or other traffic would extend the polling forever

@@ -56,11 +56,13 @@ class StoredMap:
             cluster_map = self.read(document)
         except InvalidDocument as error:
             self._view.invalid = True
-            effect = f"Map {known} remains in effect. " if known else ""
-            self._report(
-                f"{error}. {effect}No run can start. Unless a newer release wrote this node, "
-                "delete it: the leader will then restore the last valid map"
+            advice = (  # without a valid map in memory, this node may be the only copy
+                f"Map {known} remains in effect. Unless a newer release wrote this node, delete it: "
+                "the leader will then restore the last valid map"
+                if known
+                else "This peer knows no valid map: run the release that wrote this node, or repair it"
             )
+            self._report(f"{error}. No run can start. {advice}")
             return None
         self._view.invalid = False
         self._view.lost = cluster_map.revision < known

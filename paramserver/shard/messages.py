@@ -112,14 +112,16 @@ class Initialize(RequestMessage[InitializeReply]):
 class PullReply:
     """Reply to `Pull`: the version of each slice. Body: the weights.
 
-    If the long poll timed out, ``ready`` is False, the body is empty, and the client should retry.
-    In BSP, all steps below ``committed`` are committed on these slices.
+    If the long poll timed out, ``ready`` is False, the body is empty, and the client should retry;
+    ``reason`` then says what the table waits for. In BSP, all steps below ``committed`` are committed
+    on these slices.
     """
 
     ready: bool
     versions: list[SliceVersion]
     committed: int = 0
     views: tuple[int, ...] = ()
+    reason: str = ""
 
 
 @message(66)

@@ -56,10 +56,29 @@ def committed_step(slices: Sequence[Slice]) -> int:
     return min([s.committed.step if s.committed is not None else 0 for s in slices], default=0)
 
 
+def why_unreadable(table: ShardTable, slices: Sequence[Slice], step: int | None) -> str:
+    """Say why a pull has timed out, as a predicate whose subject is the table."""
+    if any(slice_.current is None for slice_ in slices):
+        if table.restoring:
+            return "is still being restored from its checkpoint"
+        return "has no weights yet: if its creator has exited, create it with exist_ok=True"
+    if step and any(slice_.step < step for slice_ in slices):
+        return (
+            f"has not reached step {step}: the previous step is missing microbatches, or the one "
+            "before it is not replicated yet"
+        )
+    if step is not None or any(slice_.committed is None for slice_ in slices):
+        return "has weights that are not replicated yet: check that its backups are reachable"
+    return (
+        "has its weights, but a primary has no read lease, because its backups have not confirmed "
+        "it: check that they are reachable, and retry"
+    )
+
+
 def pull_reply(slices: Sequence[Slice], step: int | None, *, uncommitted: bool) -> Response:
-    """Build a reply with the slices' weights (see `Slice.pin`); without slices, "not ready"."""
+    """Build a reply with the slices' weights; see `Slice.pin`."""
     versions, body, unpin = pin_weights(slices, step, uncommitted=uncommitted)
-    return Response(PullReply(bool(slices), versions, committed_step(slices)), body, on_sent=unpin)
+    return Response(PullReply(True, versions, committed_step(slices)), body, on_sent=unpin)
 
 
 def pin_weights(

@@ -48,6 +48,7 @@ from paramserver.shard.messages import (
     Initialize,
     InitializeReply,
     Pull,
+    PullReply,
     PullRows,
     PullRowsReply,
     Push,
@@ -239,14 +240,15 @@ class Shard:
         )
 
         def read(ready: bool) -> HandlerResult:
-            if ready and message.views:
+            if not ready:
+                reason = replies.why_unreadable(table, slices, message.step)
+                return Response(PullReply(False, [], reason=reason))
+            if message.views:
                 spare = compressed.spare_copies(self._store)
                 return compressed.pull_reply(
                     self._applier, table, slices, message, uncommitted=uncommitted, spare=spare
                 )
-            return replies.pull_reply(
-                slices if ready else (), message.step, uncommitted=uncommitted
-            )
+            return replies.pull_reply(slices, message.step, uncommitted=uncommitted)
 
         return self._read(request, table, slices, message.step, read, uncommitted=uncommitted)
 
@@ -259,7 +261,8 @@ class Shard:
 
         def read(ready: bool) -> Response:
             if not ready:
-                raise row_requests.not_ready(table, message.step)
+                reason = replies.why_unreadable(table, slices, message.step)
+                raise NotReady(f"table {table.name!r} {reason}")
             versions, weights = row_requests.pull(table, message, slices, keys, uncommitted)
             return Response(PullRowsReply(versions), weights)
 

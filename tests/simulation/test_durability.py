@@ -7,12 +7,14 @@ import itertools
 import logging
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from typing import cast
 
 import numpy as np
 import pytest
 
 from paramserver.base.timing import REJOIN_GRACE
 from paramserver.checkpoint.messages import WriteSlices
+from paramserver.client.operator import Operator
 from paramserver.client.table import TableClient
 from paramserver.cluster.coordination.documents import Document
 from paramserver.cluster.map import ClusterMap
@@ -169,7 +171,7 @@ def test_damaged_checkpoint_is_named_and_never_replaced_by_initial_weights(
         with pytest.raises(NotReady if damaged == manifest else BadCheckpoint):
             await create(world, exist_ok=True)
         assert f"{damaged} is damaged" in caplog.text
-        assert f"deleting memory/{manifest}" in caplog.text
+        assert f"move memory/{manifest} out" in caplog.text
         await asyncio.sleep(5)
         assert f"{damaged} is damaged" in problems(world)["restore_failed"]
         world.kill(world.up)
@@ -178,6 +180,15 @@ def test_damaged_checkpoint_is_named_and_never_replaced_by_initial_weights(
         assert set(await (await world.client.open_table("t")).pull()) == {2.0}
         await asyncio.sleep(5)
         assert not problems(world)
+
+    play(script)
+
+
+def test_table_that_exists_only_in_the_storage_counts_as_durable() -> None:
+    async def script(world: DurableCluster) -> None:
+        await save_pushes(await create(world), 1)
+        await restart(world)
+        assert await Operator.is_durable(cast(Operator, world.client), "t")
 
     play(script)
 

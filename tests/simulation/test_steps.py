@@ -21,7 +21,7 @@ from paramserver.config.spec.groups import ParameterGroup
 from paramserver.config.spec.reduction import subtrees
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
-from paramserver.errors import RequestFailed, StepNotOpen
+from paramserver.errors import DeadlineExceeded, RequestFailed, StepNotOpen
 from paramserver.peer.peer import Peer
 from paramserver.shard.messages import PushSums
 from tests.harness.cluster import tree_sum
@@ -275,6 +275,18 @@ def test_library_pull_never_shows_a_step_that_is_undone() -> None:
         rig.stall(0)
         await rig.push(buffer, 0)
         assert (await rig.client().pull())[0] == INITIAL[0] != buffer.weights[0]
+
+    simulate(test)
+
+
+def test_missing_read_lease_is_reported_as_such() -> None:
+    async def test(rig: Rig) -> None:
+        rig.fabric.request_hooks.append(lambda _: rig.stall(0))  # also stalls any new backup
+        await asyncio.sleep(2.0)
+        with pytest.raises(
+            DeadlineExceeded, match="has its weights, but a primary has no read lease"
+        ):
+            await rig.client().pull()
 
     simulate(test)
 

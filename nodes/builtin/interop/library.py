@@ -53,7 +53,7 @@ def import_keras(
     weights_file, recipe_file = directory / MODEL_FILE, directory / RECIPE_FILE
     for file in (weights_file, recipe_file):
         if file.exists():
-            raise UserError(f"{file} already exists: remove it, or choose another directory")
+            raise UserError(f"{file} already exists: choose another directory")
     if isinstance(class_names, str):
         raise UserError('class_names: expected a list, such as ["cat", "dog"]')
     try:

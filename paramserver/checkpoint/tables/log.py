@@ -257,8 +257,10 @@ class TableLog(SliceFiles):
     def _corrupt(self, key: str, checkpoint: str, error: Exception) -> BadCheckpoint:
         root, (position, _) = self._storage.location, _parse(f"{self._prefix}/slices/{checkpoint}")
         return BadCheckpoint(
-            f"{root}/{key} is damaged ({error}): put back a copy, or fall back to the previous "
-            f"checkpoint by deleting {root}/{self._record_key(position)} while the cluster is stopped"
+            f"{root}/{key} is damaged ({error}): check that every shard mounts the same storage, or "
+            "put back a copy; to fall back to the previous checkpoint, if there is one, back up "
+            f"{self.location}, and move {root}/{self._record_key(position)} out of it while the "
+            "cluster is stopped"
         )
 
     def _record_key(self, position: Position | None) -> str:

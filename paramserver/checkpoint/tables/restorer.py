@@ -148,7 +148,11 @@ class Restorer:
         tables = tables_to_restore(before, stored.tables, lost)
         problems = [f"cannot restore a table: {error}" for error in stored.errors]
         for name in sorted(lost - tables.keys()) if not problems else ():
-            log.warning("table %s is lost, and has no checkpoint: drop it", name)
+            log.warning(
+                "table %s has lost all replicas of a slice, and no checkpoint of it was found: if "
+                "cluster.storage is not mounted, mount it and restart the cluster",
+                name,
+            )
             self._unsaved.add((name, before.tables[name].attempt))
         self._say(problems)
         if self._awaits_shards(tables):

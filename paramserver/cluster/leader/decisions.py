@@ -115,8 +115,7 @@ def add_table(
             return view.map
         advice = "choose another name" if differences else "create it with exist_ok=True to use it"
         raise TableExists(
-            f"table {name!r} exists{' with ' if differences else ''}{differences}: {advice}, "
-            f"or drop it with `paramserver tables drop {name}`"
+            f"table {name!r} exists{' with ' if differences else ''}{differences}: {advice}"
         )
     shards = available_shards(view)
     if not shards:
@@ -127,8 +126,8 @@ def add_table(
     if size > max_bytes:
         raise Rejected(
             f"cannot create table {name!r}: the cluster map with {len(cluster_map.tables)} tables "
-            f"would take {size} bytes, and the limit is {max_bytes}; drop tables with "
-            "`paramserver tables drop NAME`"
+            f"would take {size} bytes, and the limit is {max_bytes}; `paramserver tables` lists "
+            "them"
         )
     return cluster_map
 

@@ -223,7 +223,7 @@ class Leader:
                 raise
             text = (
                 f"the run does not fit in the cluster map ({error}): shorten its learning rate "
-                "schedule, or drop tables with `paramserver tables drop NAME`"
+                "schedule, or use a cluster with fewer tables; `paramserver tables` lists them"
             )
             for run in started or cluster_map.runs.values():
                 log.warning("run %s cannot start: %s", run.name, text)

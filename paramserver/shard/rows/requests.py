@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paramserver.config.spec.rows import KEY_BYTES, Rows, read_blocks
-from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected, StepNotOpen
+from paramserver.errors import BadMessage, NonFinite, Rejected, StepNotOpen
 from paramserver.shard.messages import MAX_PULL_BYTES, PullRows, SliceVersion
 from paramserver.shard.rows.update import read_rows, split_rows
 from paramserver.shard.slice import Slice
@@ -68,16 +68,6 @@ def parse_pull(
             step=behind.step,
         )
     return split_rows(blocks, [slice_.index for slice_ in slices], len(table.bounds) - 1)
-
-
-def not_ready(table: ShardTable, step: int | None) -> NotReady:
-    """Return the error for a pull whose long poll has timed out."""
-    if step:
-        return NotReady(
-            f"table {table.name!r} has not reached step {step}: the previous step is missing "
-            "microbatches, or is not replicated yet"
-        )
-    return NotReady(f"table {table.name!r} is not initialized, or its backups are not responding")
 
 
 def pull(

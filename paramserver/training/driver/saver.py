@@ -284,8 +284,7 @@ class RunSaver:
             await self._remove_stored(stored)
             await self._storage.collect(attempt_and_step(checkpoint)[1] + 1, ())
         except (OSError, ParamserverError) as error:
-            advice = f"`paramserver delete {self._spec.name}` does"
-            log.warning("could not delete the run's old checkpoints (%s): %s", advice, error)
+            log.warning("the run's old checkpoints remain in the storage: %s", error)
 
     async def _remove_stored(self, checkpoints: list[Path]) -> None:
         for directory in checkpoints:

@@ -226,7 +226,7 @@ async def test_run_fails_if_the_cluster_map_is_full(
         plan = plan_of(recipe_of(train__epochs=1))
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         with pytest.raises(
-            ParamserverError, match="does not fit in the cluster map .* `paramserver tables drop"
+            ParamserverError, match="does not fit in the cluster map .* `paramserver tables` lists"
         ):
             await running.train(plan, spec, tmp_path, lambda _: None)
         for name in await client.tables():

@@ -37,7 +37,5 @@ def report_unusable(
     share = f"{count:,} of {pluralize(total, 'file')}"
     if not skip:
         advice = ', or train with data.on_error = "skip"' if skip is not None else ""
-        raise DataError(
-            f"{source}: {share} cannot be used ({listed}): repair or remove them{advice}"
-        )
+        raise DataError(f"{source}: {share} cannot be used ({listed}): repair or move them{advice}")
     echo(f"{source}: skipped {share} ({listed})")

@@ -101,7 +101,7 @@ async def _check_replaceable(runs: StoredRuns, run: str, checkpoint: str) -> Non
     if is_ahead(state.checkpoint, checkpoint):
         raise UserError(
             f"the cluster has trained run {run} further, to checkpoint {state.checkpoint}: "
-            "`paramserver download` copies that, and `paramserver delete` discards it"
+            "`paramserver download` copies that, so that you can resume from it"
         )
 
 

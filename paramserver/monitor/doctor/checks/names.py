@@ -58,7 +58,7 @@ def check_names(findings: Findings) -> None:
             findings.note(f"another copy of paramserver is at {path.parent}; using {INSTALL_ROOT}")
         else:
             findings.note(
-                f"{path} ({foreign_owner(path) or 'a local file'}) is also named nodes: remove it, "
+                f"{path} ({foreign_owner(path) or 'a local file'}) is also named nodes: rename it, "
                 "or install paramserver in a separate virtual environment"
             )
     if not conflicts:

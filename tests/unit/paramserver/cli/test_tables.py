@@ -1,10 +1,16 @@
-"""The text output of `paramserver tables`."""
+"""The text output of `paramserver tables`, and its confirmation."""
 
 from __future__ import annotations
 
+import contextlib
+import io
+import sys
+from collections.abc import AsyncIterator
+
 import pytest
 
-from paramserver.cli.tables import PeerSlices, _print
+from paramserver.cli.tables import PeerSlices, _print, tables
+from paramserver.errors import UserError
 
 
 def test_shard_that_holds_only_backups_is_listed(capsys: pytest.CaptureFixture[str]) -> None:
@@ -26,3 +32,47 @@ def test_shard_that_holds_only_backups_is_listed(capsys: pytest.CaptureFixture[s
         }
     )
     assert capsys.readouterr().out.endswith("2 replicas: 1 at a (a:1); backups: 1 at b\n")
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+@pytest.mark.parametrize(
+    ("names", "stdin", "yes", "refusal"),
+    [
+        (["plain"], io.StringIO(), False, None),
+        (["plain", "durable"], io.StringIO("y\n"), False, "of durable permanently: pass --yes"),
+        (["plain", "durable"], io.StringIO(), True, None),
+        (["plain", "durable"], Terminal("y\n"), False, None),
+        (["plain", "durable"], Terminal("\n"), False, "nothing was deleted"),
+        (["durable"], Terminal(), False, "nothing was deleted"),
+    ],
+)
+def test_table_with_checkpoints_is_dropped_only_if_confirmed(
+    names: list[str],
+    stdin: io.StringIO,
+    yes: bool,
+    refusal: str | None,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    dropped: list[str] = []
+
+    class Cluster:
+        async def is_durable(self, name: str) -> bool:
+            return name == "durable"
+
+        async def drop_table(self, name: str) -> None:
+            dropped.append(name)
+
+    @contextlib.asynccontextmanager
+    async def operator(*_: object) -> AsyncIterator[Cluster]:
+        yield Cluster()
+
+    monkeypatch.setattr("paramserver.cli.tables.operator", operator)
+    monkeypatch.setattr(sys, "stdin", stdin)
+    monkeypatch.setattr(sys, "stderr", Terminal())
+    with pytest.raises(UserError, match=refusal) if refusal else contextlib.nullcontext():
+        tables(["drop", *names], yes=yes)
+    assert dropped == ([] if refusal else names)

@@ -125,7 +125,7 @@ async def test_timeout_names_a_peer_that_lost_its_slices() -> None:
         peer.reply = reject
         with (
             takes(at_least=0.2, less_than=0.5),
-            pytest.raises(DeadlineExceeded, match=f"peer at {peer.address} .*was restarted"),
+            pytest.raises(DeadlineExceeded, match=f"peer at {peer.address} .*been restarted"),
         ):
             await table(pool, maps, 0.4).pull()
         assert len(peer.requests) > 1

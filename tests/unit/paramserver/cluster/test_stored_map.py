@@ -41,6 +41,7 @@ def test_last_valid_map_remains_in_effect_and_problems_are_reported() -> None:
         assert peer.coordinator.faults == {}
         fault = await after({"revision": 9})
         assert "members: missing. No run can start." in fault
+        assert "delete" not in fault, "no peer is known to have a valid map"
         assert await after(FIRST.dump()) == ""
         assert view.map == FIRST
         for junk in (None, [], "text", 7, {**FIRST.dump(), "revision": 1 << 70}):

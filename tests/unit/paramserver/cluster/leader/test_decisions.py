@@ -290,9 +290,7 @@ def test_add_table_is_idempotent_and_rejects_conflicts() -> None:
 def test_table_beyond_the_map_size_limit_is_rejected() -> None:
     here, spec = present(a="shard"), TableSpec(size=3)
     one = add_table(LeaderView(here, ClusterMap(), {}), "t", spec, 250)
-    with pytest.raises(
-        Rejected, match=r"the limit is 250; drop tables with `paramserver tables drop"
-    ):
+    with pytest.raises(Rejected, match=r"the limit is 250; `paramserver tables` lists"):
         add_table(LeaderView(here, one, {}), "u", spec, 250)
 
 

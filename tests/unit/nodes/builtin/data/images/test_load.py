@@ -310,5 +310,5 @@ def test_evaluation_streams_and_may_skip(
     touch(photos, "cat/0a.png", "cat/clip.mp4")
     batches = read_inputs(photos, schema, labeled=True, on_error="skip")
     assert [y.tolist() for _, y in batches] == [[0, 0, 0], [0, 0, 1, 1], [1, 1, 1]]
-    with pytest.raises(DataError, match="1 of 11 files cannot be used .* remove them$"):
+    with pytest.raises(DataError, match="1 of 11 files cannot be used .* move them$"):
         read_inputs(photos, schema, on_error="skip")
