@@ -92,6 +92,14 @@ groups:
           summary: Checkpoints are failing.
           description: "`paramserver status` shows the error."
 
+      - alert: ParamserverSlowLink
+        expr: max by (job, peer) (paramserver_health_problems{kind="slow_link"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The link of shard {{ $labels.peer }} holds training back.
+          description: Restart it with a `cluster.placement_group` of its own.
+
       - alert: ParamserverRunCheckpointOld
         expr: max by (job, run) (paramserver_run_checkpoint_age_seconds) > 3600
         labels: { severity: warning }

@@ -66,7 +66,17 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="shard_full", peer="b"}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="slow_link", peer="b"}'
+        values: 0x19 1x20
     alert_rule_test:
+      - { eval_time: 29m, alertname: ParamserverSlowLink }
+      - eval_time: 30m
+        alertname: ParamserverSlowLink
+        exp_alerts:
+          - exp_labels: { job: lab, peer: b, severity: warning }
+            exp_annotations:
+              summary: "The link of shard b holds training back."
+              description: "Restart it with a `cluster.placement_group` of its own."
       - { eval_time: 20m, alertname: ParamserverShardFull }
       - eval_time: 21m
         alertname: ParamserverShardFull

@@ -10,7 +10,7 @@ import typer
 
 from nodes.run.advice import format_shares
 from paramserver.base.loop import run_loop
-from paramserver.base.wording import escape_controls, format_bytes, format_columns, pluralize
+from paramserver.base.wording import format_bytes, format_columns, pluralize
 from paramserver.cli.operate import connect_operator, resolve_cluster
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper, load_peer
 from paramserver.cli.tables import TableDocument, describe
@@ -78,7 +78,6 @@ def status(
                 name: {"used": report["used"], "limit": report["limit"]}
                 for name, report in health.rows.items()
             },
-            "avoided_hosts": health.avoided_hosts,
             "run": runs[0]["state"]
             if len(runs) == 1 and target.run in (None, runs[0]["name"])
             else None,
@@ -125,7 +124,6 @@ def _lines(document: dict[str, Any]) -> list[str]:
         f"cluster {document['cluster']}: {pluralize(len(peers), 'peer')}, {health}",
         *problems,
         *format_columns(rows),
-        *_avoided_lines(document),
         *summarize_tables(document["tables"]),
         *_memory_lines(document),
     ]
@@ -140,16 +138,6 @@ def _lines(document: dict[str, Any]) -> list[str]:
             return [*lines, f"a run is waiting to start: see {_page(driver, multi_host)}"]
         return [*lines, "no run in progress"]
     return [*lines, *runs]
-
-
-def _avoided_lines(document: dict[str, Any]) -> list[str]:
-    """Say which shards get slices only if the others do not suffice, and why."""
-    return sorted(
-        escape_controls(f"shard {peer['name']} is used only if needed: {reason}")
-        for peer in document["peers"]
-        if "shard" in peer["roles"]
-        and (reason := document["avoided_hosts"].get(peer["address"].rpartition(":")[0]))
-    )
 
 
 def _memory_lines(document: dict[str, Any]) -> list[str]:
@@ -187,6 +175,8 @@ def _duties(peer: dict[str, Any]) -> str:
         held = [pluralize(peer["slices"], "primary slice")] if peer["slices"] else []
         held += [pluralize(peer["backups"], "backup slice")] if peer["backups"] else []
         work.append(f"shard ({', '.join(held) or 'no slices'})")
+        if peer.get("placement_group"):
+            work.append(f"placement group {peer['placement_group']}")
     if "worker" in peer["roles"]:
         work.append(f"worker ({peer['device'] or 'unknown device'})")
     if peer["coordinator"]:

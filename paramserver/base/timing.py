@@ -129,19 +129,14 @@ FORGET_FAILED_DIAL_AFTER = 2.5
 """Seconds without another attempt after which a failure to connect no longer counts. Longer than
 any retry delay, and shorter than `PROBLEM_GRACE`.
 """
+SLOW_LINK_GRACE = 10.0
+"""Seconds for which a link must hold a run back before that is reported."""
 ROW_REPORT_INTERVAL = 5.0
 """Seconds between the leader's writes of row counts to the coordinator, which every peer reads."""
 NEW_LEADER_HEALTH_DELAY = 8.0
 """Seconds that a new leader needs to rediscover a problem, and so keeps its predecessor's."""
 DIAL_BACK_TIMEOUT = 3.0
 """Seconds for each connection that ``paramserver doctor --join`` tests."""
-
-# Links between shards
-
-LINK_MEASUREMENT_TIMEOUT = 5.0
-"""Seconds that the measurement of one link may take."""
-MAX_SURVEY_WAIT = 5.0
-"""Seconds for which a new run waits for the links of new hosts to be measured."""
 
 # Graceful shutdown
 

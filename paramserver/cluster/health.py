@@ -7,6 +7,7 @@ from typing import Annotated, Literal, NamedTuple, get_args
 from pydantic import Field
 from typing_extensions import TypedDict
 
+from paramserver.rpc.transfer_times import Transfers
 from paramserver.rpc.wire.registry import RequestMessage, message
 
 Size = Annotated[int, Field(ge=0, lt=1 << 63)]
@@ -21,6 +22,7 @@ ProblemKind = Literal[
     "under_replicated",
     "peer_unreachable",
     "checkpoint_failed",
+    "slow_link",
 ]
 PROBLEM_KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
 """In the order in which problems are listed. The first three make the others less reliable."""
@@ -90,6 +92,7 @@ class PeerHealth(NamedTuple):
         checkpoints: The checkpoint of each run whose scheduler it serves.
         owns_cluster: True for a driver that started the cluster for its own run.
         rows: Set by a shard that holds slices with sparse tables.
+        transfers: How long its recent transfers to each host took.
     """
 
     unreachable: list[str]
@@ -97,6 +100,7 @@ class PeerHealth(NamedTuple):
     checkpoints: dict[str, RunCheckpoint]
     owns_cluster: bool = False
     rows: ShardRows | None = None
+    transfers: tuple[Transfers, ...] = ()
 
 
 @message(151)
@@ -106,12 +110,10 @@ class GetHealthReply:
     Attributes:
         problems: The most serious first; none if the cluster is healthy.
         rows: What each shard with sparse tables held a few seconds ago, by name.
-        avoided_hosts: The hosts that chains avoid, each with the reason.
     """
 
     problems: list[Problem]
     rows: dict[str, ShardRows]
-    avoided_hosts: dict[str, str]
 
 
 @message(150)

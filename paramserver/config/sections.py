@@ -203,9 +203,8 @@ class ClusterConfig(Section):
         workers: The number of dedicated local workers.
         replicas: The number of replicas of each slice, each on a different peer.
         placement_group: A label for shards that are well connected with each other; not a failure
-            domain. If any shard has one, no links are measured, and all replicas stay in the group with
-            the most hosts; shards without a label are a group too. Give all shards the same to spread
-            slices over all of them.
+            domain. All replicas stay in the group with the most hosts while it suffices. Shards
+            without a label are a group too, so it is enough to label one behind a slow link.
         min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
             by default 500 kB or more. Smaller slices spread a small model over more shards.
         min_workers: The number of workers that a run waits for before it starts.

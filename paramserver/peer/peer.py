@@ -33,8 +33,6 @@ from paramserver.cluster.map import ClusterMap, initial_map, removed_members
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.cluster.sender import LinkMonitor
 from paramserver.cluster.stored_map import StoredMap
-from paramserver.cluster.topology.probe import LinkProber
-from paramserver.cluster.topology.surveyor import Surveyor
 from paramserver.config.address import is_loopback
 from paramserver.config.secrets import read_status_token
 from paramserver.config.sections import PeerConfig
@@ -163,7 +161,6 @@ class Peer:
             self._applier = Applier(open_optimizer_device)
             self._shard = Shard(me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout)
             self.requests.add(self._shard.handlers)
-            self.requests.add(LinkProber(self._network, self._address_of).handlers)
             self._replicator = Replicator(
                 me,
                 self.store,
@@ -207,6 +204,7 @@ class Peer:
             self.store,
             self.runs,
             dials.unreachable,
+            self.pool.transfers,
             clock,
             owns_cluster=self._hosts_coordinator and not candidate,
         )
@@ -359,28 +357,21 @@ class Peer:
                 self._timeout,
                 hosts_coordinator=self._hosts_coordinator,
             )
-            replicas = self.config.cluster.replicas
-            surveyor = Surveyor(
-                coordinator.election, self.pool, self.health.verdict, replicas, self._clock
-            )
             leader = Leader(
                 coordinator,
                 self.pool,
                 self.view,
                 stored,
                 detector,
-                surveyor,
                 partial(self._adopt_map, group),
                 is_finished=self.runs.is_finished,
-                replicas=replicas,
+                replicas=self.config.cluster.replicas,
                 recovery_timeout=self.config.cluster.recovery_timeout,
                 rejoin_grace=self._rejoin_grace,
                 clock=self._clock,
             )
             coordinator.changes.subscribe(leader.wake)
             tasks.append(group.create_task(leader.run()))
-            surveyor.changes.subscribe(leader.wake)
-            tasks.append(group.create_task(surveyor.run()))
             restorer = Restorer(leader, coordinator, self.pool, self.view, self.config.cluster)
             tasks.append(group.create_task(restorer.run()))
             self.health.sources.append(restorer.problems)

@@ -11,6 +11,7 @@ from weakref import WeakValueDictionary
 from paramserver.errors import ConnectionLost, Unreachable
 from paramserver.rpc.network import Channel, Network
 from paramserver.rpc.requests import Buffer
+from paramserver.rpc.transfer_times import TransferTimes
 from paramserver.rpc.wire.registry import RequestMessage
 
 A = TypeVar("A")
@@ -24,9 +25,14 @@ class ConnectionPool:
     Requests that send or receive a body use an address's bulk connection, all others its control
     connection, so heartbeats and reports never queue behind a model. There is no ordering between
     the two. A message class can opt out with `paramserver.rpc.wire.registry.RequestMessage.control`.
+
+    Attributes:
+        transfers: The times of the requests on bulk connections. A reply with a field ``held`` says
+            for how many seconds the handler waited for other requests, which do not count.
     """
 
     def __init__(self, network: Network) -> None:
+        self.transfers = TransferTimes()
         self._network = network
         self._channels: dict[_Key, Channel] = {}
         self._locks: MutableMapping[_Key, asyncio.Lock] = WeakValueDictionary()
@@ -125,8 +131,9 @@ class ConnectionPool:
             if channel is None or channel.closed:
                 channel = await self.connection(address, timeout, bulk=bulk)
                 timeout = max(deadline - loop.time(), 0.001)
+            started = loop.time()
             try:
-                return await channel.request(
+                reply = await channel.request(
                     message,
                     body,
                     timeout=timeout,
@@ -139,6 +146,12 @@ class ConnectionPool:
                 timeout = deadline - loop.time()
                 if not channel.closed or timeout <= 0:
                     raise
+            else:
+                if bulk:
+                    seconds = loop.time() - started - getattr(reply, "held", 0.0)
+                    size = sum([memoryview(piece).nbytes for piece in (*body, *(into or ()))])
+                    self.transfers.record(address, type(message), seconds, size)
+                return reply
 
     async def drop(self, address: str) -> None:
         """Close the connections to ``address`` and abort attempts to connect to it.

@@ -2,7 +2,7 @@
 
 Runs start in the order of their submission. A run may only overtake one that does not compete with
 it, or that could not start even if it had the cluster to itself, so none starves. Whether a
-table can stay on the well-connected hosts depends on memory too, and so is decided here.
+table can stay within one placement group depends on memory too, and so is decided here.
 """
 
 from __future__ import annotations
@@ -94,12 +94,12 @@ def checkpoint_bytes(spec: TableSpec) -> int:
 def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, frozenset[Member]]:
     """Return the available shards that each table of a map should not use, by table name.
 
-    These are the shards on ``view.avoided_hosts``, unless the others lack hosts for the table's
-    replicas, or memory. A table with rows uses all shards, because it may grow to any size. The
-    result does not depend on where the slices are now, so a move never changes it.
+    These are the shards outside the preferred placement group, unless that group lacks memory, or
+    hosts for the table's replicas. A table with rows uses all shards, because it may grow to any size.
     """
     shards, tables = available_shards(view), cluster_map.tables
-    avoided = frozenset(shard for shard in shards if shard.host in view.avoided_hosts)
+    outside = _hosts_outside_preferred_group(view)
+    avoided = frozenset(shard for shard in shards if shard.host in outside)
     others = [view.present[shard.name] for shard in shards if shard not in avoided]
     hosts = len({peer.member.host for peer in others})
     if not avoided or not hosts:
@@ -108,6 +108,31 @@ def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, froze
     if any(peer.memory is not None and needed > peer.memory for peer in others):
         return {}
     return {name: avoided for name, e in tables.items() if e.replicas <= hosts and not e.spec.rows}
+
+
+def _hosts_outside_preferred_group(view: LeaderView) -> set[str]:
+    """Return the shards' hosts outside the placement group with the most hosts.
+
+    Hosts without a label are a group too. On a tie, the slices stay in the group that has most of
+    them. They also do while peers register again after an outage of the coordinator, because hosts
+    may then be missing only for a moment.
+    """
+    shards = [peer for _, peer in sorted(view.present.items()) if "shard" in peer.roles]
+    groups = {peer.member.host: "" for peer in shards}
+    groups |= {peer.member.host: peer.placement_group for peer in shards if peer.placement_group}
+    sizes, held = Counter(groups.values()), Counter[str | None]()
+    if len(sizes) < 2:
+        return set()
+    for name, entry in view.map.tables.items():
+        for chain in () if entry.spec.rows else view.map.chains_of(name):
+            for member in chain.members:
+                held[groups.get(member.host)] += chain.slices
+    preferred = min(
+        sizes, key=lambda g: (-sizes[g] if view.quiesced else 0, -held[g], -sizes[g], g)
+    )
+    if sizes[preferred] < view.replicas:
+        return set()
+    return {host for host, group in groups.items() if group != preferred}
 
 
 def _most_bytes(view: LeaderView, cluster_map: ClusterMap, name: str, hosts: int) -> float:
@@ -182,8 +207,6 @@ def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
     }
     if (shortfall := describe_shortfall(peers)) is not None:
         return shortfall
-    if view.awaits_links:
-        return "the links between the shards to be measured"
     alone = view.map
     for run in view.map.runs:
         alone = alone.without_run(run)

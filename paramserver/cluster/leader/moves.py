@@ -58,12 +58,12 @@ class BrokenLinks:
 def rebalance(view: LeaderView) -> ClusterMap:
     """Return the cluster map with one more move started; ``view.map`` itself if none is due.
 
-    Nothing starts while a shard's health or link is in doubt or a chain is being repaired, and a
+    Nothing starts while a shard's health is in doubt or a chain is being repaired, and a
     table waits if its next move would need a broken link. No move involves a table's
     `avoided_shards`, which `paramserver.cluster.leader.failover.repair_chains` takes it off first.
     """
     shards = available_shards(view)
-    in_doubt = not view.quiesced or view.suspects or view.measuring_links
+    in_doubt = not view.quiesced or view.suspects
     if in_doubt or any(s.id in view.unconfirmed for s in shards):
         return view.map
     available = set(shards)

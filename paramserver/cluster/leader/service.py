@@ -44,7 +44,6 @@ from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import GetMap
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
-from paramserver.cluster.topology.surveyor import Surveyor
 from paramserver.config.spec.run import RunSpec, WorkerScope
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import (
@@ -73,7 +72,6 @@ class Leader:
         view: The newest cluster map known to this peer.
         stored: Reads and serializes the coordinator's map.
         detector: Reports unreachable members.
-        surveyor: Reports the hosts that chains should avoid.
         adopt: Applies a map to ``view`` and to this peer's components, if it is newer.
         is_finished: Asks the scheduler at an address whether the named run has finished.
         replicas: Replication factor of new tables.
@@ -93,7 +91,6 @@ class Leader:
         view: MapView,
         stored: StoredMap,
         detector: FailureDetector,
-        surveyor: Surveyor,
         adopt: Callable[[ClusterMap], None],
         *,
         is_finished: Callable[[str, str], Awaitable[bool]],
@@ -116,7 +113,6 @@ class Leader:
         self._rejoin_deadline = clock() + rejoin_grace
         self._stored = stored
         self._detector = detector
-        self.surveyor = surveyor
         self._coordinator = coordinator
         self._pool = pool
         self._changes = Notifier()
@@ -421,7 +417,7 @@ class Leader:
         view = replace(view, awaited=awaited, abandoned=self._timer.abandoned_runs(view, now))
         preemptible = [run for run in view.map.runs if self._may_preempt(view, run)]
         finished = [run for run in preemptible if await self._has_finished(view.map, run)]
-        view = self.surveyor.observe(replace(view, finished=frozenset(finished)))
+        view = replace(view, finished=frozenset(finished))
         return view, document.version if document is not None else ABSENT
 
     async def _fetch_newer_maps(self) -> None:

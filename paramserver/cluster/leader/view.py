@@ -50,9 +50,6 @@ class LeaderView:
             yet.
         broken_links: Pairs of live peers between which replication has failed recently.
         max_map_bytes: The size of the map, serialized as JSON, beyond which no move starts.
-        avoided_hosts: Hosts outside the well-connected group; see `paramserver.cluster.topology`.
-        measuring_links: True while ``avoided_hosts`` may be about to change.
-        awaits_links: True for the first seconds of ``measuring_links``, in which no run starts.
     """
 
     present: Mapping[str, Registration]
@@ -74,9 +71,6 @@ class LeaderView:
     unconfirmed: frozenset[PeerId] = frozenset()
     broken_links: frozenset[tuple[PeerId, PeerId]] = frozenset()
     max_map_bytes: float = math.inf
-    avoided_hosts: frozenset[str] = frozenset()
-    measuring_links: bool = False
-    awaits_links: bool = False
 
     @property
     def lost_runs(self) -> list[str]:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pydantic import BaseModel, Field
 
 from paramserver.base.identity import ChainOwner, PeerId
-from paramserver.base.timing import PROBLEM_GRACE
+from paramserver.base.timing import PROBLEM_GRACE, SLOW_LINK_GRACE
 from paramserver.base.wording import format_bytes, pluralize
 from paramserver.cluster.health import (
     PROBLEM_KINDS,
@@ -21,7 +21,8 @@ from paramserver.cluster.health import (
 )
 from paramserver.cluster.leader.view import LeaderView, is_registered
 from paramserver.cluster.map import Chain, Member
-from paramserver.cluster.topology.survey import Verdict
+from paramserver.config.address import is_loopback
+from paramserver.monitor.health.slow_link import find_slow_host
 
 MAX_PROBLEMS_PER_KIND = 8
 MAX_NAMES = 3
@@ -39,13 +40,11 @@ class HealthReport(BaseModel):
         problems: The cluster's problems, the most serious first.
         checkpoints: The checkpoint of each active run, by name.
         rows: What each shard with sparse tables holds, by name.
-        verdict: The hosts that chains avoid.
     """
 
     problems: list[Problem] = Field(default_factory=list, max_length=256)
     checkpoints: dict[str, RunCheckpoint] = Field(default_factory=dict)
     rows: dict[str, ShardRows] = Field(default_factory=dict)
-    verdict: Verdict = Field(default_factory=Verdict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +87,8 @@ class HealthTracker:
         self._since = {one[:2]: self._since.get(one[:2], now) for one in findings}
         subjects: dict[tuple[ProblemKind, str, tuple[str, ...]], list[str]] = {}
         for kind, subject, text, peers in findings:
-            if now - self._since[kind, subject] >= PROBLEM_GRACE:
+            grace = SLOW_LINK_GRACE if kind == "slow_link" else PROBLEM_GRACE
+            if now - self._since[kind, subject] >= grace:
                 subjects.setdefault((kind, text, peers), []).append(subject)
         problems = [
             Problem(kind=kind, message=f"{_names(names)}: {text}", peers=[*peers])
@@ -135,7 +135,29 @@ class _Assessment:
         return sorted(names - {member.name})
 
     def findings(self) -> list[_Finding]:
-        return [*self._replication(), *self._reachability(), *self._memory()]
+        return [*self._replication(), *self._reachability(), *self._memory(), *self._slow_link()]
+
+    def _slow_link(self) -> Iterator[_Finding]:
+        view, evidence = self._view, self._evidence
+        if not view.map.runs or evidence.leader not in view.present:
+            return
+        # A peer that answers the leader's probes on loopback is on the leader's host.
+        local = view.present[evidence.leader].member.host
+        hosts = {name: peer.member.host for name, peer in view.present.items()}
+        reports = [
+            (local if is_loopback(hosts[name]) else hosts[name], transfers)
+            for name, report in sorted(evidence.reports.items())
+            if name in hosts
+            for transfers in report.transfers
+        ]
+        holders = {member for chain in view.map.chains for member in chain.members}
+        slow = find_slow_host(reports, {member.host for member in holders})
+        for name in sorted(member.name for member in holders if member.host == slow):
+            text = (
+                "its slow link holds training back; to keep slices off it, restart it with a "
+                "cluster.placement_group of its own"
+            )
+            yield _Finding("slow_link", f"shard {name}", text, (name,))
 
     def _memory(self) -> Iterator[_Finding]:
         for name, report in sorted(self._evidence.reports.items()):

@@ -37,7 +37,6 @@ from paramserver.cluster.health import (
 from paramserver.cluster.leader.service import Leader
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.row_usage import have_same_slices, limit_reports
-from paramserver.cluster.topology.survey import Verdict
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, ParamserverError
 from paramserver.monitor.health.assessment import (
@@ -47,6 +46,7 @@ from paramserver.monitor.health.assessment import (
     merge_problems,
 )
 from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc.transfer_times import TransferTimes
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.scheduler.run_document import checkpoint_age
 from paramserver.shard.store import SliceStore
@@ -65,6 +65,7 @@ class HealthMonitor:
         store: This peer's slices.
         runs: The schedulers that this peer serves.
         unreachable: Returns the addresses that this peer keeps failing to connect to.
+        transfers: The times of this peer's pushes, pulls and replication.
         clock: Returns monotonic seconds.
         owns_cluster: True for a driver that hosts the coordinator.
 
@@ -80,6 +81,7 @@ class HealthMonitor:
         store: SliceStore,
         runs: SchedulerHost,
         unreachable: Callable[[], list[str]],
+        transfers: TransferTimes,
         clock: Clock,
         *,
         owns_cluster: bool,
@@ -89,6 +91,7 @@ class HealthMonitor:
         self._store = store
         self._runs = runs
         self._unreachable = unreachable
+        self._transfers = transfers
         self._clock = clock
         self._coordinator: Coordinator | None = None
         self._published = HealthReport()
@@ -105,11 +108,7 @@ class HealthMonitor:
 
     @handles(GetHealth)
     def _get_health(self, request: Request[GetHealth]) -> Response:
-        return Response(GetHealthReply(self.problems(), self.rows(), self.verdict().avoided))
-
-    def verdict(self) -> Verdict:
-        """Return the hosts that chains avoid, as the leader last published them."""
-        return self._published.verdict
+        return Response(GetHealthReply(self.problems(), self.rows()))
 
     def rows(self) -> dict[str, ShardRows]:
         """Return what each shard with sparse tables held when the leader last published it, by name."""
@@ -186,6 +185,7 @@ class HealthMonitor:
             checkpoints,
             self.own.owns_cluster,
             self._own_rows(),
+            self._transfers.averages(self._clock()),
         )
         has_candidate = any(not member.driver for member in coordinator.members.current.values())
         if (
@@ -265,12 +265,7 @@ class HealthMonitor:
                 rows = self._published.rows
             elif rows != self._published.rows:
                 rows_due = now + ROW_REPORT_INTERVAL
-            assessed = HealthReport(
-                problems=problems,
-                checkpoints=checkpoints,
-                rows=rows,
-                verdict=leader.surveyor.verdict,
-            )
+            assessed = HealthReport(problems=problems, checkpoints=checkpoints, rows=rows)
             try:
                 if assessed != self._published:
                     await coordinator.records.put_health(assessed.model_dump())

@@ -19,7 +19,7 @@ closes the longest-idle connection, or else the oldest event stream, whose clien
 The status document is a JSON object. Only ``version`` is always present: readers must tolerate
 any other key being missing or null.
 
-- ``version``: 2; incremented when a key is removed or changes its meaning.
+- ``version``: 3; incremented when a key is removed or changes its meaning.
 - ``time``: when the document was built, in Unix seconds on the peer's clock.
 - ``cluster``: the cluster's name.
 - ``peer``: ``name incarnation roles address device pid``, ``uptime`` in seconds, and ``sent``: the
@@ -44,7 +44,6 @@ any other key being missing or null.
 - ``shard_memory``: by name, the bytes that each shard with sparse tables has ``used``, and its
 ``limit``.
   Like the sizes of sparse tables, they are the same on all peers, and some seconds old.
-- ``avoided_hosts``: the reason for each host whose shards get slices only if the others do not suffice.
 - ``run``: null without a run. On the scheduler's peer and on the driver it is a
   `paramserver.scheduler.run_document.RunDocument`; other peers have only ``run`` (the name)
   and ``at`` (the scheduler's peer). The driver adds ``output``, the run directory, and has only

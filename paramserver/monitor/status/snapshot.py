@@ -25,7 +25,7 @@ from paramserver.training.context import Role
 
 log = logging.getLogger(__name__)
 
-VERSION = 2
+VERSION = 3
 SUMMARY_INTERVAL = 60.0
 """Seconds between two lines in the log about the cluster's health, runs and checkpoints."""
 
@@ -130,7 +130,6 @@ class PeerStatus:
                 name: {"used": report["used"], "limit": report["limit"]}
                 for name, report in self._health.rows().items()
             },
-            "avoided_hosts": self._health.verdict().avoided,
             "run": run_document(),
             "last_run": self._runs.last_document() if between_runs else None,
             "runs": list_active(cluster_map, members.values()),

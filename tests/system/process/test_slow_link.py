@@ -1,4 +1,4 @@
-"""A shard behind a real slow link gets no slices, so training sends nothing over that link."""
+"""A run names the shard behind a real slow link, and a placement group keeps training off that link."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.harness.process import Running
 
 NEIGHBOR_ADDRESS = "10.77.0.3"
 JOIN = f"{NEAR_ADDRESS}:7000"
-TBF = "root tbf rate 10mbit burst 16kb latency 200ms"
+TBF = "root tbf rate 2mbit burst 4kb latency 200ms"
 EPOCHS, STEPS_PER_EPOCH, MODEL_BYTES = 6, 40, 4 * 4810
 ONE_MODEL_PER_STEP = EPOCHS * STEPS_PER_EPOCH * MODEL_BYTES
 
@@ -29,13 +29,9 @@ def link_bytes(near: Sequence[str]) -> int:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("label", [None, "everywhere"])
-def test_chains_avoid_a_slow_link_unless_all_shards_share_a_placement_group(
-    tmp_path: Path, label: str | None
-) -> None:
+def test_a_run_names_the_slow_shard_and_a_placement_group_relieves_it(tmp_path: Path) -> None:
     (tmp_path / "hidden").mkdir()
     env = {"HOME": str(tmp_path), "PARAMSERVER_DEVICE__SELECT": "numpy"}
-    env |= {"PARAMSERVER_CLUSTER__PLACEMENT_GROUP": label} if label else {}
     tc = shutil.which("tc", path=f"{os.environ['PATH']}:/usr/sbin")
     with two_machines(tmp_path / "hidden") as (near, far), ExitStack() as stack:
         for prefix, script in (
@@ -51,25 +47,26 @@ def test_chains_avoid_a_slow_link_unless_all_shards_share_a_placement_group(
 
         first = start(near, "start", "--embedded", "--listen", JOIN)
         first.wait_until(lambda: "others join" in first.stderr)
+        laptop = ("start", "--join", JOIN, "--listen", f"{FAR_ADDRESS}:0", "--name=laptop")
         others = [
             start(near, "start", "--join", JOIN, "--listen", f"{NEIGHBOR_ADDRESS}:0"),
-            start(far, "start", "--join", JOIN, "--listen", f"{FAR_ADDRESS}:0", "--name=laptop"),
             start(near, "worker", "--join", JOIN),
+            slow := start(far, *laptop),
         ]
         first.wait_until(lambda: all("listening on" in peer.stderr for peer in others), 120)
-        if label is None:  # on a loaded machine, that takes longer than a run waits
-            first.wait_until(lambda: f"keeping slices off {FAR_ADDRESS}" in first.stderr, 600)
-        probes = link_bytes(near)
-        train = ("train", "digits", f"--epochs={EPOCHS}", "--set=cluster.min_slice_bytes=4096")
-        driver = start(near, *train, "--json", "--join", JOIN)
+        train = ("train", "digits", "--set=cluster.min_slice_bytes=4096", "--json", "--join", JOIN)
+        held_back = start(near, *train, "--epochs=10000")
+        held_back.wait_until(lambda: "cluster.placement_group" in held_back.stderr, 240)
+        print(held_back.stderr)
+        assert "shard laptop: its slow link" in held_back.stderr
+        for running in (held_back, slow):
+            running.process.terminate()
+            running.process.wait(120)
+
+        relabeled = start(far, *laptop, "--set=cluster.placement_group=wifi")
+        relabeled.wait_until(lambda: "listening on" in relabeled.stderr, 120)
+        before = link_bytes(near)
+        driver = start(near, *train, f"--epochs={EPOCHS}")
         code, result = driver.finish(240)
         assert (code, result["status"]) == (0, "done"), driver.stderr
-        training = link_bytes(near) - probes
-        print(f"bytes on the slow link: {probes:,} before the run, {training:,} during it")
-        code, status = start(near, "status", "--json", "--join", JOIN).finish()
-        if label is None:
-            assert [*status["avoided_hosts"]] == [FAR_ADDRESS]
-            assert training < ONE_MODEL_PER_STEP / 2
-        else:
-            assert not status["avoided_hosts"]
-            assert training > ONE_MODEL_PER_STEP
+        assert link_bytes(near) - before < ONE_MODEL_PER_STEP / 2

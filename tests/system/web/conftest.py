@@ -35,7 +35,7 @@ async def browser() -> AsyncIterator[Browser]:
 def document() -> dict[str, Any]:
     """The status document of the scheduler's peer in a four-peer cluster that is training."""
     return {
-        "version": 2,
+        "version": 3,
         "cluster": "local",
         "peer": {
             "name": "peer-0",

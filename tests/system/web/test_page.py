@@ -337,9 +337,9 @@ async def test_html_in_values_is_escaped(tab: Tab) -> None:
 @pytest.mark.parametrize(
     "document",
     [
-        {"version": 2},
+        {"version": 3},
         {
-            "version": 2,
+            "version": 3,
             "cluster": None,
             "peer": None,
             "coordinator": None,
@@ -348,7 +348,7 @@ async def test_html_in_values_is_escaped(tab: Tab) -> None:
             "run": None,
         },
         {
-            "version": 2,
+            "version": 3,
             "peer": {"roles": None},
             "coordinator": {"leader": None, "term": None},
             "members": {"a": None, "b": {}},
@@ -410,9 +410,9 @@ async def test_page_resubscribes_after_a_disconnect(tab: Tab) -> None:
 
 async def test_version_mismatch_prompts_a_reload(tab: Tab) -> None:
     await tab.open()
-    tab.document["version"] = 3
+    tab.document["version"] = 4
     await tab.expect_text(
-        "#banner", "This peer now sends version 3 of the status document: reload the page."
+        "#banner", "This peer now sends version 4 of the status document: reload the page."
     )
 
 

@@ -7,7 +7,7 @@ import { renderRows } from "/static/rows.js";
 import { renderRun, selectRun, progressOf } from "/static/run.js";
 import { list, map, text, withToken } from "/static/text.js";
 
-const VERSION = 2;
+const VERSION = 3;
 const STALE_TIMEOUT = 2500; // ms without a document before the page starts polling
 const POLL_TIMEOUT = 2000;
 const RESUBSCRIBE_INTERVAL = 15000;

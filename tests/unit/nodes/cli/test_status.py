@@ -12,7 +12,6 @@ LAB: dict[str, Any] = {
     "problems": [],
     "tables": {},
     "shard_memory": {},
-    "avoided_hosts": {},
 }
 
 
@@ -151,11 +150,6 @@ def test_each_active_and_queued_run_is_shown() -> None:
     ]
 
 
-def test_avoided_shards_are_listed_with_the_reason() -> None:
-    peers = [
-        peer("s", "shard"),
-        peer("laptop", "shard", address="b:1"),
-        peer("w", "worker", address="b:2"),
-    ]
-    document = {**LAB, "peers": peers, "avoided_hosts": {"b": "slow link to a"}, **only(None)}
-    assert _lines(document)[4:-1] == ["shard laptop is used only if needed: slow link to a"]
+def test_a_shard_is_listed_with_its_placement_group() -> None:
+    peers = [peer("laptop", "shard", placement_group="wifi")]
+    assert "placement group wifi" in _lines({**LAB, "peers": peers, **only(None)})[1]

@@ -86,7 +86,7 @@ def run_document() -> dict[str, Any]:
 
 def document(**other: Any) -> dict[str, Any]:
     return {
-        "version": 2,
+        "version": 3,
         "cluster": "local",
         "peer": {
             "name": "peer-0",
@@ -218,7 +218,7 @@ def test_staleness_is_a_histogram() -> None:
 @pytest.mark.parametrize(
     "incomplete",
     [
-        {"version": 2},
+        {"version": 3},
         dict.fromkeys(("version", "cluster", "peer", "coordinator", "members", "map", "run")),
         document(run={"run": "mnist", "at": "peer-1"}),
         document(

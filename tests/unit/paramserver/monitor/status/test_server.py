@@ -35,7 +35,7 @@ PATHS = ("/", "/status", "/metrics", "/livez", "/readyz", "/events")
 class Peer:
     """The status that the server under test serves."""
 
-    document: dict[str, Any] = field(default_factory=lambda: {"version": 2, "cluster": "local"})
+    document: dict[str, Any] = field(default_factory=lambda: {"version": 3, "cluster": "local"})
     ready: tuple[str, str] = ("ok", "ok")
 
 
@@ -70,7 +70,7 @@ async def test_port_0_is_resolved_in_the_address(server: StatusServer) -> None:
 
 async def test_status_is_one_line_of_valid_json(client: ClientSession, peer: Peer) -> None:
     peer.document = {
-        "version": 2,
+        "version": 3,
         "run": {"loss": math.nan, "ok": (1, math.inf, 2.5)},
         "é": "\ud800",
     }
@@ -79,7 +79,7 @@ async def test_status_is_one_line_of_valid_json(client: ClientSession, peer: Pee
         assert response.content_type == "application/json"
         body = await response.read()
     assert json.loads(body) == {
-        "version": 2,
+        "version": 3,
         "run": {"loss": None, "ok": [1, None, 2.5]},
         "é": "\ud800",
     }
@@ -367,7 +367,7 @@ async def test_foreign_bind_address_raises(host: str) -> None:
 
 
 async def test_host_name_is_bound_at_one_address() -> None:
-    server = StatusServer(lambda: {"version": 2}, lambda: ("ok", "ok"))
+    server = StatusServer(lambda: {"version": 3}, lambda: ("ok", "ok"))
     address = await server.start("localhost", 0)
     try:
         async with ClientSession() as session, session.get(f"http://{address}/status") as response:
@@ -382,7 +382,7 @@ async def test_ipv6_address_has_brackets() -> None:
             probe.bind(("::1", 0))
     except OSError:
         pytest.skip("no IPv6 loopback here: the address in brackets goes untested")
-    server = StatusServer(lambda: {"version": 2}, lambda: ("ok", "ok"))
+    server = StatusServer(lambda: {"version": 3}, lambda: ("ok", "ok"))
     address = await server.start("::1", 0)
     try:
         assert address.startswith("[::1]:")

@@ -25,7 +25,7 @@ class Peer:
 
     def status(self) -> dict[str, Any]:
         self.calls += 1
-        return {"version": 2, "calls": self.calls, "padding": self.padding}
+        return {"version": 3, "calls": self.calls, "padding": self.padding}
 
 
 @pytest.fixture

@@ -1,7 +1,8 @@
-"""Placement, repair and rebalancing agree on the hosts that chains avoid."""
+"""Placement, repair and rebalancing keep chains in the preferred placement group."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 
 from hypothesis import given, settings
@@ -21,9 +22,18 @@ from tests.unit.paramserver.cluster.leader.test_scenarios import SLICE, member, 
 A, B, C, D = (member(name, name) for name in "abcd")
 TABLE = TableSpec(size=12 * SLICE, min_slice_bytes=MIN_SLICE_BYTES)
 RUN = RunSpec(name="r", table=TABLE, examples=10)
-LAB = LeaderView(
-    registered(A, B, C), ClusterMap(), {"r": RUN}, replicas=2, avoided_hosts=frozenset("c")
-)
+
+
+def labeled(view: LeaderView, hosts: Collection[str]) -> LeaderView:
+    """Give each of ``hosts`` a placement group of its own, and the others none."""
+    present = {
+        name: replace(peer, placement_group=peer.member.host if peer.member.host in hosts else None)
+        for name, peer in view.present.items()
+    }
+    return replace(view, present=present)
+
+
+LAB = labeled(LeaderView(registered(A, B, C), ClusterMap(), {"r": RUN}, replicas=2), "c")
 
 
 def hosts_of(chain: Chain) -> set[str]:
@@ -67,8 +77,11 @@ def test_chains_end_on_the_other_hosts_if_those_suffice(
     view = settled(LeaderView(registered(*shards), ClusterMap(), {"r": RUN}, replicas=replicas))
     for _ in range(2):
         avoided = data.draw(st.frozensets(st.sampled_from(hosts)))
-        view, others = settled(replace(view, avoided_hosts=avoided)), {*hosts} - avoided
-        assert used(view) == (others if len(others) >= replicas else {*hosts})
+        view, others = settled(labeled(view, avoided)), {*hosts} - avoided
+        if len(others) > 1 or replicas > 1:
+            assert used(view) == (others if len(others) >= replicas else {*hosts})
+        else:  # every group has one host
+            assert len(used(view)) == 1
 
 
 def test_new_tables_and_runs_start_on_the_other_hosts() -> None:
@@ -89,25 +102,30 @@ def test_a_table_with_rows_uses_all_shards() -> None:
     assert used(settled(replace(LAB, map=add_table(LAB, "t", rows, 1 << 20)))) == {"a", "b", "c"}
 
 
-def test_neither_a_run_nor_a_move_starts_while_links_are_measured() -> None:
-    waiting = settled(replace(LAB, awaits_links=True))
-    assert (waiting.map.runs, len(waiting.map.queue)) == ({}, 1)
-    view = replace(settled(LAB), avoided_hosts=frozenset(), measuring_links=True)
-    assert used(settled(view)) == {"a", "b"}
+def test_chains_leave_a_placement_group_only_for_a_larger_one() -> None:
+    view = replace(LAB, present={})
+    for hosts, quiesced, expected in (
+        ("y1 y2 x1", True, "y1 y2"),
+        ("y1 y2 x1 x2", True, "y1 y2"),
+        ("y1 y2 x1 x2 x3", False, "y1 y2"),
+        ("y1 y2 x1 x2 x3", True, "x1 x2 x3"),
+    ):
+        shards = registered(*(member(host, host) for host in hosts.split()))
+        present = {name: replace(peer, placement_group=name[0]) for name, peer in shards.items()}
+        view = settled(replace(view, present=present, quiesced=quiesced))
+        assert used(view) == {*expected.split()}
 
 
 def test_an_avoided_replica_stays_until_another_has_replied_to_the_leader() -> None:
-    view = settled(replace(LAB, avoided_hosts=frozenset()))
-    view = settled(
-        replace(view, avoided_hosts=LAB.avoided_hosts, unconfirmed=frozenset({A.id, B.id}))
-    )
+    view = settled(labeled(LAB, ()))
+    view = settled(replace(labeled(view, "c"), unconfirmed=frozenset({A.id, B.id})))
     assert "c" in used(view)
     assert "c" not in used(settled(replace(view, unconfirmed=frozenset())))
 
 
 def test_a_failed_replacement_is_not_followed_by_a_copy_to_another_avoided_host() -> None:
     cluster_map = ClusterMap().with_table("t", TableSpec(size=8), [A, C], replicas=2)
-    view = LeaderView(registered(A, B, C, D), cluster_map, {}, avoided_hosts=frozenset("cd"))
+    view = labeled(LeaderView(registered(A, B, C, D), cluster_map, {}), "cd")
     view = replace(view, map=decide(view).map or cluster_map)
     (chain,) = view.map.chains
     report = view, C.id, B.id, view.map.revision, {chain.owner}
@@ -118,7 +136,7 @@ def test_a_failed_replacement_is_not_followed_by_a_copy_to_another_avoided_host(
 
 def test_a_replacement_that_accepts_no_snapshot_gives_way_to_another() -> None:
     cluster_map = ClusterMap().with_table("t", TableSpec(size=8), [A, C], replicas=2)
-    view = LeaderView(registered(A, B, C, D), cluster_map, {}, avoided_hosts=frozenset("c"))
+    view = labeled(LeaderView(registered(A, B, C, D), cluster_map, {}), "c")
     view = replace(view, map=decide(view).map or cluster_map)
     (chain,) = view.map.chains
     assert chain.joining == B

@@ -1,12 +1,11 @@
-"""Chains stay on well-connected hosts, in virtual time and over links of different speeds."""
+"""A shard behind a slow link is named, and a placement group keeps slices off it. Time is virtual."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import random
-from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import product
 from pathlib import Path
 
@@ -14,13 +13,9 @@ import pytest
 
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.messages import CreateTable
-from paramserver.cluster.topology.messages import LinkProbe, LinkSample, MeasureLink
-from paramserver.cluster.topology.probe import PROBE_BYTES
-from paramserver.cluster.topology.survey import RECHECK_AVOIDED
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Consistency, Optimizer, TableSpec
-from paramserver.errors import NotReady
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.invariants import InvariantChecker, check_final_state
 from tests.harness.simulation.loop import SimulatedLoop
@@ -39,22 +34,26 @@ TABLE = TableSpec(
 )
 RUN = RunSpec(name="r", table=TABLE, examples=64, epochs=45, batch_size=8, min_shards=3)
 SETTLE_TIMEOUT = 25.0
+Roles = tuple[bool, bool]
+SHARD, WORKER, BOTH = (True, False), (False, True), (True, True)
+LARGE = TableSpec(size=1 << 18, optimizer=TABLE.optimizer, min_slice_bytes=1 << 17)
+SLOW = (0.003, 8 * MBIT)
 
 
 class Lab:
-    """Peer i is a shard and a worker on host i; the first to start is the leader."""
+    """Peer i is on host i, by default as a shard and a worker; the first to start is the leader."""
 
-    def __init__(self, hosts: int, seed: int, replicas: int) -> None:
+    def __init__(self, roles: Sequence[Roles], seed: int, replicas: int) -> None:
         self.loop = SimulatedLoop(seed)
         self.fabric = Fabric(self.loop, Trace())
         self.cluster = Cluster(
             self.fabric,
-            [(True, True)] * hosts,
+            roles,
             timeout=10.0,
             recovery_timeout=60.0,
             work=0.4,
             replicas=replicas,
-            hosts=[f"host-{index}" for index in range(hosts)],
+            hosts=[f"host-{index}" for index in range(len(roles))],
         )
         self.members = self.cluster.members
         self.ever_used: set[int] = set()
@@ -81,10 +80,19 @@ class Lab:
     def used(self) -> set[int]:
         return {int(m.name[-1]) for chain in self.map.chains for m in chain.all_members}
 
-    @property
-    def avoided(self) -> dict[str, str]:
-        assert self.cluster.host.document is not None
-        return dict(self.cluster.host.document.status()["avoided_hosts"])
+    def label(self, peer: int) -> None:
+        self.cluster.placement_groups[f"peer-{peer}"] = "slow"
+
+    async def blamed_within(self, seconds: int) -> set[str]:
+        """Return the peers that the driver blames for a slow link, as soon as there are any."""
+        health = (await self.cluster.host.running()).health
+        for _ in range(seconds):
+            await asyncio.sleep(1.0)
+            for problem in health.problems():
+                if problem["kind"] == "slow_link":
+                    assert "cluster.placement_group" in problem["message"]
+                    return {*problem["peers"]}
+        return set()
 
     async def create_table(self) -> None:
         host, request = (
@@ -103,7 +111,7 @@ class Lab:
         """Wait until exactly these peers have slices, and nothing has changed for two seconds."""
         deadline, revision = self.loop.time() + within, 0
         while self.used != {*peers} or self.map.revision != revision:
-            assert self.loop.time() < deadline, (self.used, self.avoided)
+            assert self.loop.time() < deadline, self.used
             revision = self.map.revision
             await asyncio.sleep(2.0)
         assert not any(c.in_transition or len(c.members) != c.replicas for c in self.map.chains)
@@ -115,10 +123,13 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def simulate(
-    hosts: int, scenario: Callable[[Lab], Awaitable[None]], seed: int = 1, replicas: int = 2
+    roles: Sequence[Roles],
+    scenario: Callable[[Lab], Awaitable[None]],
+    seed: int = 1,
+    replicas: int = 2,
 ) -> None:
     random.seed(seed)
-    lab = Lab(hosts, seed, replicas)
+    lab = Lab(roles, seed, replicas)
     try:
         lab.loop.run_until_complete(scenario(lab))
     finally:
@@ -147,12 +158,12 @@ def test_a_run_uses_the_slow_host_only_while_another_is_down(
 
     async def scenario(lab: Lab) -> None:
         lab.connect(link, slow)
+        lab.label(slow)
         lab.fabric.on_reply = InvariantChecker(lab.cluster, spec, expects_repair=False).on_reply
         await lab.start()
         run = await lab.train(spec, tmp_path)
         await lab.settles_on(*fast)
         assert lab.ever_used == {*fast}
-        assert lab.avoided[f"host-{slow}"].startswith(f"slow link to host-{fast[0]} (")
         for victim, other in (fast, fast[::-1]):
             lab.members[victim].crash(silently=seed % 2 == 1)
             await lab.settles_on(slow, other)
@@ -162,120 +173,28 @@ def test_a_run_uses_the_slow_host_only_while_another_is_down(
         assert outcome.spec.attempt == 1
         check_final_state(outcome, fault_free=False)
 
-    simulate(3, scenario, seed)
+    simulate([BOTH] * 3, scenario, seed)
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_neither_a_late_slow_host_nor_the_leaders_death_puts_slices_on_it(replicas: int) -> None:
     async def scenario(lab: Lab) -> None:
-        lab.connect(ETHERNET, 3)
+        lab.label(3)
         await lab.start(0, 1, 2)
         await lab.create_table()
         await lab.start(3)
         await lab.settles_on(0, 1, 2)
-        await asyncio.sleep(2.0)
-        assert 40 < float(lab.avoided["host-3"].split()[-2]) < 60, "Mbit/s"
         if replicas > 1:
             lab.members[0].crash(silently=False)
             await lab.settles_on(1, 2)
         assert 3 not in lab.ever_used
 
-    simulate(4, scenario, replicas=replicas)
-
-
-@pytest.mark.parametrize(("link", "probes"), [(None, 2), (ETHERNET, 6), (REMOTE, 0)])
-def test_a_uniform_network_is_used_evenly(link: tuple[float, float] | None, probes: int) -> None:
-    async def scenario(lab: Lab) -> None:
-        for index in range(3) if link else ():
-            assert link is not None
-            lab.connect(link, index)
-        await lab.start()
-        await lab.create_table()
-        placed = lab.map.revision
-        await asyncio.sleep(10.0)
-        assert (lab.used, lab.avoided) == ({0, 1, 2}, {})
-        assert lab.map.revision <= placed + 1
-        assert lab.fabric.traffic["LinkProbe"].bytes // PROBE_BYTES == probes
-
-    simulate(3, scenario)
-
-
-def test_two_hosts_measure_nothing() -> None:
-    async def scenario(lab: Lab) -> None:
-        lab.connect(WIFI, 1)
-        await lab.start()
-        await lab.create_table()
-        await lab.settles_on(0, 1)
-        assert "MeasureLink" not in lab.fabric.traffic
-
-    simulate(2, scenario)
-
-
-def test_a_shard_dials_only_members() -> None:
-    async def scenario(lab: Lab) -> None:
-        await lab.start()
-        shard = await lab.members[0].running()
-        with pytest.raises(NotReady, match="its address is unknown"):
-            await shard.pool.request(shard.address, MeasureLink(lab.cluster.address), timeout=10.0)
-
-    simulate(1, scenario)
-
-
-def test_a_flood_of_requests_makes_a_shard_measure_only_one_link() -> None:
-    async def scenario(lab: Lab) -> None:
-        lab.connect(WIFI, 1)
-        await lab.start()
-        await lab.create_table()
-        host, shard = await lab.cluster.host.running(), await lab.members[0].running()
-
-        async def measure() -> object:
-            return await host.pool.request(shard.address, MeasureLink("peer-1"), timeout=10.0)
-
-        replies = await asyncio.gather(*[measure() for _ in range(20)], return_exceptions=True)
-        assert Counter(map(type, replies)) == {LinkSample: 1, NotReady: 19}
-        assert isinstance(await measure(), LinkSample)
-
-    simulate(2, scenario)
-
-
-@pytest.mark.parametrize("busy", [0, 2])
-def test_a_busy_peer_is_not_mistaken_for_a_distant_one(busy: int) -> None:
-    async def scenario(lab: Lab) -> None:
-        def starve(request: object) -> None:
-            process, context = lab.members[busy].process, lab.loop.default_process.context
-            if isinstance(request, LinkProbe) and not process.frozen:
-                lab.loop.call_soon(lab.loop.freeze, process, context=context)
-                lab.loop.call_later(0.03, lab.loop.thaw, process, context=context)
-
-        await lab.start(0, 1, 3)
-        await asyncio.sleep(1.0)
-        lab.fabric.request_hooks.append(starve)
-        await lab.start(2)
-        await lab.create_table()
-        for _ in range(20):
-            await asyncio.sleep(0.5)
-            assert not lab.avoided
-        assert lab.used == {0, 1, 2, 3}
-
-    simulate(4, scenario)
-
-
-def test_a_host_whose_link_recovers_gets_its_share() -> None:
-    async def scenario(lab: Lab) -> None:
-        lab.connect(WIFI, 2)
-        await lab.start()
-        await lab.create_table()
-        await lab.settles_on(0, 1)
-        lab.fabric.uplinks.clear()
-        await lab.settles_on(0, 1, 2, within=RECHECK_AVOIDED + SETTLE_TIMEOUT)
-        assert not lab.avoided
-
-    simulate(3, scenario)
+    simulate([BOTH] * 4, scenario, replicas=replicas)
 
 
 def test_the_slow_host_stands_in_while_the_others_cannot_reach_each_other(tmp_path: Path) -> None:
     async def scenario(lab: Lab) -> None:
-        lab.connect(WIFI, 0)
+        lab.label(0)
         await lab.start()
         await lab.train(RUN.model_copy(update={"epochs": 100_000}), tmp_path)
         await lab.settles_on(1, 2)
@@ -287,23 +206,63 @@ def test_the_slow_host_stands_in_while_the_others_cannot_reach_each_other(tmp_pa
             lab.fabric.heal(direction)
         await lab.settles_on(1, 2, within=60.0)
 
-    simulate(3, scenario)
+    simulate([BOTH] * 3, scenario)
+
+
+def endless(consistency: Consistency) -> RunSpec:
+    table = LARGE.model_copy(update={"consistency": consistency})
+    return RUN.model_copy(update={"table": table, "epochs": 100_000})
 
 
 @pytest.mark.parametrize(
-    ("labels", "used"),
-    [({"peer-0": "home"}, {1, 2}), ({f"peer-{i}": "all" for i in range(3)}, {0, 1, 2})],
+    ("roles", "slow", "consistency", "replicas"),
+    [
+        ([SHARD, SHARD, SHARD, WORKER], 0, "bsp", 2),
+        ([BOTH] * 3, 2, "asp", 2),
+        pytest.param([BOTH] * 3, 1, "bsp", 1, marks=pytest.mark.long),
+        pytest.param([BOTH] * 4, 1, "bsp", 3, marks=pytest.mark.long),
+        pytest.param([SHARD, SHARD, SHARD, WORKER], 2, "ssp", 1, marks=pytest.mark.long),
+    ],
 )
-def test_placement_groups_replace_measurements(labels: dict[str, str], used: set[int]) -> None:
+def test_the_shard_whose_link_holds_a_run_back_is_named_until_it_has_a_placement_group(
+    tmp_path: Path, roles: list[Roles], slow: int, consistency: Consistency, replicas: int
+) -> None:
     async def scenario(lab: Lab) -> None:
-        lab.connect(WIFI, 2)
-        lab.cluster.placement_groups = labels
+        lab.connect(SLOW, slow)
         await lab.start()
-        await lab.create_table()
-        await lab.settles_on(*used)
-        assert lab.avoided == (
-            {} if 0 in used else {"host-0": "in placement group home, not the default group"}
-        )
-        assert "MeasureLink" not in lab.fabric.traffic
+        await lab.train(endless(consistency), tmp_path)
+        assert not await lab.blamed_within(10)
+        assert await lab.blamed_within(50) == {f"peer-{slow}"}
+        if replicas > 1:
+            lab.members[slow].crash(silently=False)
+            lab.label(slow)
+            await lab.start(slow)
+            await asyncio.sleep(10.0)
+            assert slow not in lab.used
+            assert not await lab.blamed_within(1)
 
-    simulate(3, scenario)
+    simulate(roles, scenario, replicas=replicas)
+
+
+@pytest.mark.parametrize(
+    ("slow", "consistency"),
+    [
+        ([3], "bsp"),
+        ([0, 1, 2, 3, 4], "bsp"),
+        pytest.param([3], "asp", marks=pytest.mark.long),
+        pytest.param([0, 1, 2, 3, 4], "asp", marks=pytest.mark.long),
+        pytest.param([], "bsp", marks=pytest.mark.long),
+    ],
+)
+def test_no_shard_is_named_if_a_worker_is_slow_or_the_links_are_equal(
+    tmp_path: Path, slow: list[int], consistency: Consistency
+) -> None:
+    async def scenario(lab: Lab) -> None:
+        for index in slow:
+            lab.connect(SLOW, index)
+        await lab.start()
+        run = await lab.train(endless(consistency), tmp_path)
+        assert not await lab.blamed_within(60)
+        assert not run.done()
+
+    simulate([SHARD, SHARD, SHARD, WORKER, WORKER], scenario)

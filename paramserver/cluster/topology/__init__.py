@@ -1,1 +1,0 @@
-"""Finds the well-connected hosts, to which the leader confines chains."""
