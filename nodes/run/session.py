@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
+from nodes.run.advice import explain_speed
 from nodes.run.peers import (
     Launch,
     Peers,
@@ -36,9 +37,9 @@ from paramserver.errors import (
 from paramserver.monitor.events.event_log import EventLog
 from paramserver.monitor.events.history import History
 from paramserver.monitor.events.progress import Progress
+from paramserver.monitor.planning.throughput import is_predictable
 from paramserver.monitor.tracking.tracker import Tracker
 from paramserver.peer.launch.managers import create_launcher
-from paramserver.scheduler.run_document import TimeBreakdownDocument
 from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
 from paramserver.training.driver.plan import Plan, needs_storage
 from paramserver.training.events import EVENTS_FILE, EventStream, Sink
@@ -169,10 +170,6 @@ class Session(ABC, Generic[T]):
     async def _train(self, stream: EventStream, page: RunPage) -> None:
         """Drive the run to its end, and pass each of its states to ``stream``."""
 
-    @abstractmethod
-    def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
-        """Return the result's ``bottleneck``."""
-
     async def run(self, progress: Progress, *sinks: Sink) -> None:
         """Train to the end, on the launched peers or on the cluster.
 
@@ -218,9 +215,16 @@ class Session(ABC, Generic[T]):
                 if result.status != "done" and self._plan is not None:
                     result.resume = self._plan.resume_command(self.directory, *self._remedy)
                 result.history = history.columns()
-                if result.time_breakdown is not None and result.status != "failed":
-                    result.bottleneck = self._explain_speed(result.time_breakdown)
+                result.bottleneck = self._explain_speed()
                 stream.end(result)
+
+    def _explain_speed(self) -> str | None:
+        """Return the result's ``bottleneck``."""
+        result, plan = self.result, self._plan
+        if result.time_breakdown is None or result.status == "failed" or plan is None:
+            return None
+        plannable = not plan.script and is_predictable(plan.task.spec(plan.run, 1, None))
+        return explain_speed(result.time_breakdown["total"], result.seconds, plannable=plannable)
 
     def _earlier_history(self) -> History:
         history = History()

@@ -34,7 +34,7 @@ class Result:
         samples_per_second: Mean training throughput.
         time_breakdown: Seconds of ``compute``, ``network`` and ``waiting`` in the last attempt, in
             ``total`` and for each of the ``workers``; None if the run never started.
-        bottleneck: One line on where most of that time went and what may help, or None.
+        bottleneck: One line on where that time went; None after less than a minute of training.
         approximation: With compression or DiLoCo, one line on the guarantee that they give up.
         loss: Training loss of the last epoch.
         objective: Final objective value of a full-batch solver, or None.

@@ -16,7 +16,7 @@ from nodes.builtin.models.warm_start import matching_rows, warm_start
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import RECIPE_HEADER, recipe_file
 from nodes.builtin.solvers.distributed.checks import check_solver
-from nodes.run.advice import check_rounds, explain_speed
+from nodes.run.advice import check_rounds
 from nodes.run.locations import RECIPE_FILE
 from nodes.run.peers import (
     check_reserved_gpus,
@@ -33,7 +33,6 @@ from paramserver.errors import (
     ParamserverError,
     UserError,
 )
-from paramserver.scheduler.run_document import TimeBreakdownDocument
 from paramserver.training.driver.plan import Plan
 from paramserver.training.events import EventStream
 from paramserver_kernels.device.selection import select_device
@@ -251,10 +250,3 @@ class TrainingSession(Session[RecipeTask]):
                 )
         if result.status == "done" and recipe.early_stopping.restore_best:
             await restore_best_weights(task, result, self.directory)
-
-    def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
-        assert self._plan is not None
-        task = self._plan.task
-        local = self._launched is not None and task.recipe.launch.on == "local"
-        size, examples = task.model.size, task.dataset.examples
-        return explain_speed(time, task.recipe, parameters=size, examples=examples, local=local)

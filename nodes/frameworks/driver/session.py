@@ -20,7 +20,7 @@ from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.driver.service import CHECK_INTERVAL, CopyService
 from nodes.frameworks.messages import Line, ScriptEnd
 from nodes.frameworks.task import ScriptTask, description_of
-from nodes.run.advice import check_rounds, explain_script_speed, more_local_steps
+from nodes.run.advice import check_rounds
 from nodes.run.joined import existing_cluster, join_options
 from nodes.run.launched import LaunchedPeers, new_cluster
 from nodes.run.session import Session
@@ -33,11 +33,10 @@ from paramserver.config.spec.rates import MAX_SAFE_INTEGER
 from paramserver.config.spec.run import SCRIPT_TASK, RunSpec
 from paramserver.errors import BadCheckpoint, InvalidDocument, ParamserverError, TryAgain, UserError
 from paramserver.monitor.events.run_page import RunPage
-from paramserver.monitor.planning.local_steps import allowed_local_steps
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.local_runs import LocalRun
 from paramserver.peer.peer import Peer
-from paramserver.scheduler.run_document import RunDocument, TimeBreakdownDocument
+from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.events import EVENTS_FILE, EventStream
 
@@ -71,8 +70,6 @@ class ScriptSession(Session[ScriptTask]):
         """
         self._config, self._script, self._options, self._show = config, script, options, show
         self._parent = parent
-        self._fixed_microbatches: int | None = None
-        self._local_steps: list[int] = []  # those that would give DiLoCo enough rounds
         elsewhere = parent is not None or config.launch.on == "kubernetes"  # a notebook, an image
         if not elsewhere and not os.path.isfile(script[0]):
             raise UserError(f"{script[0]}: no such file: pass the path of a Python script")
@@ -216,8 +213,6 @@ class ScriptSession(Session[ScriptTask]):
         assert self._launched is not None
         workers = len(self._launched.peers.workers)
         spec = task.spec(run, workers, None)  # raises for microbatches that do not fit the script
-        if not spec.elastic_microbatches and spec.diloco is None:
-            self._fixed_microbatches = spec.table.microbatches
         plan = Plan(
             task,
             run,
@@ -243,7 +238,6 @@ class ScriptSession(Session[ScriptTask]):
             f"{pluralize(description.data.examples, 'example')}, "
             f"{pluralize(steps, 'step')}{f', {method}' if method != 'bsp' else ''}"
         )
-        self._local_steps = allowed_local_steps(steps, workers)
         if checkpoint is None:
             validations = -(-steps // description.data.steps) if spec.validation_examples else 0
             for warning in check_rounds(steps, spec.local_steps, workers, validations):
@@ -332,14 +326,3 @@ class ScriptSession(Session[ScriptTask]):
         """Keep serving the status page, unless the script never trained, as with ``--help``."""
         if self.result.steps:
             super().linger(seconds)
-
-    def _explain_speed(self, time: TimeBreakdownDocument) -> str | None:
-        config, options = self._config, []
-        remote = config.launch.on != "local" or self._joined or not is_loopback(config.cluster.host)
-        if (rounds := config.build_rounds()) is not None:
-            options += more_local_steps(rounds.local_steps, self._local_steps)
-        elif remote and not self.result.rows:
-            options.append("--set mode=diloco")
-        if remote and config.train.compression is None:
-            options.append("--set train.compression=int8")
-        return explain_script_speed(time, self._fixed_microbatches, options)

@@ -22,7 +22,6 @@ from tests.harness.process import THROTTLED_ENV, Running, environment, signal_al
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 SIZE = ("COLUMNS", "LINES")  # these override the terminal's size
-BOTTLENECK = r"\d+ % of the time went to .*(\n.*)?"  # the last line of a run, which may wrap
 TOKENS = re.compile(r"\x1b\[([?\d;]*)([A-Za-z])|([\r\n])|([^\x1b\r\n])", re.DOTALL)
 
 
@@ -204,7 +203,7 @@ def test_terminal_shows_progress_until_the_run_ends(tmp_path: Path) -> None:
     assert lines[start + 4].startswith("stopped after ")
     resume, *advice = lines[lines.index("model: out/model.safetensors") + 1 :]
     assert resume == "resume with: paramserver train --resume out"
-    assert re.fullmatch(BOTTLENECK, "\n".join(advice))
+    assert not advice, "a run of seconds gets none"
     assert "\x1b[?25l" not in raw, "the cursor must never be hidden"
     events = [json.loads(line) for line in (tmp_path / "out/events.jsonl").read_text().splitlines()]
     epochs = [one["epoch"] for one in events if one["kind"] == "epoch"]

@@ -19,12 +19,12 @@ def test_summary_omits_missing_values(capsys: pytest.CaptureFixture[str]) -> Non
         "stopped after 1 epoch, 9 steps\n2.0 s of training, 70 examples/s\n"
     )
     result.loss, result.peers, result.device = 0.5, 2, "numpy"
-    result.bottleneck = "62 % of the time went to the network"
+    result.bottleneck = "the workers' time: 30 % compute, 62 % network, 8 % waiting"
     _print_result(result)
     assert capsys.readouterr().out == (
         "stopped after 1 epoch, 9 steps, training loss 0.5000\n"
         "2.0 s of training, 70 examples/s on 2 peers (numpy)\n"
-        "62 % of the time went to the network\n"
+        "the workers' time: 30 % compute, 62 % network, 8 % waiting\n"
     )
 
 
