@@ -31,7 +31,7 @@
     │   ├── ShardFull                  exit 3
     │   ├── StaleSequence
     │   ├── StepNotOpen
-    │   ├── ViewLost
+    │   ├── ShadowLost
     │   ├── WrongAttempt
     │   ├── TableExists
     │   ├── UnknownTable
@@ -220,7 +220,7 @@ class StepNotOpen(Rejected):
     """A slice is at an earlier BSP step than the push, as after a failover; see ``detail``."""
 
 
-class ViewLost(Rejected):
+class ShadowLost(Rejected):
     """A shard lacks the version that a compressed pull starts from; the worker pulls in full."""
 
 

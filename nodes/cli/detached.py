@@ -233,12 +233,12 @@ async def _require_stored(runs: StoredRuns, run: str) -> None:
 async def _show_logs(
     runs: StoredRuns, run: str, write: Callable[[str], None], *, follow: bool
 ) -> None:
-    """Pass each complete line of the drivers' output to ``write`` once, in the order of the terms."""
+    """Pass each complete line of the drivers' output to ``write`` once, in the order of the tenures."""
     shown: dict[str, int] = {}
 
     async def show_new(files: Mapping[str, Sequence[Part]]) -> None:
-        terms = {int(found[1]): name for name in files if (found := LOG_NAME.fullmatch(name))}
-        for _, name in sorted(terms.items()):
+        tenures = {int(found[1]): name for name in files if (found := LOG_NAME.fullmatch(name))}
+        for _, name in sorted(tenures.items()):
             start, end, text = shown.get(name, 0), 0, bytearray()
             for part in files[name]:
                 if (end := end + part.size) > start:
@@ -301,7 +301,9 @@ def attach(
     async def follow() -> RunState | RunSpec:
         async with _connect(target) as runs:
             state, _, spec, driven = await _find(runs, run)
-            stored = state is not None and not (state.ended and spec is not None and not spec.term)
+            stored = state is not None and not (
+                state.ended and spec is not None and not spec.tenure
+            )
             if driven and (state is None or state.attached or not stored):
                 raise UserError(
                     f"run {run} already has a driver: it is attached to another process"
@@ -380,7 +382,7 @@ async def _stop_attached(runs: StoredRuns, target: ClusterTarget, run: str, foun
         text = f"run {run} was taken out of the queue"
         await records.put_withdrawal(run, found.spec.attempt, f"{text} by {reason}")
         echo(text)
-    elif found.state is not None and found.state.ended and found.state.term == found.spec.term:
+    elif found.state is not None and found.state.ended and found.state.tenure == found.spec.tenure:
         echo(f"run {run} has already ended")  # its driver is about to withdraw it
     else:
         addresses = [one.address for one in await runs.coordinator.members.read()]
@@ -441,7 +443,7 @@ def _pick_up(
                 yield peer
             finally:
                 if session.started:  # otherwise it stays paused
-                    await withdraw(peer, spec.name, spec.term + 1)
+                    await withdraw(peer, spec.name, spec.tenure + 1)
 
     def prepare() -> None:
         try:
@@ -451,7 +453,7 @@ def _pick_up(
                 f"the prepared data of run {spec.name} is not in this machine's cache: "
                 f"resume it with `paramserver train --resume {shlex.quote(str(directory))}`"
             ) from None
-        session.take_over(recipe, dataset, spec.term + 1)
+        session.take_over(recipe, dataset, spec.tenure + 1)
 
     session = SuccessorSession(result, directory, connect)
     command.run(session, prepare, linger=0.0)

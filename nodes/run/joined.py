@@ -71,7 +71,7 @@ async def train_on_cluster(
     page.waits_for = lambda: missing_peers(
         members.current.values(), plan.run, RECIPE_TASK, cluster.min_workers, 1
     )
-    if not plan.term or plan.run not in peer.view.map.runs:  # else it may only need saving
+    if not plan.tenure or plan.run not in peer.view.map.runs:  # else it may only need saving
         await wait_for_peers(peer, plan)
     present = [member for member in members.current.values() if not member.leaving]
     workers = sum(member.serves(plan.run, RECIPE_TASK) for member in present)

@@ -176,7 +176,7 @@ class DeleteCheckpoints(RequestMessage[Acknowledged]):
     """
 
     run: RunName
-    term: Count
+    tenure: Count
     step: Count
     keep: list[tuple[Count, Count]]
     abandoned: list[Folder]

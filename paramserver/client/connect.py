@@ -264,7 +264,7 @@ class Client:
         if entry.creation != message.creation and entry.storage is not None:
             table = await self._open_any(message.name)
             stored = find_table(self._maps.view.map, message.name).storage
-            if stored is not None and stored.epoch:  # restored, so it has all its weights
+            if stored is not None and stored.segment:  # restored, so it has all its weights
                 return table
         now = asyncio.get_running_loop().time
         if entry.creation != message.creation:

@@ -14,7 +14,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.spans import Span
 from paramserver.client.checkpoints import request_checkpoint
-from paramserver.client.compressed import ViewClient
+from paramserver.client.compressed import ShadowClient
 from paramserver.client.pulled_table import PulledTable
 from paramserver.client.push_result import PushResult
 from paramserver.client.retry import Deadline, RetryState, send_to_all
@@ -45,7 +45,7 @@ from paramserver.shard.messages import (
     Push,
     PushedSlice,
     PushReply,
-    RoundTerms,
+    RoundRules,
 )
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 
@@ -94,7 +94,7 @@ class TableClient:
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
-        self._views: ViewClient | None = None
+        self._shadows: ShadowClient | None = None
         self._feedback: ErrorFeedback | None = None
 
     def __repr__(self) -> str:
@@ -158,7 +158,7 @@ class TableClient:
         """Allocate what `encode` and approximate pulls need, if the table has compression."""
         if spec.compression is not None:
             codec = SliceCodec(spec)
-            self._views = ViewClient(self._pool, codec, runner, str(self._me))
+            self._shadows = ShadowClient(self._pool, codec, runner, str(self._me))
             self._feedback = ErrorFeedback(codec, runner)
 
     def encode(
@@ -282,8 +282,10 @@ class TableClient:
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> bool:
             message = Pull(self.name, slice_refs(entry, group), step, uncommitted)
-            if approximate and self._views is not None:
-                reply = await self._views.pull(message, group, buffer.weights, entry.attempt, retry)
+            if approximate and self._shadows is not None:
+                reply = await self._shadows.pull(
+                    message, group, buffer.weights, entry.attempt, retry
+                )
             else:
                 reply = await self._pool.request(
                     group.member.address,
@@ -377,7 +379,7 @@ class TableClient:
         timeout: float | None = None,
         rows: Rows = (),
         slices: Sequence[int] | None = None,
-        terms: Callable[[], RoundTerms] | None = None,
+        rules: Callable[[], RoundRules] | None = None,
     ) -> PushResult:
         """Send a gradient, and wait until the optimizer has applied it on every shard.
 
@@ -394,7 +396,7 @@ class TableClient:
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
             rows: The gradients of the sparse tables, if the table has any.
             slices: If given, only these slices are pushed.
-            terms: If given, the push joins a DiLoCo round, and the call waits for it.
+            rules: If given, the push joins a DiLoCo round, and the call waits for it.
 
         Returns:
             Staleness (in updates) and duplicates, summed over slices.
@@ -447,7 +449,7 @@ class TableClient:
                     learning_rate,
                     counts,
                     isinstance(values, Encoded),
-                    None if terms is None else terms(),
+                    None if rules is None else rules(),
                 )
                 try:
                     reply = await self._pool.request(
@@ -467,10 +469,10 @@ class TableClient:
                     if first or is_retry or not error.detail.get("forgotten"):
                         raise
                     first = True
-            while terms is not None and not reply.committed:
+            while rules is not None and not reply.committed:
                 polled = await self._pool.request(
                     group.member.address,
-                    replace(message, terms=terms(), poll=True),
+                    replace(message, rules=rules(), poll=True),
                     timeout=self._timeout,
                     on_progress=retry.on_progress,
                     attempt=entry.attempt,

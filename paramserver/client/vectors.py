@@ -18,11 +18,11 @@ from paramserver.errors import ParamserverError, Rejected, UserError
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.shard.vectors.messages import (
     MAX_DOTS,
-    MAX_TERMS,
+    MAX_SUMMANDS,
     Compute,
     DotPair,
     LinearCombination,
-    Term,
+    Summand,
 )
 
 WEIGHTS, GRADIENT = "weights", "gradient"
@@ -32,7 +32,7 @@ CLOSE_TIMEOUT = 2.0
 """Seconds that `TableVectors.close` waits for the shards to free the vectors."""
 
 PRODUCT = "*"
-Terms = Mapping[str, float]
+Summands = Mapping[str, float]
 """A linear combination: the coefficient of each vector by name. "a*b" is an elementwise product."""
 
 
@@ -76,7 +76,7 @@ class TableVectors:
 
     async def compute(
         self,
-        create: Mapping[str, Terms] | None = None,
+        create: Mapping[str, Summands] | None = None,
         dots: Sequence[tuple[str, str]] = (),
         drop: Collection[str] = (),
     ) -> list[float]:
@@ -108,15 +108,18 @@ class TableVectors:
         try:
             combinations = [
                 LinearCombination(
-                    self._register(name), [self._term(*term) for term in terms.items()]
+                    self._register(name), [self._summand(*summand) for summand in summands.items()]
                 )
-                for name, terms in (create or {}).items()
+                for name, summands in (create or {}).items()
             ]
             pairs = [DotPair(self._id_of(a), self._id_of(b)) for a, b in dots]
             dropped_ids = [self._id_of(name) for name in drop]
-            if sum(len(one.terms) for one in combinations) > MAX_TERMS or len(pairs) > MAX_DOTS:
+            if (
+                sum(len(one.summands) for one in combinations) > MAX_SUMMANDS
+                or len(pairs) > MAX_DOTS
+            ):
                 raise UserError(
-                    f"a call may have at most {MAX_TERMS} terms and {MAX_DOTS} dot products"
+                    f"a call may have at most {MAX_SUMMANDS} summands and {MAX_DOTS} dot products"
                 )
         except UserError:
             self._ids = before
@@ -170,12 +173,12 @@ class TableVectors:
             async with asyncio.timeout(CLOSE_TIMEOUT):
                 await self._send((), ())
 
-    def _term(self, name: str, coefficient: float) -> Term:
+    def _summand(self, name: str, coefficient: float) -> Summand:
         vector, _, other = name.partition(PRODUCT)
         factor = self._id_of(other) if other else None
         limit = sys.float_info.max
         coefficient = check_number(f"the coefficient of {name!r}", coefficient, -limit, limit)
-        return Term(coefficient, self._id_of(vector), factor)
+        return Summand(coefficient, self._id_of(vector), factor)
 
     def _register(self, name: str) -> int:
         """Register a new vector's name, and return its ID."""

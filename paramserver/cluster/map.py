@@ -139,14 +139,14 @@ class TableStorage(FrozenModel):
 
     Attributes:
         folder: The table's folder in ``cluster.storage``. It stays the same across restores.
-        epoch: The number of times that the table was restored, or more.
+        segment: The current segment of the table's checkpoint log. Each restore begins a later one.
         checkpointed: The Unix time up to which the storage has all acknowledged pushes. Before the
             first checkpoint, the time of the table's creation.
         restoring: Until all slices are known to be loaded, the name of the manifest to restore.
     """
 
     folder: Annotated[str, Field(pattern=FOLDER_PATTERN)]
-    epoch: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
+    segment: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
     checkpointed: float
     restoring: str | None = None
 
@@ -222,7 +222,8 @@ class RunEntry(FrozenModel):
             for it, so that workers join the only run without waiting for the leader.
         starved: True if the run has no worker only because other runs have them all.
         paused: True if the run gets no worker because its driver is gone.
-        term: The `RunSpec.term` of its driver, from which an earlier one learns that it was replaced.
+        tenure: The `RunSpec.tenure` of its driver, from which an earlier one learns that it was
+            replaced.
         config_lost: True from when the coordinator lost the run's configuration until its driver
             has resubmitted it. Otherwise a missing configuration means that the run was withdrawn.
     """
@@ -237,7 +238,7 @@ class RunEntry(FrozenModel):
     workers: tuple[str, ...] | None = None
     starved: bool = False
     paused: bool = False
-    term: Attempt = 0
+    tenure: Attempt = 0
     config_lost: bool = False
 
     @property
@@ -247,7 +248,7 @@ class RunEntry(FrozenModel):
 
     def supersedes(self, spec: RunSpec) -> bool:
         """Return True if ``spec`` is from before this attempt, or from an earlier driver of it."""
-        return (spec.attempt, spec.term) < (self.attempt, self.term)
+        return (spec.attempt, spec.tenure) < (self.attempt, self.tenure)
 
 
 class QueuedRun(FrozenModel):

@@ -136,7 +136,7 @@ class StoredTable(NamedTuple):
     Attributes:
         name: The table's name.
         folder: Its folder in the storage.
-        epoch: The highest epoch that it is known to have had.
+        segment: The highest log segment that it is known to have had.
         manifest: The name of its newest manifest.
         time: When that checkpoint was taken, in Unix seconds.
         shards: The number of shards that held the table then.
@@ -145,7 +145,7 @@ class StoredTable(NamedTuple):
 
     name: str
     folder: Folder
-    epoch: Count
+    segment: Count
     manifest: str
     time: Seconds
     shards: Count

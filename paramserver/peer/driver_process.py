@@ -31,7 +31,7 @@ class DriverJob(FrozenModel):
     Attributes:
         name: The name of the driver's peer.
         config: The shard's configuration, with free ports.
-        state: The run, and the term that the shard has claimed.
+        state: The run, and the tenure that the shard has claimed.
         log: The file that receives the driver's output.
     """
 
@@ -42,7 +42,7 @@ class DriverJob(FrozenModel):
 
 
 async def run_driver_process(peer: Peer, secret: bytes, state: RunState) -> str | None:
-    """Run the driver of a term until it exits; cancellation kills it. See `StartDriver`."""
+    """Run the driver of a tenure until it exits; cancellation kills it. See `StartDriver`."""
     config, name = peer.config, new_identity(None, "driver").name
     ports = {
         key: getattr(config, key).model_copy(update={"port": 0}) for key in ("cluster", "status")

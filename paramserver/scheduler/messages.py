@@ -512,8 +512,8 @@ class TakeSnapshot(RequestMessage[SnapshotAt]):
     """Request the scheduler's state for a checkpoint.
 
     Attributes:
-        ahead: In BSP with active workers, capture the state this many steps from now. Otherwise the
-            state is captured immediately.
+        ahead: In BSP with active workers, take the snapshot this many steps from now. Otherwise the
+            snapshot is taken immediately.
         committed: The step that all slices are at, if no worker lived to report it.
     """
 

@@ -1,7 +1,7 @@
 """The durable part of a run's state, which a checkpoint stores.
 
 It depends on no worker or shard, so it restores onto any cluster. In BSP it is the state between two
-steps. In SSP and ASP it can be captured at any time: examples that are assigned but not yet reported
+steps. In SSP and ASP it can be saved at any time: examples that are assigned but not yet reported
 count as unfinished and are assigned again after the restore.
 """
 

@@ -72,7 +72,7 @@ class Run:
         solver_ended: Whether the solver has converged or used up its passes.
         stop_reason: Why the user stopped the run.
         snapshot_step: BSP step at whose start `snapshot` is to be captured.
-        snapshot: The `progress` captured for the last checkpoint request in BSP.
+        snapshot: The `progress` saved for the last checkpoint request in BSP.
     """
 
     spec: Spec

@@ -30,14 +30,14 @@ UPDATE_COST = ((7.0, 0.0009), (9.0, 0.002), (20.0, 0.0045))
 
 @dataclass(slots=True)
 class Sum:
-    """Add (values, weight) terms to ``total`` in order; ``first`` overwrites it.
+    """Add (values, weight) summands to ``total`` in order; ``first`` overwrites it.
 
-    If ``total`` is float64, each term is multiplied by its weight: a microbatch's example count, or 1
-    for a sum. These products are exact below 2^29 examples, so only the additions round.
+    If ``total`` is float64, each summand is multiplied by its weight: a microbatch's example count,
+    or 1 for a sum. These products are exact below 2^29 examples, so only the additions round.
     """
 
     total: Floats | Doubles
-    terms: Sequence[tuple[Floats | Doubles, int]]
+    summands: Sequence[tuple[Floats | Doubles, int]]
     first: bool
 
 
@@ -89,10 +89,10 @@ class CheckBounded:
 class Combine:
     """Write a linear combination to ``out``, accumulated in float64 and rounded once.
 
-    Each term is (coefficient, array, optional elementwise factor).
+    Each summand is (coefficient, array, optional elementwise factor).
     """
 
-    terms: Sequence[tuple[float, Floats, Floats | None]]
+    summands: Sequence[tuple[float, Floats, Floats | None]]
     out: Floats
 
 
@@ -178,8 +178,8 @@ class Job:
                     with np.errstate(all="ignore"):
                         np.divide(total, np.float64(examples), out=out, casting="same_kind")
                     self.bounded = False
-                case Combine(terms, out):
-                    _combine(terms, out)
+                case Combine(summands, out):
+                    _combine(summands, out)
                     self.bounded = False
                 case Dot(left, right, results):
                     results.append(_dot(left, right))
@@ -202,9 +202,9 @@ def _cost(op: Op) -> float:
         return overhead + per_element * op.total.size
     overhead, per_element = ELEMENTWISE_COST
     if isinstance(op, Sum):
-        return (overhead + per_element * op.total.nbytes / 4) * len(op.terms)
+        return (overhead + per_element * op.total.nbytes / 4) * len(op.summands)
     if isinstance(op, Combine):
-        return (overhead + 2 * per_element * op.out.nbytes / 4) * (len(op.terms) + 1)
+        return (overhead + 2 * per_element * op.out.nbytes / 4) * (len(op.summands) + 1)
     if isinstance(op, CheckBounded):
         return sum([overhead + per_element * array.size for array in op.arrays])
     if isinstance(op, Dot):
@@ -220,7 +220,7 @@ def _add(op: Sum) -> None:
     if total.dtype == np.float64:
         _add_weighted(op)
         return
-    arrays = [values for values, _ in op.terms]
+    arrays = [values for values, _ in op.summands]
     first, *rest = arrays if op.first else [total, *arrays]
     if not rest:
         np.copyto(total, first)
@@ -232,7 +232,7 @@ def _add_weighted(op: Sum) -> None:
     scratch = allocate(2 * min(CHUNK_SIZE, op.total.size)).view(np.float64)
     for start in range(0, op.total.size, CHUNK_SIZE):
         piece = op.total[start : start + CHUNK_SIZE]
-        for index, (values, weight) in enumerate(op.terms):
+        for index, (values, weight) in enumerate(op.summands):
             weighted = piece if op.first and not index else scratch[: piece.size]
             chunk = values[start : start + CHUNK_SIZE]
             np.multiply(chunk, np.float64(weight), out=weighted, dtype=np.float64)
@@ -240,7 +240,7 @@ def _add_weighted(op: Sum) -> None:
                 np.add(piece, weighted, out=piece)
 
 
-def _combine(terms: Sequence[tuple[float, Floats, Floats | None]], out: Floats) -> None:
+def _combine(summands: Sequence[tuple[float, Floats, Floats | None]], out: Floats) -> None:
     """Compute a linear combination; raise `NotFinite` if it overflows float32."""
     size = min(CHUNK_SIZE, out.size)
     scratch = allocate(4 * size).view(np.float64).reshape(2, size)
@@ -249,7 +249,7 @@ def _combine(terms: Sequence[tuple[float, Floats, Floats | None]], out: Floats) 
         total, scaled = scratch[:, : piece.size]
         total.fill(0)
         with np.errstate(over="ignore", invalid="ignore"):
-            for coefficient, values, factor in terms:
+            for coefficient, values, factor in summands:
                 chunk = slice(start, start + CHUNK_SIZE)
                 np.multiply(values[chunk], np.float64(coefficient), out=scaled, dtype=np.float64)
                 if factor is not None:

@@ -24,7 +24,7 @@ MAX_PULL_BYTES = 32 << 20
 """The most bytes of keys and weights in one `PullRows` and its reply."""
 
 Name = Annotated[str, Field(max_length=MAX_NAME)]
-LeaseId = Annotated[str, Field(max_length=400)]
+SnapshotId = Annotated[str, Field(max_length=400)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 Magnitude = Annotated[float, Field(ge=0, le=1e200)]
 """A norm or a sum of squares of float32 values, or a sum of weights."""
@@ -55,7 +55,7 @@ class PushedSlice(NamedTuple):
     n: Count
 
 
-class RoundTerms(NamedTuple):
+class RoundRules(NamedTuple):
     """Makes a push part of a DiLoCo round; see `paramserver.shard.rounds.state`.
 
     Attributes:
@@ -86,7 +86,7 @@ class Subtree(NamedTuple):
     rows: RowCounts = ()
 
 
-class CapturedVersion(NamedTuple):
+class SnapshotVersion(NamedTuple):
     """A slice's update count ``n`` and BSP ``step`` in a checkpoint."""
 
     n: Count
@@ -120,7 +120,7 @@ class PullReply:
     ready: bool
     versions: list[SliceVersion]
     committed: int = 0
-    views: tuple[int, ...] = ()
+    shadows: tuple[int, ...] = ()
     reason: str = ""
 
 
@@ -129,7 +129,7 @@ class Pull(RequestMessage[PullReply]):
     """Request the weights of slices; in BSP, as of the start of ``step``.
 
     With ``uncommitted``, the reply does not wait until the weights of ``step`` are replicated. With the
-    ``views`` that a ``worker`` holds, it is compressed; see `paramserver.shard.compression.views`.
+    ``shadows`` that a ``worker`` holds, it is compressed; see `paramserver.shard.compression.shadows`.
     """
 
     table: str
@@ -137,7 +137,7 @@ class Pull(RequestMessage[PullReply]):
     step: Count | None
     uncommitted: bool = False
     worker: Name = ""
-    views: tuple[int, ...] = ()
+    shadows: tuple[int, ...] = ()
 
 
 @message(78)
@@ -197,7 +197,7 @@ class Push(RequestMessage[PushReply]):
             elements' rate if the table has any.
         rows: The rows in the body.
         encoded: True if the gradient is in the table's compression.
-        terms: If given, the gradient joins a round. The reply is then immediate.
+        rules: If given, the gradient joins a round. The reply is then immediate.
         poll: True to wait for the round of a push that the shard already has. There is no body.
     """
 
@@ -212,7 +212,7 @@ class Push(RequestMessage[PushReply]):
     learning_rate: RateValue | None = None
     rows: RowCounts = ()
     encoded: bool = False
-    terms: RoundTerms | None = None
+    rules: RoundRules | None = None
     poll: bool = False
 
 
@@ -303,40 +303,40 @@ class Evict(RequestMessage[EvictReply]):
 
 
 @message(75)
-class CaptureReply:
-    """Reply to `Capture`: each slice's version. Body: all weights, then each optimizer state array.
+class ReadSnapshotReply:
+    """Reply to `ReadSnapshot`: each slice's version. Body: all weights, then each state array.
 
     If the long poll timed out, ``ready`` is False and the client should retry.
     """
 
     ready: bool
-    versions: list[CapturedVersion]
+    versions: list[SnapshotVersion]
 
 
 @message(74)
-class Capture(RequestMessage[CaptureReply]):
+class ReadSnapshot(RequestMessage[ReadSnapshotReply]):
     """Request a consistent snapshot of the weights and optimizer state of slices.
 
     In BSP it is taken at the start of ``step``, which must not have passed; otherwise immediately.
-    With a ``lease``, the rows are pinned under that name; see `row_checkpoints`.
+    With ``snapshot``, the rows are pinned under that name; see `paramserver.shard.rows.snapshots`.
     """
 
     table: str
     slices: list[SliceRef]
     step: Count | None
-    lease: LeaseId | None = None
+    snapshot: SnapshotId | None = None
 
 
 @message(76)
 class Restore(RequestMessage[InitializeReply]):
-    """Load a checkpoint into slices that have no weights yet. Body: as in `CaptureReply`.
+    """Load a checkpoint into slices that have no weights yet. Body: as in `ReadSnapshotReply`.
 
     In a table with rows, ``rows`` is the number of records that `LoadRows` has sent to each slice.
     """
 
     table: str
     slices: list[SliceRef]
-    versions: list[CapturedVersion]
+    versions: list[SnapshotVersion]
     rows: tuple[Count, ...] = ()
 
 

@@ -9,13 +9,13 @@ from paramserver.rpc.requests import (
 )
 from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.messages import (
-    CapturedVersion,
-    CaptureReply,
     PullReply,
     PushReply,
+    ReadSnapshotReply,
     SliceVersion,
+    SnapshotVersion,
 )
-from paramserver.shard.slice import Slice, SliceSnapshot
+from paramserver.shard.slice import Slice, SliceCopy
 from paramserver.shard.table import ShardTable
 
 
@@ -100,8 +100,9 @@ def push_reply(push: SequencedPush, *, committed: bool) -> Response:
     return Response(PushReply(committed, push.duplicates, sum(push.staleness), len(push.new)))
 
 
-def capture_reply(snapshots: Sequence[SliceSnapshot], *, ready: bool) -> Response:
+def snapshot_reply(snapshots: Sequence[SliceCopy], *, ready: bool) -> Response:
     """Build a reply with the weights of all slices, followed by each optimizer state array."""
     arrays = zip(*(snapshot.arrays for snapshot in snapshots), strict=True)
     body = [array.data.cast("B") for group in arrays for array in group]
-    return Response(CaptureReply(ready, [CapturedVersion(s.n, s.step) for s in snapshots]), body)
+    versions = [SnapshotVersion(s.n, s.step) for s in snapshots]
+    return Response(ReadSnapshotReply(ready, versions), body)

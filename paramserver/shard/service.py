@@ -17,7 +17,7 @@ from paramserver.cluster.leader.admission import table_bytes
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.positions import positions_of
 from paramserver.config.spec.rows import Rows, read_blocks
-from paramserver.config.spec.table import view_bytes
+from paramserver.config.spec.table import shadow_bytes
 from paramserver.errors import (
     BadMessage,
     NonFinite,
@@ -42,7 +42,6 @@ from paramserver.shard.dense.pushes import SequencedPush, apply_directly
 from paramserver.shard.dense.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.messages import (
-    Capture,
     Evict,
     EvictReply,
     Initialize,
@@ -56,8 +55,9 @@ from paramserver.shard.messages import (
     PushReply,
     PushSums,
     PushSumsReply,
+    ReadSnapshot,
     Restore,
-    RoundTerms,
+    RoundRules,
     SliceRef,
 )
 from paramserver.shard.replication.messages import EVICTED, DedupEntry
@@ -69,8 +69,8 @@ from paramserver.shard.rounds.state import (
     require_rounds,
 )
 from paramserver.shard.rows import requests as row_requests
-from paramserver.shard.rows.leases import LEASE_TIMEOUTS, RowLeases
 from paramserver.shard.rows.messages import LoadRows, LoadRowsReply
+from paramserver.shard.rows.snapshots import UNPIN_TIMEOUTS, RowSnapshotService
 from paramserver.shard.slice import DEMOTED, Slice
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable, TableReplication, require_writable
@@ -103,7 +103,7 @@ class Shard:
         self._store = store
         self._wait = wait
         self._bodies = HeldBodies()
-        self._leases = RowLeases(LEASE_TIMEOUTS * wait / LONG_POLL_FRACTION)
+        self._pinned = RowSnapshotService(UNPIN_TIMEOUTS * wait / LONG_POLL_FRACTION)
         applier.published.subscribe(self._apply_unblocked_steps)
 
     def __repr__(self) -> str:
@@ -112,7 +112,7 @@ class Shard:
     @property
     def handlers(self) -> dict[type, Handler]:
         """This service's request handlers by message type."""
-        return collect_handlers(self) | self._leases.handlers
+        return collect_handlers(self) | self._pinned.handlers
 
     def apply_map(self, cluster_map: ClusterMap) -> None:
         """Serve exactly the slices whose primary is this peer in ``cluster_map``.
@@ -139,13 +139,13 @@ class Shard:
                 table.restoring = entry.storage is not None and entry.storage.restoring is not None
             else:
                 self._store.drop(name)
-        self._leases.retain({(name, entry.attempt) for name, entry in cluster_map.tables.items()})
+        self._pinned.retain({(name, entry.attempt) for name, entry in cluster_map.tables.items()})
         if any(entry.spec.rows or entry.spec.compression for entry in cluster_map.tables.values()):
             self._store.memory.dense = sum(
                 table_bytes(entry.spec, entry.replicas)
                 * len(positions_of(cluster_map, name, self._me))
                 // entry.slices
-                + view_bytes(entry.spec) * len(assigned.get(name, ())) // entry.slices
+                + shadow_bytes(entry.spec) * len(assigned.get(name, ())) // entry.slices
                 for name, entry in cluster_map.tables.items()
             )
         self._applier.published.notify()
@@ -243,7 +243,7 @@ class Shard:
             if not ready:
                 reason = replies.why_unreadable(table, slices, message.step)
                 return Response(PullReply(False, [], reason=reason))
-            if message.views:
+            if message.shadows:
                 spare = compressed.spare_copies(self._store)
                 return compressed.pull_reply(
                     self._applier, table, slices, message, uncommitted=uncommitted, spare=spare
@@ -344,7 +344,7 @@ class Shard:
     @handles(Push)
     def _push(self, request: Request[Push]) -> HandlerResult:
         message = request.message
-        if not message.encoded or (message.poll and message.terms is not None):
+        if not message.encoded or (message.poll and message.rules is not None):
             return self._decoded_push(request, None)
         table, slices = self._find(request, message.table, message.slices)
         then = partial(self._decoded_push, request)
@@ -354,8 +354,8 @@ class Shard:
         message = request.message
         table = self._table(request, message.table)
         slices = self._store.find(table, message.slices)
-        if message.terms is not None:
-            return self._push_to_round(request, table, slices, message.terms, decoded)
+        if message.rules is not None:
+            return self._push_to_round(request, table, slices, message.rules, decoded)
         gradient, rows = self._pushed(request, table, slices, [message.rows], decoded)
         if table.update_limit is not None:
             table.raise_if_paused(min(slice_.n for slice_ in slices))
@@ -393,7 +393,7 @@ class Shard:
         request: Request[Push],
         table: ShardTable,
         slices: Sequence[Slice],
-        terms: RoundTerms,
+        rules: RoundRules,
         decoded: Floats | None,
     ) -> HandlerResult:
         """Add a push to its slices' rounds, or wait for them. Polls are what closes a round in time."""
@@ -412,13 +412,13 @@ class Shard:
             if not is_finite(values):
                 table.rejected += 1
                 raise self._rejection(f"a push of {worker} contains NaN or infinity")
-            if earlier := overtaken(new, terms):
+            if earlier := overtaken(new, rules):
                 self._applier.submit(RoundWork(table, earlier))
             join_rounds(table, message, new, values, request.body, now)
         pulled = {ref.slice: ref.n for ref in message.slices}
         staleness = sum(max(s.n - pulled[s.index], 0) for s in new)
         pending = PushReply(False, len(slices) - len(new), staleness, len(new))
-        times = {s: closes_at(s.round, terms, now) for s in slices if s.round is not None}
+        times = {s: closes_at(s.round, rules, now) for s in slices if s.round is not None}
         if due := [slice_ for slice_, time in times.items() if time <= now]:
             self._applier.submit(RoundWork(table, due))
         if not message.poll:  # waiting would keep the body in the receive budget
@@ -438,7 +438,7 @@ class Shard:
             )
 
         again = (
-            report_interval(terms.workers) / 2
+            report_interval(rules.workers) / 2
         )  # the next poll has the current number of workers
         wait = min([again, *(time - now for time in times.values() if time > now)])
         return self._reply_when(request, table, has_ended, reply, wait)
@@ -600,11 +600,13 @@ class Shard:
 
     # Checkpoints
 
-    @handles(Capture)
-    async def _capture(self, request: Request[Capture]) -> Response:
+    @handles(ReadSnapshot)
+    async def _read_snapshot(self, request: Request[ReadSnapshot]) -> Response:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
-        work = snapshots.SnapshotWork(table, slices, message.step, rows=message.lease is not None)
+        work = snapshots.SnapshotWork(
+            table, slices, message.step, rows=message.snapshot is not None
+        )
         pending = work.snapshots
 
         def done() -> bool:
@@ -612,14 +614,14 @@ class Shard:
             return all(snapshot.done for snapshot in pending)
 
         def reply(ready: bool) -> Response:
-            if ready and message.lease is not None:
-                pins = {
+            if ready and message.snapshot is not None:
+                rows = {
                     s.index: one.rows for s, one in zip(slices, pending, strict=True) if one.rows
                 }
-                self._leases.hold(message.lease, (table.name, table.attempt), pins)
+                self._pinned.hold(message.snapshot, (table.name, table.attempt), rows)
                 for snapshot in pending:
                     snapshot.rows = None
-            return replies.capture_reply(pending if ready else (), ready=ready)
+            return replies.snapshot_reply(pending if ready else (), ready=ready)
 
         try:
             if work.has_job:
@@ -676,8 +678,8 @@ class Shard:
         table, slices = self._find(request, message.table, message.slices)
         highest = table.dedup.evict(PeerId(message.worker, message.incarnation))
         for slice_ in slices:
-            if slice_.views is not None:
-                slice_.views.release(str(PeerId(message.worker, message.incarnation)))
+            if slice_.shadows is not None:
+                slice_.shadows.release(str(PeerId(message.worker, message.incarnation)))
         if table.replication is not None:
             entry = DedupEntry(message.worker, message.incarnation, EVICTED, 0)
             table.replication.record(slices, entry)

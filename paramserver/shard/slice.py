@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from paramserver.base.arrays import Floats
-from paramserver.shard.compression.views import SliceViews
+from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.jobs import Copy
 from paramserver.shard.memory import BufferPool
 from paramserver.shard.replication.messages import DedupEntry, RoundUpdate
-from paramserver.shard.rows.partition import RowPartition, RowPin
+from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 from paramserver.shard.vectors.store import Vectors
 
 RETAINED_STEPS = 2
@@ -50,7 +50,7 @@ class Weights:
 
 
 @dataclass(slots=True)
-class SliceSnapshot:
+class SliceCopy:
     """A copy of a slice for a checkpoint.
 
     Attributes:
@@ -59,7 +59,7 @@ class SliceSnapshot:
         n: The number of updates applied.
         done: True once the arrays are filled.
         wants_rows: True if the slice's rows are to be pinned then.
-        rows: That pin, until somebody takes it over.
+        rows: Their snapshot, until somebody takes it over.
     """
 
     step: int
@@ -67,7 +67,7 @@ class SliceSnapshot:
     n: int = 0
     done: bool = False
     wants_rows: bool = False
-    rows: RowPin | None = None
+    rows: RowSnapshot | None = None
 
 
 @dataclass(slots=True)
@@ -130,7 +130,7 @@ class Slice:
         round: In DiLoCo, the open round, if any.
         applied_round: The round behind ``current``, until the successor has it.
         past_rounds: The examples of the latest rounds that this primary applied, newest first.
-        views: With compression, the weights that the workers hold.
+        shadows: With compression, the weights that the workers hold.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
         on_publish: Called after each update, while a checkpoint chooses its version.
@@ -166,12 +166,12 @@ class Slice:
         self.round: Round | None = None
         self.applied_round: AppliedRound | None = None
         self.past_rounds: tuple[int, ...] = ()
-        self.views: SliceViews | None = None
+        self.shadows: SliceShadows | None = None
         self.bounded = False
         self.on_publish: Callable[[Slice], None] | None = None
         self._state_pins = 0
         self._previous: list[Weights] = []  # of the previous BSP steps, newest first
-        self._snapshot_request: SliceSnapshot | None = None
+        self._snapshot_request: SliceCopy | None = None
         self._buffers = buffers
 
     def __repr__(self) -> str:
@@ -346,11 +346,11 @@ class Slice:
 
     # Snapshots
 
-    def request_snapshot(self, snapshot: SliceSnapshot) -> None:
+    def request_snapshot(self, snapshot: SliceCopy) -> None:
         """Request a snapshot from the update that starts its step, replacing any earlier request."""
         self._snapshot_request = snapshot
 
-    def cancel_snapshot(self, snapshot: SliceSnapshot) -> None:
+    def cancel_snapshot(self, snapshot: SliceCopy) -> None:
         """Cancel the request for ``snapshot`` if it is still pending, and unpin its rows."""
         if self._snapshot_request is snapshot:
             self._snapshot_request = None
@@ -358,18 +358,18 @@ class Slice:
         if snapshot.rows is not None:
             snapshot.rows.release()
 
-    def complete_snapshot(self, snapshot: SliceSnapshot) -> None:
+    def complete_snapshot(self, snapshot: SliceCopy) -> None:
         """Note that ``snapshot`` has the arrays of the current version, and pin the rows."""
         snapshot.n, snapshot.done = self.n, True
         if snapshot.wants_rows and self.rows is not None:
             snapshot.rows = self.rows.pin()
 
-    def requested_snapshot(self) -> SliceSnapshot | None:
+    def requested_snapshot(self) -> SliceCopy | None:
         """Return the snapshot requested for the start of the next step, if any."""
         snapshot = self._snapshot_request
         return snapshot if snapshot is not None and snapshot.step == self.step + 1 else None
 
-    def snapshot_ops(self, snapshot: SliceSnapshot, weights: Floats | None = None) -> list[Copy]:
+    def snapshot_ops(self, snapshot: SliceCopy, weights: Floats | None = None) -> list[Copy]:
         """Return operations that copy ``weights`` (default: current) and the state to a snapshot."""
         source = self.weights.array if weights is None else weights
         return [*map(Copy, (source, *self.state), snapshot.arrays)]

@@ -12,7 +12,7 @@ from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected, ShardF
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import allocate
 from paramserver.shard.rows.partition import RowPartition
-from paramserver.shard.slice import Slice, SliceSnapshot
+from paramserver.shard.slice import Slice, SliceCopy
 from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.optimizer import state_count
@@ -44,7 +44,7 @@ class SnapshotWork(Work):
             if step is not None and slice_.closed_steps > step:
                 raise Rejected(f"slice {slice_.name} is at step {slice_.closed_steps}, past {step}")
         self.snapshots = [
-            SliceSnapshot(
+            SliceCopy(
                 slice_.closed_steps if step is None else step,
                 tuple(allocate(slice_.size) for _ in range(1 + len(slice_.state))),
                 wants_rows=rows,

@@ -11,8 +11,8 @@ from paramserver.base.histogram import Histogram
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.table import TableSpec, optimizer_spec
 from paramserver.errors import Moved, NotReady, ParamserverError, Quarantined, Rejected
+from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.compression.slices import SliceCodec
-from paramserver.shard.compression.views import SliceViews
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.jobs import Job
@@ -140,7 +140,7 @@ class ShardTable:
         if self.spec.rows:
             self.slices[index].rows = RowPartition(self.spec, self.memory)
         if self.codec is not None:
-            self.slices[index].views = SliceViews(self.codec, index)
+            self.slices[index].shadows = SliceShadows(self.codec, index)
 
     def remove_slice(self, index: int) -> None:
         """Remove a slice, its partial sums and its deduplication records."""

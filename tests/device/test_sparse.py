@@ -39,7 +39,7 @@ class Lists(NamedTuple):
     def on(self, engine: Engine) -> Bags:
         return Bags(*(put(engine, array) for array in self))
 
-    def terms(self, table: np.ndarray) -> list[np.ndarray]:
+    def summands(self, table: np.ndarray) -> list[np.ndarray]:
         weighted = self.values[:, None].astype(float) * table[self.indices]
         return [weighted[start:stop] for start, stop in pairwise(self.indptr)]
 
@@ -73,9 +73,9 @@ def bag_definition(spec: BagSpec, table: np.ndarray, bias: np.ndarray | float) -
     return np.array(
         [
             bias
-            + terms[:, : spec.units].sum(axis=0) / (max(len(terms), 1) if spec.mean else 1)
-            + pair_sums(terms[:, spec.units :].reshape(len(terms), spec.units, spec.rank))
-            for terms in LISTS.terms(table)
+            + summands[:, : spec.units].sum(axis=0) / (max(len(summands), 1) if spec.mean else 1)
+            + pair_sums(summands[:, spec.units :].reshape(len(summands), spec.units, spec.rank))
+            for summands in LISTS.summands(table)
         ]
     )
 

@@ -29,7 +29,7 @@ from paramserver.shard.messages import (
     Push,
     PushedSlice,
     PushSums,
-    RoundTerms,
+    RoundRules,
     SliceRef,
     Subtree,
 )
@@ -160,8 +160,8 @@ class FakeShard:
         """Close a round of each worker's (values, examples), which are ``missed`` updates old."""
         versions = [PushedSlice(slice_.index, 7, slice_.n - missed) for slice_ in self.slices]
         for worker, (value, examples) in pushes.items():
-            terms = RoundTerms(examples, workers or len(pushes), 1, 0.0, 0.0)
-            message = Push("t", *worker, sequence, sequence, 1.0, versions, terms=terms)
+            rules = RoundRules(examples, workers or len(pushes), 1, 0.0, 0.0)
+            message = Push("t", *worker, sequence, sequence, 1.0, versions, rules=rules)
             values, body = np.full(SIZE, value, np.float32), np.empty(0, np.uint8)
             if (codec := self.table.codec) is not None:
                 parts = enumerate(np.split(values, codec.bounds[1:-1]))
@@ -170,7 +170,7 @@ class FakeShard:
             join_rounds(self.table, message, self.slices, values, body.data, 0.0)
         for slice_ in self.slices:
             assert slice_.round is not None
-            closes_at(slice_.round, terms, 0.0)
+            closes_at(slice_.round, rules, 0.0)
         return RoundWork(self.table, self.slices)
 
     def push_microbatch(

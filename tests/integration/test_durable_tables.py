@@ -18,7 +18,7 @@ from tests.unit.paramserver.checkpoint.tables.test_log import check_fencing
 pytestmark = pytest.mark.usefixtures("minio", "no_orphans")
 
 
-def test_only_the_newest_epoch_commits() -> None:
+def test_only_the_newest_segment_commits() -> None:
     storage = open_storage(ClusterConfig(storage=f"s3://{BUCKET}/fencing"))
     assert storage is not None
     check_fencing(storage)

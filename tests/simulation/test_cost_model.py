@@ -14,7 +14,7 @@ from tests.harness.simulation.cost_model import ROUND_TRIP, Setup
 from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/concepts/scaling.md"
-TERM = re.compile(r"^\| ([^|`]+) \| (step|second) \| `(.+)` \| `(.+)` \|$", re.MULTILINE)
+COMPONENT = re.compile(r"^\| ([^|`]+) \| (step|second) \| `(.+)` \| `(.+)` \|$", re.MULTILINE)
 EXAMPLE = re.compile(r"^\| [^|]+ \| ([\d.]+ MB \| .+) \|$", re.MULTILINE)
 LONG = (pytest.mark.long, pytest.mark.timeout(2400))  # starting 512 peers takes a million frames
 
@@ -31,9 +31,9 @@ def test_traffic_matches_the_cost_model(setup: Setup) -> None:
     result = compare(setup)
     assert result.measured.keys() <= result.predicted.keys()
     assert result.error <= TOLERANCE, f"\n{result}"
-    for term in ("Gradients and weights", "Slice replication"):
-        measured = result.measured.get(term, (0, 0))
-        assert measured == pytest.approx(result.predicted[term], rel=TOLERANCE), f"\n{result}"
+    for component in ("Gradients and weights", "Slice replication"):
+        measured = result.measured.get(component, (0, 0))
+        assert measured == pytest.approx(result.predicted[component], rel=TOLERANCE), f"\n{result}"
 
 
 @pytest.mark.parametrize("setup", [*SMALL_SETUPS, *LARGE_SETUPS], ids=str)
@@ -58,10 +58,10 @@ def test_documented_formulas_are_those_of_the_model(setup: Setup) -> None:
         "t": ROUND_TRIP,
     }
     documented = {
-        term: pytest.approx(
+        component: pytest.approx(
             tuple(eval(f, symbols) * (seconds if per == "second" else 1) for f in formulas)
         )
-        for term, per, *formulas in TERM.findall(PAGE.read_text())
+        for component, per, *formulas in COMPONENT.findall(PAGE.read_text())
     }
     assert setup.predict(seconds) == documented
 

@@ -34,11 +34,11 @@ def test_a_run_survives_its_drivers(seeds: range) -> None:
 
 def test_a_run_that_crashes_every_driver_fails(tmp_path: Path) -> None:
     spec, loop = DetachedScenario.generate(0).spec, SimulatedLoop(0)
-    terms = []
+    tenures = []
 
     class Crashing(DetachedCluster):
         async def run_driver(self, host: Member | None, state: RunState | None) -> str | None:
-            terms.append(state)
+            tenures.append(state)
             return "it was killed by signal 9"
 
     async def scenario() -> RunState | None:
@@ -57,7 +57,7 @@ def test_a_run_that_crashes_every_driver_fails(tmp_path: Path) -> None:
         unwind(loop)
         loop.close()
     assert state is not None
-    assert (state.status, len(terms)) == ("failed", MAX_FAILURES)
+    assert (state.status, len(tenures)) == ("failed", MAX_FAILURES)
     assert "killed by signal 9" in str(state.error)
 
 
@@ -71,11 +71,11 @@ def test_no_shard_takes_over_a_run_that_is_being_released(tmp_path: Path) -> Non
         world.cluster.members[0].start()
         await asyncio.sleep(30.0)
         state = world.stored.submit(part_of(b"submission", 0), ("submitter", 1), 0.0)
-        world.stored.claim(state.term + 1, Claim(owner=None))  # the first write of a release
+        world.stored.claim(state.tenure + 1, Claim(owner=None))  # the first write of a release
         world.cluster.members[1].start()  # makes the shards look
         await world.cluster.members[1].running()
         await asyncio.sleep(0.5)
-        assert world.stored.latest_term()[0] == state.term + 1
+        assert world.stored.latest_tenure()[0] == state.tenure + 1
 
     try:
         loop.run_until_complete(scenario())

@@ -12,7 +12,7 @@ from paramserver.config.spec.run import DilocoSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Compression, TableSpec
 from paramserver.scheduler.run_document import RunDocument
-from paramserver.shard.messages import RoundTerms
+from paramserver.shard.messages import RoundRules
 from paramserver.shard.rounds.state import closes_at
 from paramserver.shard.slice import Round
 from tests.harness.simulation.cluster import Cluster
@@ -110,8 +110,8 @@ def test_round_without_a_quorum_closes_at_its_timeout(
 ) -> None:
     without_quorum = []
 
-    def observed(round_: Round, terms: RoundTerms, now: float) -> float:
-        if (time := closes_at(round_, terms, now)) <= now and len(round_.pushes) < terms.quorum:
+    def observed(round_: Round, rules: RoundRules, now: float) -> float:
+        if (time := closes_at(round_, rules, now)) <= now and len(round_.pushes) < rules.quorum:
             without_quorum.append(now - round_.opened_at)
         return time
 

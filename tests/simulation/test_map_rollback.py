@@ -264,7 +264,7 @@ def test_driver_resubmits_a_run_after_the_map_was_restored(
     simulate(scenario)
 
 
-@pytest.mark.parametrize("older", [{"attempt": 1}, {"term": 1}])
+@pytest.mark.parametrize("older", [{"attempt": 1}, {"tenure": 1}])
 def test_configuration_from_a_backup_does_not_replace_the_current_one(
     simulate: Simulate, tmp_path: Path, older: dict[str, int]
 ) -> None:
@@ -272,7 +272,7 @@ def test_configuration_from_a_backup_does_not_replace_the_current_one(
         view, cluster = rollback.peers["peer-0"].view, rollback.cluster
         records = rollback.peers["host"].coordinator.records
         with pytest.MonkeyPatch.context() as patch:
-            spec, current = Plan.spec, {"attempt": 2, "term": 2}
+            spec, current = Plan.spec, {"attempt": 2, "tenure": 2}
             patch.setattr(Plan, "spec", lambda *a, **k: spec(*a, **k).model_copy(update=current))
             run = rollback.train("run", tmp_path, epochs=30)
             await until(lambda: "run" in view.map.runs)
@@ -286,7 +286,7 @@ def test_configuration_from_a_backup_does_not_replace_the_current_one(
                 await rollback.damage("old map")
             await until(lambda: view.map.runs["run"].config_lost)
             await until(lambda: not rollback.peers["host"].view.lost)
-            assert (view.map.runs["run"].attempt, view.map.runs["run"].term) == (2, 2)
+            assert (view.map.runs["run"].attempt, view.map.runs["run"].tenure) == (2, 2)
         await until(lambda: not view.map.runs["run"].config_lost)
         assert await records.get_config("run") == config
         outcome = await run

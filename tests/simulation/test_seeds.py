@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SEEDS_PER_TEST = 10
 DEFAULT_SEEDS = 40
 SLOW_NETWORK_SEEDS = 0, 3, 14, 55, 61, 67, 70, 78, 180, 231, 271, 503
-"""Short runs in which rounds close early, views are lost, and workers are interrupted."""
+"""Short runs in which rounds close early, shadows are lost, and workers are interrupted."""
 
 
 def failures_of(seeds: range, *, rows: bool = False, slow_network: bool = False) -> str:
@@ -55,7 +55,7 @@ def test_invariants_hold_with_compression_and_diloco() -> None:
     events = {name for result in results for name, count in result.events.items() if count}
     assert events >= {f"rounds closed by {why}" for why in ("quorum", "a later push")}
     assert events >= {
-        "lost views",
+        "lost shadows",
         "partial steps",
         "mismatched rounds",
         "rounds forwarded by a backup",

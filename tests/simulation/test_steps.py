@@ -14,7 +14,7 @@ import pytest
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
-from paramserver.checkpoint.runs.capture import CaptureClient
+from paramserver.checkpoint.runs.snapshots import SnapshotClient
 from paramserver.client.table import PartialSum, PulledTable, StepOutcome
 from paramserver.cluster.messages import CreateTable
 from paramserver.config.spec.groups import ParameterGroup
@@ -85,10 +85,10 @@ class Rig:
         await asyncio.sleep(1.0)
         await self.client().initialize(INITIAL)
 
-    def client(self, peer: Peer | None = None) -> CaptureClient:
+    def client(self, peer: Peer | None = None) -> SnapshotClient:
         peer = peer or self.peer
         attempt = peer.view.map.tables["t"].attempt
-        return CaptureClient(peer.pool, peer.maps, "t", attempt, PeerId("w", 1), timeout=TIMEOUT)
+        return SnapshotClient(peer.pool, peer.maps, "t", attempt, PeerId("w", 1), timeout=TIMEOUT)
 
     def chain(self, index: int) -> list[Member]:
         """Return the replicas of a slice, the primary first."""
@@ -135,7 +135,7 @@ class Rig:
 
     async def result(self, steps: int) -> bytes:
         """Return the weights and the optimizer state at the start of a step."""
-        return b"".join(array.tobytes() for array in (await self.client().capture(steps)).arrays)
+        return b"".join(array.tobytes() for array in (await self.client().snapshot(steps)).arrays)
 
 
 def simulate(
@@ -254,7 +254,7 @@ def test_only_an_early_reply_shows_an_uncommitted_step() -> None:
         assert (seen.steps[0], seen.committed) == (0, 0)
         waiting: list[asyncio.Task[Any]] = [
             asyncio.create_task(rig.client().pull(step=1)),
-            asyncio.create_task(rig.client().capture(1)),
+            asyncio.create_task(rig.client().snapshot(1)),
             asyncio.create_task(rig.push(before, 0, early=False)),
         ]
         assert all([await is_pending(task, 0.1) for task in waiting])

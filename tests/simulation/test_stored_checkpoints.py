@@ -15,7 +15,7 @@ from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints, load
 from paramserver.checkpoint.tables.runs import ROOT
 from paramserver.errors import BadCheckpoint
-from paramserver.shard.messages import Capture, Restore
+from paramserver.shard.messages import ReadSnapshot, Restore
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster
@@ -132,7 +132,7 @@ def test_a_restarted_cluster_of_another_size_loads_its_own_slices(
         training = await world.start(after)
         await world.wait_for_checkpoints(1)
         assert load(world.checkpoints[0]).step >= saved.step > 0
-        assert not {Capture, Restore} & {*world.sent}, "slices passed through the driver"
+        assert not {ReadSnapshot, Restore} & {*world.sent}, "slices passed through the driver"
         outcome = await training
         assert outcome.spec.resumed
         check_final_state(outcome, fault_free=False)

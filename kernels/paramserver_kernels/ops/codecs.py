@@ -11,7 +11,7 @@ All results are bit-identical on every device that rounds to nearest:
 
 - Nothing is divided in floating point.
 - An integer times a scale is exact, so a fused multiply-add changes nothing.
-- A sum below `TINY` becomes zero. A larger one does not change if a term is denormal, so it does not
+- A sum below `TINY` becomes zero. A larger one does not change if a summand is denormal, so it does not
   matter whether a device flushes denormals.
 
 Payloads come from the network and go to it, so unlike other operations these work on host arrays.

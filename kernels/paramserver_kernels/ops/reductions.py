@@ -69,11 +69,11 @@ def column_sum_reference(a: np.ndarray, out: np.ndarray, rows: int) -> None:
     np.add.reduce(a, axis=0, out=out)
 
 
-def _sum_lanes(terms: np.ndarray) -> np.ndarray:
-    """Sum each row of terms[M,N] in the kernel's order: 16 vector lanes, then a pairwise reduction."""
-    rows, columns = terms.shape
-    padded = np.zeros((rows, max(1, -(-columns // 16)), 16), terms.dtype)
-    padded.reshape(rows, -1)[:, :columns] = terms
+def _sum_lanes(summands: np.ndarray) -> np.ndarray:
+    """Sum each row of summands[M,N] in the kernel's order: 16 vector lanes, then pairwise."""
+    rows, columns = summands.shape
+    padded = np.zeros((rows, max(1, -(-columns // 16)), 16), summands.dtype)
+    padded.reshape(rows, -1)[:, :columns] = summands
     sums: np.ndarray = np.add.accumulate(padded, axis=1)[:, -1]
     while sums.shape[1] > 1:
         half = sums.shape[1] // 2
@@ -87,8 +87,8 @@ def sum_chunks_reference(
     """Sum chunks of 256 elements, or of their squares."""
     with np.errstate(all="ignore"):
         padded = np.zeros((out.size, CHUNK), a.dtype)
-        terms = np.square(a * a.dtype.type(factor)) if squares else a
-        padded.reshape(-1)[:size] = terms.reshape(-1)
+        summands = np.square(a * a.dtype.type(factor)) if squares else a
+        padded.reshape(-1)[:size] = summands.reshape(-1)
         out[...] = _sum_lanes(padded)
 
 

@@ -250,19 +250,22 @@ def _mean_factors(indptr: np.ndarray, like: np.ndarray) -> np.ndarray:
     return np.asarray(1 / np.maximum(np.diff(indptr), 1), like.dtype)[:, None]
 
 
-def _sum_by_example(indptr: np.ndarray, terms: np.ndarray) -> np.ndarray:
-    """Sum `terms` [entries, D] into [B,D]."""
-    sums, filled = np.zeros((len(indptr) - 1, terms.shape[1]), terms.dtype), np.diff(indptr) > 0
-    sums[filled] = np.add.reduceat(terms, indptr[:-1][filled])
+def _sum_by_example(indptr: np.ndarray, summands: np.ndarray) -> np.ndarray:
+    """Sum `summands` [entries, D] into [B,D]."""
+    sums, filled = (
+        np.zeros((len(indptr) - 1, summands.shape[1]), summands.dtype),
+        np.diff(indptr) > 0,
+    )
+    sums[filled] = np.add.reduceat(summands, indptr[:-1][filled])
     return sums
 
 
-def _sum_by_row(indices: np.ndarray, terms: np.ndarray, out: np.ndarray) -> None:
-    """Sum `terms` [entries, D] into the rows `indices` of `out`, in input order."""
+def _sum_by_row(indices: np.ndarray, summands: np.ndarray, out: np.ndarray) -> None:
+    """Sum `summands` [entries, D] into the rows `indices` of `out`, in input order."""
     columns = out.shape[1]
     out[...] = 0
     elements = indices.astype(np.intp)[:, None] * columns + np.arange(columns)
-    np.add.at(out.reshape(-1), elements.reshape(-1), terms.reshape(-1))  # fast in one dimension
+    np.add.at(out.reshape(-1), elements.reshape(-1), summands.reshape(-1))  # fast in one dimension
 
 
 def embedding_bag_reference(
@@ -281,15 +284,15 @@ def embedding_bag_reference(
     has_bias: int,
 ) -> None:
     """Sum the weighted rows; the pairs are half of the squared sum minus the sum of squares."""
-    terms = values[: indptr[-1], None] * table[indices[: indptr[-1]]]
-    total = _sum_by_example(indptr, terms)
+    summands = values[: indptr[-1], None] * table[indices[: indptr[-1]]]
+    total = _sum_by_example(indptr, summands)
     out[:, :pad] = 0
     out[:, pad:] = total[:, :units] * (_mean_factors(indptr, out) if mean else 1)
     if bias is not None:
         out[:, pad:] += bias
     if sums is not None:
         sums[...] = total[:, units:]
-        pairs = (sums**2 - _sum_by_example(indptr, terms[:, units:] ** 2)) / 2
+        pairs = (sums**2 - _sum_by_example(indptr, summands[:, units:] ** 2)) / 2
         out[:, pad:] += pairs.reshape(-1, units, rank).sum(axis=2)
 
 
@@ -313,11 +316,11 @@ def embedding_bag_gradient_reference(
     """Scatter-add each entry's gradient; that of a factor is the sum of the other entries'."""
     example, grad = _example_of_entries(indptr), grad_output[:, pad:]
     indices, x = indices[: len(example)], values[: len(example), None]
-    terms = x * (grad * _mean_factors(indptr, grad) if mean else grad)[example]
+    summands = x * (grad * _mean_factors(indptr, grad) if mean else grad)[example]
     if sums is not None:
         others = sums[example] - x * table[indices, units:]
-        terms = np.hstack([terms, np.repeat(x * grad[example], rank, axis=1) * others])
-    _sum_by_row(indices, terms, grad_table[: used[0]])
+        summands = np.hstack([summands, np.repeat(x * grad[example], rank, axis=1) * others])
+    _sum_by_row(indices, summands, grad_table[: used[0]])
     if grad_bias is not None:
         grad_bias[...] = grad.sum(axis=0)
 
@@ -358,8 +361,8 @@ def sparse_embedding_gradient_reference(
 ) -> None:
     """Scatter-add the weighted gradients."""
     present, entries = _first_entries(indptr, length)
-    terms = values[entries, None] * grad_output[present]
-    _sum_by_row(indices[entries], terms, grad_table[: used[0]])
+    summands = values[entries, None] * grad_output[present]
+    _sum_by_row(indices[entries], summands, grad_table[: used[0]])
 
 
 def interactions_reference(

@@ -212,7 +212,7 @@ class LayerConfig(Section):
 
     | `type` | Keys | Output |
     |---|---|---|
-    | `sparse_linear` | `units` | `bias + Σ xᵢ wᵢ`, plus a linear term of any dense features. |
+    | `sparse_linear` | `units` | `bias + Σ xᵢ wᵢ`, plus a linear function of any dense features. |
     | `factorization_machine` | `units`, `rank` | That, plus `Σ xᵢ xⱼ ⟨vᵢ, vⱼ⟩` for `i < j`. |
     | `embedding_bag` | **`units`**, `pooling`, `activation` | `Σ xᵢ wᵢ`, or the mean. |
     | `sparse_embedding` | **`units`**, `length` | Each `xᵢ wᵢ`, as `[length, units]`. |

@@ -16,7 +16,7 @@ EMBEDDING_INIT_SCALE = 0.01
 
 
 def linear_model(scope: LayerScope, config: LayerConfig) -> Source:
-    """Add a `sparse_linear` or `factorization_machine` layer: the sum of its terms."""
+    """Add a `sparse_linear` or `factorization_machine` layer: the sum of its summands."""
     builder = scope.builder
     width = config.units or builder.output_units
     # The softmax of two logits depends only on their difference, so one weight per id suffices.
@@ -24,7 +24,7 @@ def linear_model(scope: LayerScope, config: LayerConfig) -> Source:
     has_factors = config.type == "factorization_machine" and config.inputs is None
     bag = BagSpec(units, (config.rank or DEFAULT_RANK) if has_factors else 0)
     spec = _rows_spec(scope, config, bag.columns, EMBEDDING_INIT_SCALE if has_factors else 0.0)
-    terms = [scope.add(EmbeddingBag(scope.name, spec, bag, width, bias=True))]
+    summands = [scope.add(EmbeddingBag(scope.name, spec, bag, width, bias=True))]
     if config.inputs is not None:
         embeddings = scope.single_input()
         fields, size = scope.sequence_shape(embeddings, config.type)
@@ -34,13 +34,13 @@ def linear_model(scope: LayerScope, config: LayerConfig) -> Source:
                 f"field: set its units to a multiple of {units}"
             )
         factors = Source(embeddings.vertex, (fields, units, size // units))
-        terms.append(scope.add(Interactions(width), factors, suffix="interactions"))
+        summands.append(scope.add(Interactions(width), factors, suffix="interactions"))
     if builder.features:
         dense = WithoutWeights(Dense((builder.features,), width), frozenset({"bias"}))
-        terms.append(scope.add(dense, Source(INPUT_VERTEX, (builder.features,)), suffix="dense"))
-    if len(terms) == 1:
-        return terms[0]
-    return scope.add(ElementwiseMerge((width,), "add"), *terms, suffix="sum")
+        summands.append(scope.add(dense, Source(INPUT_VERTEX, (builder.features,)), suffix="dense"))
+    if len(summands) == 1:
+        return summands[0]
+    return scope.add(ElementwiseMerge((width,), "add"), *summands, suffix="sum")
 
 
 def embedding_bag(scope: LayerScope, config: LayerConfig) -> Source:

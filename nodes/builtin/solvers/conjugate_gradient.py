@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from nodes.builtin.solvers.interface import Pair, Terms
+from nodes.builtin.solvers.interface import Pair, Summands
 from nodes.builtin.solvers.method import Point, Step, VectorRequest
 
 MAX_OVERLAP = 0.2
@@ -37,16 +37,16 @@ class ConjugateGradient:
         """The previous direction, unless the next step is a restart."""
         return () if self._previous is None else (self._previous[0],)
 
-    def direction(self, point: Point) -> tuple[Terms, float]:
+    def direction(self, point: Point) -> tuple[Summands, float]:
         """Return the conjugate direction, and a step size that predicts the last step's decrease."""
         slope = -point.gradient_norm * point.gradient_norm
-        terms = {point.gradient: -1.0}
+        summands = {point.gradient: -1.0}
         if self._previous is not None:
             last, beta = self._previous
-            terms[last] = beta
+            summands[last] = beta
             slope += beta * self._slope
         return (
-            terms,
+            summands,
             point.unit_step if self._expected_decrease is None else self._expected_decrease / slope,
         )
 

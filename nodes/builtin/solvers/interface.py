@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
-Terms = Mapping[str, float]
+Summands = Mapping[str, float]
 """A linear combination: a mapping from vector name to coefficient."""
 
 Pair = tuple[str, str]
@@ -16,7 +16,7 @@ class Vectors(Protocol):
     """A store of named vectors of equal size. Each vector is written once and is then immutable."""
 
     async def compute(
-        self, create: Mapping[str, Terms], dots: Sequence[Pair] = (), drop: Collection[str] = ()
+        self, create: Mapping[str, Summands], dots: Sequence[Pair] = (), drop: Collection[str] = ()
     ) -> list[float]:
         """Create vectors, compute dot products and delete vectors, in one request per shard.
 

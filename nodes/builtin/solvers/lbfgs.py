@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from nodes.builtin.solvers.interface import Pair, Terms
+from nodes.builtin.solvers.interface import Pair, Summands
 from nodes.builtin.solvers.method import Point, Step, VectorRequest
 
 MIN_CURVATURE = 2.0**-23
@@ -47,29 +47,29 @@ class Lbfgs:
         """The vectors of the stored correction pairs."""
         return [name for pair in self._history for name in pair]
 
-    def direction(self, point: Point) -> tuple[Terms, float]:
+    def direction(self, point: Point) -> tuple[Summands, float]:
         """Return the quasi-Newton direction and the initial step size, which is 1 given a history.
 
         This is the two-loop recursion (Nocedal and Wright 2006, algorithm 7.4) on coefficients.
         """
-        terms = {point.gradient: -1.0}
+        summands = {point.gradient: -1.0}
         if not self._history:
-            return terms, point.unit_step
+            return summands, point.unit_step
         alphas = []
         for position, gradient in reversed(self._history):
-            alpha = self._product(position, terms) / self._products[position, gradient]
-            terms[gradient] = -alpha
+            alpha = self._product(position, summands) / self._products[position, gradient]
+            summands[gradient] = -alpha
             alphas.append(alpha)
         position, gradient = self._history[-1]
         scale = self._products[position, gradient] / self._products[gradient, gradient]
-        terms = {name: scale * coefficient for name, coefficient in terms.items()}
+        summands = {name: scale * coefficient for name, coefficient in summands.items()}
         for position, gradient in self._history:
-            beta = self._product(gradient, terms) / self._products[position, gradient]
-            terms[position] = alphas.pop() - beta
+            beta = self._product(gradient, summands) / self._products[position, gradient]
+            summands[position] = alphas.pop() - beta
         # Free the oldest pair now, before the next step allocates its own.
         if len(self._history) == self._memory:
             del self._history[0]
-        return terms, 1.0
+        return summands, 1.0
 
     def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
         """Request the step's correction pair, and the new dot products of the recursion."""
@@ -122,8 +122,8 @@ class Lbfgs:
         for (a, b), product in products.items():
             self._products[a, b] = self._products[b, a] = product
 
-    def _product(self, vector: str, terms: Terms) -> float:
+    def _product(self, vector: str, summands: Summands) -> float:
         # sum() rounds differently since Python 3.12; fsum is the same in every version.
         return math.fsum(
-            coefficient * self._products[vector, name] for name, coefficient in terms.items()
+            coefficient * self._products[vector, name] for name, coefficient in summands.items()
         )

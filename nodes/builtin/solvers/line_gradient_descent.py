@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from nodes.builtin.solvers.interface import Pair, Terms
+from nodes.builtin.solvers.interface import Pair, Summands
 from nodes.builtin.solvers.method import Point, Step, VectorRequest
 
 RELAXATION = 0.8
@@ -29,7 +29,7 @@ class LineGradientDescent:
         """Empty: the method needs only the current gradient."""
         return ()
 
-    def direction(self, point: Point) -> tuple[Terms, float]:
+    def direction(self, point: Point) -> tuple[Summands, float]:
         """Return the negative gradient and the initial step size."""
         return {point.gradient: -1.0}, self._initial_step or point.unit_step
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
-from nodes.builtin.solvers.interface import Pair, Terms
+from nodes.builtin.solvers.interface import Pair, Summands
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class Step:
 class VectorRequest(NamedTuple):
     """The vectors to create and the dot products to compute; see `Vectors.compute`."""
 
-    create: Mapping[str, Terms]
+    create: Mapping[str, Summands]
     dots: Sequence[Pair]
 
 
@@ -75,7 +75,7 @@ class Method(Protocol):
     def vectors(self) -> Collection[str]:
         """The names of the vectors that later directions depend on, besides the current point's."""
 
-    def direction(self, point: Point) -> tuple[Terms, float]:
+    def direction(self, point: Point) -> tuple[Summands, float]:
         """Return the search direction from `point`, and the initial step size."""
 
     def request(self, point: Point, position: str, gradient: str) -> VectorRequest:

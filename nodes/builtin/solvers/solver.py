@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from nodes.builtin.solvers.interface import Objective, Terms, Vectors
+from nodes.builtin.solvers.interface import Objective, Summands, Vectors
 from nodes.builtin.solvers.line_search import LineSearch, SearchStatus
 from nodes.builtin.solvers.method import Method, Point, Step, VectorRequest
 from nodes.builtin.solvers.stopping import WINDOW, StoppingCriteria, StopReason
@@ -193,9 +193,9 @@ class Solver:
 
     async def _search(self, origin: Point) -> Step | None:
         """Run a line search along the method's next direction; return the accepted step, if any."""
-        terms, initial_step = self._method.direction(origin)
+        summands, initial_step = self._method.direction(origin)
         direction = f"{self._prefix}d{self._trials + 1}"
-        [slope] = await self._create_trial(origin, direction, initial_step, {direction: terms})
+        [slope] = await self._create_trial(origin, direction, initial_step, {direction: summands})
         if not slope < 0:
             return None
         search = LineSearch(origin.objective, slope, initial_step, self._method.c2)
@@ -206,7 +206,7 @@ class Solver:
         return step
 
     async def _create_trial(
-        self, origin: Point, direction: str, length: float, new: Mapping[str, Terms] = {}
+        self, origin: Point, direction: str, length: float, new: Mapping[str, Summands] = {}
     ) -> list[float]:
         """Create the `new` directions and the next trial position, and delete unused vectors.
 

@@ -17,7 +17,6 @@ import numpy.typing as npt
 from paramserver.base.arrays import Floats
 from paramserver.base.waiting import gather_or_cancel
 from paramserver.checkpoint.rows import MappedRows
-from paramserver.checkpoint.runs.capture import CaptureClient, TableState
 from paramserver.checkpoint.runs.files import (
     MODEL_FILE,
     STATE_FILE,
@@ -27,7 +26,8 @@ from paramserver.checkpoint.runs.files import (
     write,
 )
 from paramserver.checkpoint.runs.row_state import warm_rows, write_rows
-from paramserver.checkpoint.runs.row_transfer import RowLease, RowSource
+from paramserver.checkpoint.runs.row_transfer import PinnedRows, RowSource
+from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import (
     NonFinite,
@@ -65,11 +65,11 @@ T = TypeVar("T", bound=Versioned)
 T_co = TypeVar("T_co", bound=Versioned, covariant=True)
 
 
-class Capture(Protocol[T_co]):
+class SnapshotTaker(Protocol[T_co]):
     """Takes a snapshot of a table."""
 
     async def __call__(self, step: int | None, *, overdue: Callable[[], bool] = ...) -> T_co:
-        """Take it at the start of ``step``, or now; see `CaptureClient.capture`."""
+        """Take it at the start of ``step``, or now; see `SnapshotClient.snapshot`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class Snapshot:
 
     run: dict[str, object]
     table: TableState
-    rows: RowLease | None = None
+    rows: PinnedRows | None = None
 
 
 class Checkpointer:
@@ -104,7 +104,7 @@ class Checkpointer:
         self,
         spec: RunSpec,
         pool: ConnectionPool,
-        client: CaptureClient,
+        client: SnapshotClient,
         run_address: Callable[[], str],
         parent: Path,
         write_model: Callable[[Path, Snapshot], None],
@@ -120,11 +120,11 @@ class Checkpointer:
         self._keep = keep
         self._ahead = MIN_STEPS_AHEAD
 
-    async def take_snapshot(self, rows: RowLease | None = None) -> Snapshot:
+    async def take_snapshot(self, rows: PinnedRows | None = None) -> Snapshot:
         """Take a snapshot into this process's memory, and pin any ``rows``; see `take_with`."""
-        return Snapshot(*await self.take_with(partial(self._client.capture, rows=rows)), rows)
+        return Snapshot(*await self.take_with(partial(self._client.snapshot, rows=rows)), rows)
 
-    async def take_with(self, capture: Capture[T]) -> tuple[dict[str, object], T]:
+    async def take_with(self, take: SnapshotTaker[T]) -> tuple[dict[str, object], T]:
         """Take a consistent snapshot without pausing training.
 
         In BSP, the scheduler and the shards each copy their state at the start of the same step, a
@@ -132,7 +132,7 @@ class Checkpointer:
         is tried. If the run has ended or has no workers, the current state is taken.
 
         Returns:
-            The scheduler's state, and what ``capture`` returned for it.
+            The scheduler's state, and what ``take`` returned for it.
 
         Raises:
             NonFinite, Quarantined: The table accepts no more updates.
@@ -145,7 +145,7 @@ class Checkpointer:
             try:
                 reply = await self._request(TakeSnapshot(run=self._spec.name, ahead=self._ahead))
                 if reply.state is not None:
-                    snapshot = await self._snapshot_now(reply, capture)
+                    snapshot = await self._snapshot_now(reply, take)
                     if snapshot is not None:
                         return snapshot
                     inconsistent = True
@@ -154,7 +154,7 @@ class Checkpointer:
                     )  # pushes may be in flight, or a worker may return
                     continue
                 assert reply.step is not None
-                snapshot = await self._snapshot_at(reply.step, capture)
+                snapshot = await self._snapshot_at(reply.step, take)
                 self._ahead = max(self._ahead // 2, MIN_STEPS_AHEAD)
                 return snapshot
             except (RequestFailed, NotReady):
@@ -179,7 +179,7 @@ class Checkpointer:
             f"run {self._spec.name} passed the snapshot's step {MAX_ATTEMPTS} times: try again"
         )
 
-    async def _snapshot_at(self, step: int, capture: Capture[T]) -> tuple[dict[str, object], T]:
+    async def _snapshot_at(self, step: int, take: SnapshotTaker[T]) -> tuple[dict[str, object], T]:
         """Take the snapshot at the start of ``step``, however long the run takes to get there.
 
         The scheduler reaches the step after the shards, so from then on their wait is bounded.
@@ -193,12 +193,12 @@ class Checkpointer:
             deadline = now() + 2 * timeout
             return state
 
-        capturing = capture(step, overdue=lambda: now() > deadline)
-        results: list[Any] = await gather_or_cancel([scheduler_state(), capturing])
+        taking = take(step, overdue=lambda: now() > deadline)
+        results: list[Any] = await gather_or_cancel([scheduler_state(), taking])
         return results[0], results[1]
 
     async def _snapshot_now(
-        self, now: SnapshotAt, capture: Capture[T]
+        self, now: SnapshotAt, take: SnapshotTaker[T]
     ) -> tuple[dict[str, object], T] | None:
         """Take a snapshot of a run that is not advancing; return None if its slices' steps differ.
 
@@ -208,7 +208,7 @@ class Checkpointer:
         assert now.state is not None
         # A deposed primary would lack pushes that the scheduler's state counts.
         await self._client.wait_for_chain_version(now.chain_version)
-        table = await capture(None)
+        table = await take(None)
         steps = {int(step) for step in table.versions[:, 1]}
         if now.step is None or steps == {now.step}:
             return now.state, table
@@ -230,7 +230,7 @@ class Checkpointer:
             return await self._write_with_rows(snapshot, snapshot.rows)
         return await asyncio.get_running_loop().run_in_executor(None, self._write, snapshot)
 
-    async def _write_with_rows(self, snapshot: Snapshot, rows: RowLease) -> Path:
+    async def _write_with_rows(self, snapshot: Snapshot, rows: PinnedRows) -> Path:
         run = partial(asyncio.get_running_loop().run_in_executor, None)
         files = PartialCheckpoint(self._parent, self._spec, snapshot.run, snapshot.table)
         model, state = files.directory / MODEL_FILE, files.directory / STATE_FILE

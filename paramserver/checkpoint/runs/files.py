@@ -42,9 +42,9 @@ from safetensors.numpy import save_file
 from paramserver.base.arrays import Floats
 from paramserver.base.files import open_file, regular_file_size
 from paramserver.checkpoint.messages import SliceFile
-from paramserver.checkpoint.runs.capture import TableState
 from paramserver.checkpoint.runs.row_state import saved_rows
 from paramserver.checkpoint.runs.row_transfer import RowSource
+from paramserver.checkpoint.runs.snapshots import TableState
 from paramserver.cluster.messages import Folder
 from paramserver.config.spec.models import FrozenModel
 from paramserver.config.spec.run import MAX_ATTEMPTS, RunSpec

@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 
 from paramserver.checkpoint.rows import ROWS_PREFIX, MappedRows, RowWriter, row_tensors
-from paramserver.checkpoint.runs.row_transfer import RowLease, RowSource
+from paramserver.checkpoint.runs.row_transfer import PinnedRows, RowSource
 from paramserver.checkpoint.tensors import (
     MappedTensors,
     TensorInfo,
@@ -45,24 +45,24 @@ def _with_admission(spec: TableSpec) -> list[str]:
 
 
 async def write_rows(
-    lease: RowLease, spec: TableSpec, dense: Path, model: Path, state: Path | None = None
+    pinned: PinnedRows, spec: TableSpec, dense: Path, model: Path, state: Path | None = None
 ) -> None:
     """Write pinned rows to files, each atomically.
 
     Args:
-        lease: The rows.
+        pinned: The rows.
         spec: Their table.
         dense: A model file without rows.
         model: Becomes a copy of ``dense`` with the rows' weights; it may be the same file.
         state: A checkpoint's state file, which gets all else that resuming needs.
 
     Raises:
-        RequestFailed: A shard has failed, or has let the lease expire.
+        RequestFailed: A shard has failed, or has unpinned the rows.
         NotReady: A file cannot be written.
     """
     loop, tables = asyncio.get_running_loop(), spec.sparse_tables
     counters = [*enumerate(_with_admission(spec), len(tables))] if state is not None else []
-    counts = [await lease.count(store) for store in range(len(tables) + len(counters))]
+    counts = [await pinned.count(store) for store in range(len(tables) + len(counters))]
     in_model: dict[str, TensorInfo] = {}
     in_state: dict[str, TensorInfo] = {}
     for (name, rows), count in zip(tables, map(sum, counts), strict=False):
@@ -93,10 +93,10 @@ async def write_rows(
         for store, (name, rows) in enumerate(tables):
             columns = rows.dim if rest is None else rows.width
             writer = RowWriter(weights, name, sum(counts[store]), rows.dim)
-            async for block in lease.blocks(store, counts[store], columns):
+            async for block in pinned.blocks(store, counts[store], columns):
                 await loop.run_in_executor(None, append_rows, writer, name, rows.dim, block)
         for store, name in counters:
-            async for block in lease.blocks(store, counts[store], COUNTER_WIDTH):
+            async for block in pinned.blocks(store, counts[store], COUNTER_WIDTH):
                 await loop.run_in_executor(None, append_candidates, name, block)
 
 

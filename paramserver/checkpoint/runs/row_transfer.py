@@ -24,10 +24,10 @@ from paramserver.rpc.wire.registry import RequestMessage
 from paramserver.shard.messages import SliceRef
 from paramserver.shard.rows.messages import (
     CountRows,
+    KeepPinned,
     LoadRows,
     PinnedStore,
     ReadRows,
-    RenewLease,
 )
 
 T = TypeVar("T")
@@ -41,15 +41,15 @@ def _chunk_rows(columns: int) -> int:
     return max(CHUNK_BYTES // (KEY_BYTES + 4 * columns), 1)
 
 
-class RowLease:
-    """The rows that `CaptureClient.capture` has pinned on the shards.
+class PinnedRows:
+    """The rows that `SnapshotClient.snapshot` has pinned on the shards.
 
-    Pins are not replicated, so reading fails if one of their shards does. Capture again then.
+    Pinning is not replicated, so reading fails if one of the shards does. Take a new snapshot then.
 
     Attributes:
-        id: The lease's name on the shards.
+        id: The snapshot's name on the shards.
         holders: The shards that were asked to pin rows.
-        pins: The shard and the update count of each pinned slice.
+        slices: The shard and the update count of each pinned slice.
     """
 
     def __init__(self, pool: ConnectionPool, router: Router, id_: str, timeout: float) -> None:
@@ -58,20 +58,20 @@ class RowLease:
         self._timeout = timeout
         self.id = id_
         self.holders: dict[Member, None] = {}
-        self.pins: dict[int, tuple[Member, int]] = {}
+        self.slices: dict[int, tuple[Member, int]] = {}
 
     async def keep(self) -> None:
-        """Renew the lease until cancelled."""
+        """Keep the rows pinned until cancelled."""
         while True:
             await asyncio.sleep(self._timeout / 2)
-            await self._tell_holders(RenewLease(self.id), self._timeout)
+            await self._tell_holders(KeepPinned(self.id), self._timeout)
 
     async def release(self) -> None:
-        """Unpin the rows. A shard that does not hear of it lets the lease expire."""
+        """Unpin the rows. A shard that does not hear of it unpins them after a while."""
         timeout = min(PROBE_TIMEOUT, self._timeout)
-        await self._tell_holders(RenewLease(self.id, release=True), timeout)
+        await self._tell_holders(KeepPinned(self.id, release=True), timeout)
 
-    async def _tell_holders(self, message: RenewLease, timeout: float) -> None:
+    async def _tell_holders(self, message: KeepPinned, timeout: float) -> None:
         async def tell(holder: Member) -> None:
             with contextlib.suppress(ParamserverError):
                 await self._pool.request(holder.address, message, timeout=timeout)
@@ -83,11 +83,11 @@ class RowLease:
         """Return the number of rows that each slice has in a store.
 
         Raises:
-            RequestFailed: A shard has failed, or has let the lease expire.
+            RequestFailed: A shard has failed, or has unpinned the rows.
         """
-        counts = [0] * len(self.pins)
+        counts = [0] * len(self.slices)
         by_holder: dict[Member, list[int]] = {}
-        for index, (holder, _) in sorted(self.pins.items()):
+        for index, (holder, _) in sorted(self.slices.items()):
             by_holder.setdefault(holder, []).append(index)
 
         async def count_slices(indices: list[int]) -> None:
@@ -124,12 +124,12 @@ class RowLease:
         return any(members[at].id == holder.id for block in entry.blocks for at in block.chain)
 
     def _store(self, index: int, store: int) -> PinnedStore:
-        return PinnedStore(self.id, index, self.pins[index][1], store)
+        return PinnedStore(self.id, index, self.slices[index][1], store)
 
     async def _request(
         self, index: int, message: RequestMessage[T], into: Sequence[memoryview] | None = None
     ) -> T:
-        holder, router = self.pins[index][0], self._router
+        holder, router = self.slices[index][0], self._router
         retry = RetryState(router.source, Deadline(self._timeout), router.record_progress)
         while True:
             try:

@@ -271,9 +271,9 @@ class _Checkpoint:
         entry, primaries, run = self._entry, self._primaries, self._calls.run
         assert entry.storage is not None
         stored = self._calls.log(entry.storage.folder)
-        position, newest, previous = await run(stored.open, entry.storage.epoch)
-        is_same_epoch = newest is not None and newest.epoch == position.epoch
-        if is_same_epoch and previous is not None and previous.attempt != entry.attempt:
+        position, newest, previous = await run(stored.open, entry.storage.segment)
+        is_same_segment = newest is not None and newest.segment == position.segment
+        if is_same_segment and previous is not None and previous.attempt != entry.attempt:
             raise stored.fenced()  # two clusters restored the table at the same moment
         self._id = f"{position}-{writer}"
         try:

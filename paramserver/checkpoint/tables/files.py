@@ -19,7 +19,7 @@ from paramserver.config.spec.table import TableSpec
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, InvalidDocument
 from paramserver.rpc.wire.registry import Count, Seconds
-from paramserver.shard.images import SliceImage
+from paramserver.shard.pinning import SliceSnapshot
 
 FORMAT = "paramserver-table/1"
 MAX_MANIFEST_BYTES = 4 << 20
@@ -81,13 +81,13 @@ def _checksum(document: dict[str, object]) -> str:
     return content_hash(json.dumps(document, sort_keys=True).encode())
 
 
-def encode_slice(image: SliceImage) -> tuple[list[Content], SliceFile]:
+def encode_slice(snapshot: SliceSnapshot) -> tuple[list[Content], SliceFile]:
     """Return the parts of a slice's file, and its entry in the manifest.
 
-    The parts refer to the image's arrays. safetensors' own writer would copy them, and hold the
+    The parts refer to the snapshot's arrays. safetensors' own writer would copy them, and hold the
     GIL meanwhile.
     """
-    tensors = sorted(image.tensors.items(), key=lambda item: -item[1].itemsize)  # for alignment
+    tensors = sorted(snapshot.tensors.items(), key=lambda item: -item[1].itemsize)  # for alignment
     header, end = {}, 0
     for name, array in tensors:
         start, end = end, end + array.nbytes
@@ -100,10 +100,12 @@ def encode_slice(image: SliceImage) -> tuple[list[Content], SliceFile]:
     hasher = blake3()
     for part in parts:
         hasher.update(part)
-    return parts, SliceFile(sum(map(len, parts)), hasher.hexdigest(), image.updates, image.step)
+    return parts, SliceFile(
+        sum(map(len, parts)), hasher.hexdigest(), snapshot.updates, snapshot.step
+    )
 
 
-def decode_slice(content: bytes, entry: SliceFile) -> SliceImage:
+def decode_slice(content: bytes, entry: SliceFile) -> SliceSnapshot:
     """Parse a slice's file.
 
     Raises:
@@ -112,6 +114,6 @@ def decode_slice(content: bytes, entry: SliceFile) -> SliceImage:
     if content_hash(content) != entry.hash:
         raise BadCheckpoint("checksum mismatch")
     try:
-        return SliceImage(entry.updates, entry.step, safetensors.numpy.load(content))
+        return SliceSnapshot(entry.updates, entry.step, safetensors.numpy.load(content))
     except (safetensors.SafetensorError, KeyError) as error:
         raise BadCheckpoint(str(error)) from None

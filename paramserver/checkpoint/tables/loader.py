@@ -28,8 +28,8 @@ from paramserver.cluster.map_view import MapView
 from paramserver.errors import BadCheckpoint, BadMessage, NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.shard.applier import Applier
-from paramserver.shard.images import weights_of
 from paramserver.shard.messages import CountUnloaded, SlicesLeft
+from paramserver.shard.pinning import weights_of
 from paramserver.shard.slice import DEMOTED, Slice
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable
@@ -109,7 +109,7 @@ class SliceLoader:
 
     async def _load(self, table: ShardTable, stored: TableStorage) -> None:
         table_log = self._calls.log(stored.folder)
-        _, position, manifest = await self._calls.run(table_log.open, stored.epoch)
+        _, position, manifest = await self._calls.run(table_log.open, stored.segment)
         # Other shards may have loaded a manifest that has been deleted since.
         if position is None or manifest is None or str(position) < (stored.restoring or ""):
             raise BadCheckpoint(
@@ -194,15 +194,15 @@ class SliceLoader:
     async def _read_weights(self, request: Request[ReadStoredWeights]) -> Response:
         message = request.message
         read = RunSlices(self._calls.storage, message.run).read_slice
-        image = await self._calls.run(read, message.checkpoint, message.index, message.file)
-        return Response(Acknowledged(), [weights_of(image).tobytes()])
+        snapshot = await self._calls.run(read, message.checkpoint, message.index, message.file)
+        return Response(Acknowledged(), [weights_of(snapshot).tobytes()])
 
     @handles(DeleteCheckpoints)
     async def _delete(self, request: Request[DeleteCheckpoints]) -> Response:
         message = request.message
         files = RunSlices(self._calls.storage, message.run)
         await self._calls.run(files.abandon, message.abandoned)
-        await self._calls.run(files.collect, message.term, message.step, set(message.keep))
+        await self._calls.run(files.collect, message.tenure, message.step, set(message.keep))
         return Response(Acknowledged())
 
     @handles(CountUnloaded)

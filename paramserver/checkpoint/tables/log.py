@@ -1,11 +1,11 @@
 """The log of a table's checkpoints in the storage. All calls block.
 
-    tables/FOLDER/log/EPOCH-NUMBER.json                        a manifest; if empty, a seal
+    tables/FOLDER/log/SEGMENT-NUMBER.json                        a manifest; if empty, a seal
     tables/FOLDER/log/dropped                                  the table was dropped
-    tables/FOLDER/slices/EPOCH-NUMBER-WRITER/INDEX.safetensors  with any rows: see `transfer`
+    tables/FOLDER/slices/SEGMENT-NUMBER-WRITER/INDEX.safetensors  with any rows: see `transfer`
 
 A checkpoint is committed by creating its manifest at the next position, which only one writer can
-do. Each restore starts a new epoch, and first seals the earlier ones by taking their next position,
+do. Each restore starts a new segment, and first seals the earlier ones by taking their next position,
 as in CORFU (Balakrishnan et al. 2012). So a shard that survived in a partition can commit nothing
 once the table has been restored elsewhere. Seals and tombstones are empty, so that a table can be
 restored and dropped on a full disk.
@@ -30,7 +30,7 @@ from paramserver.checkpoint.tables.files import (
 from paramserver.cluster.messages import StoredTable
 from paramserver.config.spec.table import FOLDER_PATTERN
 from paramserver.errors import BadCheckpoint, Fenced, NotReady, Rejected, StorageFailed
-from paramserver.shard.images import SliceImage
+from paramserver.shard.pinning import SliceSnapshot
 
 ROOT = "tables"
 MAX_SEAL_CONFLICTS = 100
@@ -40,11 +40,11 @@ _POSITION = re.compile(rf"{ROOT}/[^/]+/(?:log|slices)/(\d{{6,15}})-(\d{{10,15}})
 class Position(NamedTuple):
     """A position in the log. The names of positions sort as the positions do."""
 
-    epoch: int
+    segment: int
     number: int
 
     def __str__(self) -> str:
-        return f"{self.epoch:06d}-{self.number:010d}"
+        return f"{self.segment:06d}-{self.number:010d}"
 
 
 class _Records(NamedTuple):
@@ -59,8 +59,8 @@ class _Records(NamedTuple):
         """The position that the next record would take."""
         if not self.positions:
             return Position(0, 0)
-        epoch, number = last = self.positions[-1]
-        return Position(epoch, number + 1) if last in self.manifests else Position(epoch + 1, 0)
+        segment, number = last = self.positions[-1]
+        return Position(segment, number + 1) if last in self.manifests else Position(segment + 1, 0)
 
 
 class Head(NamedTuple):
@@ -80,16 +80,16 @@ class SliceFiles:
         self.location = f"{storage.location}/{prefix}"
 
     def write_slice(
-        self, checkpoint: str, index: int, image: SliceImage, part: int | None = None
+        self, checkpoint: str, index: int, snapshot: SliceSnapshot, part: int | None = None
     ) -> SliceFile:
         """Store the tensors of a slice, or of a ``part`` of its rows; return the file's entry."""
-        pieces, entry = encode_slice(image)
+        pieces, entry = encode_slice(snapshot)
         self._storage.write(self._slice_key(checkpoint, index, part), *pieces)
         return entry
 
     def read_slice(
         self, checkpoint: str, index: int, entry: SliceFile, part: int | None = None
-    ) -> SliceImage:
+    ) -> SliceSnapshot:
         """Read the tensors of a slice of a checkpoint, or of a ``part`` of its rows.
 
         Raises:
@@ -139,27 +139,27 @@ class TableLog(SliceFiles):
         super().__init__(storage, f"{ROOT}/{folder}")
         self._tombstone = f"{self._prefix}/log/dropped"
 
-    def open(self, epoch: int) -> Head:
-        """Seal all epochs before ``epoch``, and return the head of the log.
+    def open(self, segment: int) -> Head:
+        """Seal all segments before ``segment``, and return the head of the log.
 
         Raises:
-            Fenced: The table has been restored in a later epoch.
+            Fenced: The table has been restored in a later segment.
             Rejected: The table was dropped.
             BadCheckpoint: The newest manifest is corrupt.
         """
         conflicts = 0
-        while (records := self._records()).next.epoch < epoch and not records.dropped:
+        while (records := self._records()).next.segment < segment and not records.dropped:
             conflicts += not self._storage.create(self._record_key(records.next), b"")
             if conflicts > MAX_SEAL_CONFLICTS:
                 raise NotReady(f"cannot take over {self.location}: another cluster keeps writing")
-        self._check_writable(records, epoch)
+        self._check_writable(records, segment)
         newest = records.manifests[-1] if records.manifests else None
         return Head(records.next, newest, self._manifest(newest) if newest is not None else None)
 
-    def _check_writable(self, records: _Records, epoch: int) -> None:
+    def _check_writable(self, records: _Records, segment: int) -> None:
         if records.dropped:
             raise Rejected(f"{self.location} was deleted when its table was dropped: drop it again")
-        if records.next.epoch > epoch:
+        if records.next.segment > segment:
             raise self.fenced()
 
     def fenced(self) -> Fenced:
@@ -179,7 +179,7 @@ class TableLog(SliceFiles):
         """
         if not self.is_complete(manifest.checkpoint, manifest.slices):
             self.abandon([manifest.checkpoint])
-            self._check_writable(self._records(), position.epoch)
+            self._check_writable(self._records(), position.segment)
             if self._records().next == position:
                 raise self.not_shared()
         elif self._storage.create(self._record_key(position), encode_manifest(manifest)):
@@ -189,7 +189,7 @@ class TableLog(SliceFiles):
                 if self.is_complete(manifest.checkpoint, manifest.slices):
                     return
                 self._storage.delete([self._record_key(position)])
-        self._check_writable(self._records(), position.epoch)
+        self._check_writable(self._records(), position.segment)
         raise NotReady(f"another shard has committed a checkpoint in {self.location}: retry")
 
     def collect(self, keep: int) -> None:
@@ -230,7 +230,7 @@ class TableLog(SliceFiles):
         return StoredTable(
             manifest.table,
             self._prefix.removeprefix(f"{ROOT}/"),
-            records.next.epoch,
+            records.next.segment,
             str(newest),
             manifest.time,
             manifest.shards,

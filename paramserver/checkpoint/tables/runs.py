@@ -1,6 +1,6 @@
 """The slices of a run's checkpoints in the storage. All calls block.
 
-    runs/RUN/slices/TERM-ATTEMPT-STEP-WRITER/INDEX.safetensors
+    runs/RUN/slices/TENURE-ATTEMPT-STEP-WRITER/INDEX.safetensors
 
 There is no log: the run's driver commits a checkpoint by writing its manifest, with the scheduler's
 state, into the run's directory. No two writers share a folder, so none can damage another's files.
@@ -22,13 +22,13 @@ _NAME = re.compile(r"([0-9]{1,10})-([0-9]{1,10})-([0-9]{1,18})-(.+)")
 class CheckpointId(NamedTuple):
     """Identifies a try to checkpoint a run; as a string, it is the folder of the slices."""
 
-    term: int
+    tenure: int
     attempt: int
     step: int
     writer: str
 
     def __str__(self) -> str:
-        return f"{self.term}-{self.attempt}-{self.step:09d}-{self.writer}"
+        return f"{self.tenure}-{self.attempt}-{self.step:09d}-{self.writer}"
 
     @classmethod
     def parse(cls, name: str) -> CheckpointId | None:
@@ -47,11 +47,11 @@ class RunSlices(SliceFiles):
         """Return the keys of all files."""
         return [*self._storage.list(f"{self._prefix}/slices")]
 
-    def collect(self, term: int, step: int, keep: Collection[tuple[int, int]]) -> None:
+    def collect(self, tenure: int, step: int, keep: Collection[tuple[int, int]]) -> None:
         """Delete the checkpoints that a newer one has made obsolete, and what failed writers left.
 
         Args:
-            term: The caller's term. Later terms are spared, so a replaced driver does no harm.
+            tenure: The caller's tenure. Later tenures are spared, so a replaced driver does no harm.
             step: Only checkpoints of earlier steps are deleted. So a call that is delayed spares
                 newer ones, and a driver that starts from scratch those that are further along.
             keep: The attempt and step of each checkpoint that is still needed.
@@ -59,6 +59,11 @@ class RunSlices(SliceFiles):
         prefix, garbage = f"{self._prefix}/slices", []
         for key in self.files():
             one = CheckpointId.parse(key.removeprefix(f"{prefix}/").partition("/")[0])
-            if one and one.term <= term and one.step < step and (one.attempt, one.step) not in keep:
+            if (
+                one
+                and one.tenure <= tenure
+                and one.step < step
+                and (one.attempt, one.step) not in keep
+            ):
                 garbage.append(key)
         self._storage.delete(garbage)

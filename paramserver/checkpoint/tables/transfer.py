@@ -24,8 +24,8 @@ from paramserver.checkpoint.tables.calls import StorageCalls
 from paramserver.checkpoint.tables.log import SliceFiles
 from paramserver.config.spec.rows import RowBlock
 from paramserver.errors import BadCheckpoint, BadMessage
-from paramserver.shard.images import SliceImage, load_image
-from paramserver.shard.rows.partition import RowPartition, RowPin
+from paramserver.shard.pinning import SliceSnapshot, load_snapshot
+from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 from paramserver.shard.rows.scan import chunk_rows, read_pinned
 from paramserver.shard.slice import Slice
 from paramserver.shard.snapshots import load_rows, require_room
@@ -41,25 +41,25 @@ class _Part(NamedTuple):
     file: SliceFile
 
 
-async def write_image(
-    calls: StorageCalls, files: SliceFiles, checkpoint: str, index: int, image: SliceImage
+async def write_snapshot(
+    calls: StorageCalls, files: SliceFiles, checkpoint: str, index: int, snapshot: SliceSnapshot
 ) -> SliceFile:
     """Store slice ``index`` of a checkpoint, and return its entry for the manifest.
 
     Raises:
         StorageFailed, OutOfMemory: See `StorageCalls.run`.
     """
-    if image.rows is None:
-        return await calls.run(files.write_slice, checkpoint, index, image)
+    if snapshot.rows is None:
+        return await calls.run(files.write_slice, checkpoint, index, snapshot)
 
     def write_part(number: int, store: int, blocks: Sequence[RowBlock]) -> _Part:
         keys = np.concatenate([block.keys for block in blocks])
         tensors = {"keys": keys, "records": np.concatenate([block.values for block in blocks])}
-        file = files.write_slice(checkpoint, index, SliceImage(0, 0, tensors), number)
+        file = files.write_slice(checkpoint, index, SliceSnapshot(0, 0, tensors), number)
         return _Part(store, len(keys), file)
 
     parts: list[_Part] = []
-    async with aclosing(_batches(image.rows)) as batches:
+    async with aclosing(_batches(snapshot.rows)) as batches:
         async for store, blocks in batches:
             parts.append(await calls.run(write_part, len(parts), store, blocks))
     hashes = b"".join(bytes.fromhex(part.file.hash) for part in parts)
@@ -67,15 +67,15 @@ async def write_image(
         _PARTS: np.array([(p.store, p.rows, p.file.size) for p in parts], np.uint64).reshape(-1, 3),
         _HASHES: np.frombuffer(hashes, np.uint8).reshape(-1, _HASH_BYTES),
     }
-    image = replace(image, tensors={**image.tensors, **listing})
-    return await calls.run(files.write_slice, checkpoint, index, image)
+    snapshot = replace(snapshot, tensors={**snapshot.tensors, **listing})
+    return await calls.run(files.write_slice, checkpoint, index, snapshot)
 
 
-async def _batches(pin: RowPin) -> AsyncGenerator[tuple[int, list[RowBlock]]]:
+async def _batches(rows: RowSnapshot) -> AsyncGenerator[tuple[int, list[RowBlock]]]:
     """Yield the store and the blocks of each part."""
-    for store in range(len(pin.sizes)):
+    for store in range(len(rows.sizes)):
         blocks: list[RowBlock] = []
-        async with aclosing(read_pinned(pin, store)) as chunks:
+        async with aclosing(read_pinned(rows, store)) as chunks:
             async for block in chunks:
                 blocks.append(block)
                 if sum(one.nbytes for one in blocks) >= PART_BYTES:
@@ -99,12 +99,12 @@ async def restore_slice(
     Raises:
         BadCheckpoint: A file is missing, corrupt, or does not match the table.
         ShardFull: The rows do not fit in ``cluster.shard_memory``.
-        StorageFailed, OutOfMemory, NonFinite: See `StorageCalls.run` and `load_image`.
+        StorageFailed, OutOfMemory, NonFinite: See `StorageCalls.run` and `load_snapshot`.
     """
-    image, rows = await calls.run(files.read_slice, checkpoint, slice_.index, file), None
+    snapshot, rows = await calls.run(files.read_slice, checkpoint, slice_.index, file), None
     if table.spec.rows:
         rows = RowPartition(table.spec, table.memory)
-        parts = _listed_parts(image, slice_, len(rows.stores))
+        parts = _listed_parts(snapshot, slice_, len(rows.stores))
         left = sum(part.rows * rows.stores[part.store].row_bytes for part in parts)
         for number, (store, count, part_file) in enumerate(parts):
             if not is_wanted():
@@ -113,16 +113,16 @@ async def restore_slice(
             part = await calls.run(files.read_slice, checkpoint, slice_.index, part_file, number)
             await _load_part(table, slice_, rows, store, count, part)
             left -= count * rows.stores[store].row_bytes
-        dense = {n: array for n, array in image.tensors.items() if n not in (_PARTS, _HASHES)}
-        image = replace(image, tensors=dense)
+        dense = {n: array for n, array in snapshot.tensors.items() if n not in (_PARTS, _HASHES)}
+        snapshot = replace(snapshot, tensors=dense)
     if not is_wanted():
         return False
-    load_image(table, slice_, image, rows)
+    load_snapshot(table, slice_, snapshot, rows)
     return True
 
 
-def _listed_parts(image: SliceImage, slice_: Slice, stores: int) -> list[_Part]:
-    parts, hashes = image.tensors.get(_PARTS), image.tensors.get(_HASHES)
+def _listed_parts(snapshot: SliceSnapshot, slice_: Slice, stores: int) -> list[_Part]:
+    parts, hashes = snapshot.tensors.get(_PARTS), snapshot.tensors.get(_HASHES)
     if (
         parts is None
         or hashes is None
@@ -138,7 +138,12 @@ def _listed_parts(image: SliceImage, slice_: Slice, stores: int) -> list[_Part]:
 
 
 async def _load_part(
-    table: ShardTable, slice_: Slice, rows: RowPartition, store: int, count: int, part: SliceImage
+    table: ShardTable,
+    slice_: Slice,
+    rows: RowPartition,
+    store: int,
+    count: int,
+    part: SliceSnapshot,
 ) -> None:
     width = rows.widths[store]
     found = {name: (array.dtype.name, array.shape) for name, array in part.tensors.items()}

@@ -25,14 +25,14 @@ from paramserver.checkpoint.messages import (
 from paramserver.checkpoint.tables.calls import THREADS, StorageCalls
 from paramserver.checkpoint.tables.log import SliceFiles
 from paramserver.checkpoint.tables.runs import RunSlices
-from paramserver.checkpoint.tables.transfer import write_image
+from paramserver.checkpoint.tables.transfer import write_snapshot
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.shard.applier import Applier
-from paramserver.shard.images import Cut, CutAt
 from paramserver.shard.memory import allocate_resident
 from paramserver.shard.messages import SlicesLeft
+from paramserver.shard.pinning import PinAtWork, PinWork
 from paramserver.shard.slice import Slice
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable
@@ -48,7 +48,7 @@ class _Session:
     """One checkpoint in progress; ``seen`` is the event loop time of its last request."""
 
     checkpoint: str
-    cut: Cut
+    work: PinWork
     log: SliceFiles
     seen: float
     writing: asyncio.Task[list[SliceFile] | ParamserverError] | None = None
@@ -177,10 +177,10 @@ class SliceWriter:
             self._pause(name, table.attempt, message.leaving, message.catch_up)
             await self._poll(lambda: all(slice_.n >= message.catch_up for slice_ in slices))
             self._pause(name, table.attempt, message.leaving, 0)
-        cut = Cut(table, slices, self._applier.published.notify)
-        await self._begin(message.checkpoint, cut, self._calls.log(stored.folder))
-        await self._confirm(request, cut)
-        return Response(PinSlicesReply(cut.first))
+        work = PinWork(table, slices, self._applier.published.notify)
+        await self._begin(message.checkpoint, work, self._calls.log(stored.folder))
+        await self._confirm(request, work)
+        return Response(PinSlicesReply(work.first))
 
     async def _pin_run(
         self, request: Request[PinSlices], table: ShardTable, log: SliceFiles
@@ -189,32 +189,32 @@ class SliceWriter:
         message, published = request.message, self._applier.published
         slices = self._store.find(table, message.slices)
         session = self._sessions.get(table.name)
-        cut = session.cut if session and session.checkpoint == message.checkpoint else None
-        if not isinstance(cut, CutAt) or cut.slices != slices:
-            cut = CutAt(table, slices, published.notify, message.target or 0)
-            await self._begin(message.checkpoint, cut, log)
-        await published.until(lambda: not cut.behind, self._wait)
+        work = session.work if session and session.checkpoint == message.checkpoint else None
+        if not isinstance(work, PinAtWork) or work.slices != slices:
+            work = PinAtWork(table, slices, published.notify, message.target or 0)
+            await self._begin(message.checkpoint, work, log)
+        await published.until(lambda: not work.behind, self._wait)
         table.raise_if_stopped()
         table.raise_if_moved(slices)
-        updates = cut.updates
-        if self._session(table.name, message.checkpoint).cut is not cut or not cut.first:
+        updates = work.updates
+        if self._session(table.name, message.checkpoint).work is not work or not work.first:
             raise NotReady(f"checkpoint {message.checkpoint} was started again: retry")
-        if not cut.behind:
-            await self._confirm(request, cut)
+        if not work.behind:
+            await self._confirm(request, work)
         return Response(PinSlicesReply(updates))
 
-    async def _begin(self, checkpoint: str, cut: Cut, log: SliceFiles) -> None:
+    async def _begin(self, checkpoint: str, work: PinWork, log: SliceFiles) -> None:
         """Start a table's session, in place of an earlier one."""
-        self._end(name := cut.table.name)
-        self._sessions[name] = _Session(checkpoint, cut, log, asyncio.get_running_loop().time())
-        await self._applier.submit(cut)
-        self._pinned_at[cut.table] = sum(cut.first)
+        self._end(name := work.table.name)
+        self._sessions[name] = _Session(checkpoint, work, log, asyncio.get_running_loop().time())
+        await self._applier.submit(work)
+        self._pinned_at[work.table] = sum(work.first)
 
-    async def _confirm(self, request: Request[PinSlices], cut: Cut) -> None:
+    async def _confirm(self, request: Request[PinSlices], work: PinWork) -> None:
         """Wait for the backups: a deposed primary lacks pushes that its successor acknowledged."""
-        table = cut.table
+        table = work.table
         if not await request.wait_until(
-            _confirmation(table, cut), self._applier.published, self._wait, lambda: _sent(table)
+            _confirmation(table, work), self._applier.published, self._wait, lambda: _sent(table)
         ):
             raise _unconfirmed(table)
         self._session(table.name, request.message.checkpoint)
@@ -224,7 +224,7 @@ class SliceWriter:
         message = request.message
         session = self._session(message.table, message.checkpoint)
         if session.writing is None:
-            session.cut.choose(message.updates)
+            session.work.choose(message.updates)
             session.writing = asyncio.create_task(self._write_slices(session, message))
             self._tasks[session.writing] = None
             session.writing.add_done_callback(self._tasks.pop)
@@ -257,7 +257,7 @@ class SliceWriter:
 
     def _end(self, name: str) -> None:
         if (session := self._sessions.pop(name, None)) is not None:
-            session.cut.release()
+            session.work.release()
             if session.writing is not None:
                 session.writing.cancel()
 
@@ -265,41 +265,41 @@ class SliceWriter:
         self, session: _Session, message: WriteSlices
     ) -> list[SliceFile] | ParamserverError:
         """Write the chosen versions. An error is returned, because nobody may be left to ask."""
-        cut, files, folder = session.cut, {}, message.folder or message.checkpoint
+        work, files, folder = session.work, {}, message.folder or message.checkpoint
 
         async def write(slices: Iterator[Slice]) -> None:
             for slice_ in slices:
-                image = cut.take(slice_)
+                snapshot = work.take(slice_)
                 try:
-                    files[slice_.index] = await write_image(
-                        self._calls, session.log, folder, slice_.index, image
+                    files[slice_.index] = await write_snapshot(
+                        self._calls, session.log, folder, slice_.index, snapshot
                     )
                 finally:
-                    image.release()
+                    snapshot.release()
 
         try:
-            await self._settle(cut, exact=message.exact)
-            writers = ROW_WRITERS if cut.table.spec.rows else THREADS
-            await gather_or_cancel(map(write, [iter(cut.slices)] * writers))
-            return [files[slice_.index] for slice_ in cut.slices]
+            await self._settle(work, exact=message.exact)
+            writers = ROW_WRITERS if work.table.spec.rows else THREADS
+            await gather_or_cancel(map(write, [iter(work.slices)] * writers))
+            return [files[slice_.index] for slice_ in work.slices]
         except ParamserverError as error:
             return error.copy()
         finally:
-            cut.release()
+            work.release()
 
-    async def _settle(self, cut: Cut, *, exact: bool) -> None:
+    async def _settle(self, work: PinWork, *, exact: bool) -> None:
         """Wait until the slices have reached the chosen version, and that version is committed.
 
         Without BSP, slices may never catch up: a client that died in a push leaves them behind.
         """
-        table = cut.table
-        await self._wait_for(lambda: cut.is_settled, lambda: cut.changes)
-        cut.stop()
-        if cut.behind and table.has_steps:
+        table = work.table
+        await self._wait_for(lambda: work.is_settled, lambda: work.changes)
+        work.stop()
+        if work.behind and table.has_steps:
             raise NotReady(f"a step of table {table.name!r} has reached only some of its slices")
-        if cut.behind and exact and cut.is_settled:
+        if work.behind and exact and work.is_settled:
             raise NotReady(f"table {table.name!r} changed faster than its checkpoint began: retry")
-        if not await self._wait_for(_confirmation(table, cut), lambda: _sent(table)):
+        if not await self._wait_for(_confirmation(table, work), lambda: _sent(table)):
             raise _unconfirmed(table)
 
     async def _wait_for(self, condition: Callable[[], bool], progress: Callable[[], int]) -> bool:
@@ -358,9 +358,9 @@ class SliceWriter:
                 del self._pauses[name]
 
 
-def _confirmation(table: ShardTable, cut: Cut) -> Callable[[], bool]:
+def _confirmation(table: ShardTable, work: PinWork) -> Callable[[], bool]:
     assert table.replication is not None
-    return table.replication.confirm_condition(cut.slices)
+    return table.replication.confirm_condition(work.slices)
 
 
 def _sent(table: ShardTable) -> int:

@@ -18,7 +18,7 @@ from paramserver.errors import InvalidDocument
 
 log = logging.getLogger(__name__)
 
-VERSION = 1
+VERSION = 2
 """Document format version that this release writes. A missing version means 1."""
 
 MAX_DEPTH = 64

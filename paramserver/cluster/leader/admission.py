@@ -17,7 +17,7 @@ from paramserver.cluster.leader.view import LeaderView, available_shards, is_reg
 from paramserver.cluster.map import ClusterMap, Member, QueuedRun, RunEntry
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.slicing import ITEMSIZE
-from paramserver.config.spec.table import TableSpec, view_bytes
+from paramserver.config.spec.table import TableSpec, shadow_bytes
 from paramserver_kernels.optimizer import state_count
 
 MAX_ACTIVE_RUNS = 32
@@ -148,7 +148,7 @@ def _primary_bytes(view: LeaderView, cluster_map: ClusterMap, name: str) -> int:
     """Estimate the memory that a whole table takes on its primaries, beyond `table_bytes`."""
     entry = cluster_map.tables[name]
     is_saved = entry.storage is not None or cluster_map.run_of(name) is not None
-    size = view_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
+    size = shadow_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
     if any(run.table_name == name and run.diloco is not None for run in view.runs.values()):
         size += ROUND_COPIES * ITEMSIZE * entry.spec.size
     return size
@@ -287,7 +287,7 @@ def _with_shares(
                 "workers": workers,
                 "starved": starved,
                 "paused": paused,
-                "term": (spec or run).term,
+                "tenure": (spec or run).tenure,
             }
         )
     return cluster_map.model_copy(update={"runs": runs})

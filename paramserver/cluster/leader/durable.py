@@ -86,7 +86,7 @@ def tables_to_restore(
 def restore_tables(
     view: LeaderView, before: ClusterMap, tables: Mapping[str, StoredTable], *, complete: bool
 ) -> ClusterMap:
-    """Return the map with ``tables`` placed afresh, each as a new attempt in a new epoch.
+    """Return the map with ``tables`` placed afresh, each as a new attempt in a new segment.
 
     The whole table goes back to its checkpoint, also the slices that survived: they would not match
     the restored ones.
@@ -108,13 +108,13 @@ def restore_tables(
         is_same = (old and old.attempt) == (entry and entry.attempt)
         if not shards or not is_same or (entry is not None and name not in absent):
             raise NotReady(f"the cluster changed before table {name!r} could be restored")
-        epoch = max(table.epoch, entry.storage.epoch if entry and entry.storage else 0) + 1
+        segment = max(table.segment, entry.storage.segment if entry and entry.storage else 0) + 1
         spec = parse_table_spec(name, table.spec)
         cluster_map = cluster_map.without_table(name)
         place = partial(cluster_map.with_table, name, spec, replicas=view.replicas)
         cluster_map = place_table(view, name, shards, place)
         storage = TableStorage(
-            folder=table.folder, epoch=epoch, checkpointed=table.time, restoring=table.manifest
+            folder=table.folder, segment=segment, checkpointed=table.time, restoring=table.manifest
         )
         cluster_map = _with_storage(cluster_map, {name: storage})
     if complete and not cluster_map.restored:

@@ -178,7 +178,7 @@ class RunSpec(FrozenModel):
         timeout: ``cluster.timeout``, in seconds.
         recovery_timeout: ``cluster.recovery_timeout``, in seconds.
         driver: The (name, incarnation) of the peer that collects the result.
-        term: Increases each time another driver takes the run over; 0 for the one that submitted it.
+        tenure: Increases each time another driver takes the run over; 0 for the one that submitted it.
         pause_timeout: If set, the run pauses while its driver is gone, and is kept for this many
             seconds. Otherwise it trains on, and is withdrawn after ``recovery_timeout``.
         resumed: True if the driver uploads the initial weights and state, as from a checkpoint.
@@ -213,7 +213,7 @@ class RunSpec(FrozenModel):
     timeout: Annotated[float, Field(ge=MIN_TIMEOUT)] = 10.0
     recovery_timeout: Annotated[float, Field(gt=0)] = 60.0
     driver: tuple[str, int] | None = None
-    term: Attempt = 0
+    tenure: Attempt = 0
     pause_timeout: Annotated[float, Field(gt=0)] | None = None
     resumed: bool = False
     recipe: dict[str, object] = Field(default_factory=dict)

@@ -384,9 +384,9 @@ def optimizer_spec(optimizer: Optimizer) -> OptimizerSpec:
 
 
 RESERVED_COPIES = 3
-"""The copies of a slice that its views may always take: in BSP, two steps' and a difference."""
+"""The copies of a slice that its shadows may always take: in BSP, two steps' and a difference."""
 
 
-def view_bytes(spec: TableSpec) -> int:
-    """Return the memory that the primaries of a whole table reserve for views, in bytes."""
+def shadow_bytes(spec: TableSpec) -> int:
+    """Return the memory that the primaries of a whole table reserve for shadows, in bytes."""
     return 0 if spec.compression is None else RESERVED_COPIES * ITEMSIZE * spec.size

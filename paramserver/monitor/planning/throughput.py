@@ -195,7 +195,7 @@ class _Costs:
         update = exchange.share * (timings.update + (exchange.pushes - 1) * timings.add)
         decoded = exchange.share * min(exchange.pushes, 2) * self._codec.decode
         coding = (pushes + exchange.share) * self._codec.encode + self._codec.decode + decoded
-        shard = self._shard_work(trips * self._workers, exchange.pushes - 1, views=0)
+        shard = self._shard_work(trips * self._workers, exchange.pushes - 1, shadows=0)
         transfer = _longest(self._transfer() * (pushes + 1), shard)
         # The replies share the shard's link with the start of the replication.
         flows = max(exchange.links / exchange.primaries, 1) / max(self._workers - 1, 1)
@@ -219,7 +219,7 @@ class _Costs:
         """A worker pushes one minibatch and pulls for another while it computes a third."""
         spec, timings, exchange, workers = self._spec, self._timings, self._exchange, self._workers
         gradient = timings.gradient(spec.batch_size)
-        shard = self._shard_work(2 * workers, workers, views=workers)
+        shard = self._shard_work(2 * workers, workers, shadows=workers)
         shard += _Time({"shard CPU": exchange.share * workers * timings.update})
         busy = _Time(compute=gradient, requests=self._overhead(3, 1), codec=self._codec.encode)
         busy += self._background(shard)
@@ -243,7 +243,7 @@ class _Costs:
         assert spec.diloco is not None
         compute = spec.local_steps * timings.local_step(spec.batch_size)
         fragments = min(spec.diloco.fragments, exchange.slices)
-        shard = self._shard_work(2 * workers * fragments, workers, views=1)
+        shard = self._shard_work(2 * workers * fragments, workers, shadows=1)
         passes = exchange.replicas * (OUTER_STEP_PASSES + 2 * workers)  # backups repeat the step
         shard += _Time({"shard CPU": exchange.share * passes * timings.add})
         own = 4 * timings.add + self._overhead(2 * fragments, 1)
@@ -295,14 +295,14 @@ class _Costs:
         hops = max(self._hops - done, 0)
         return _Time(replication=hops * self._hop, latency=self._hops * self._link.round_trip)
 
-    def _shard_work(self, requests: int, pushes: int, *, views: int) -> _Time:
-        """Return a shard's CPU time for requests, for decoding pushes and for encoding ``views``."""
+    def _shard_work(self, requests: int, pushes: int, *, shadows: int) -> _Time:
+        """Return a shard's CPU time for requests, for decoding pushes and for encoding ``shadows``."""
         exchange, codec = self._exchange, self._codec
         moved = self._shard_arrays * exchange.pulled * (1 + pushes / self._workers)
         moved += 2 * self._replication * self._link.rate
         return _Time(
             {"shard CPU": requests * REQUEST_SECONDS + moved * BYTE_SECONDS},
-            codec=exchange.share * (pushes * codec.decode + views * codec.encode),
+            codec=exchange.share * (pushes * codec.decode + shadows * codec.encode),
         )
 
     def _overhead(self, requests: int, pushes: float) -> float:

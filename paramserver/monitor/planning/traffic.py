@@ -18,8 +18,8 @@ from paramserver.config.sections import DEFAULT_TIMEOUT
 from paramserver.config.spec.reduction import subtrees
 from paramserver.config.spec.slicing import ITEMSIZE
 from paramserver.config.spec.table import TableSpec
+from paramserver.shard.compression.shadows import MAX_SHADOWS
 from paramserver.shard.compression.slices import SliceCodec
-from paramserver.shard.compression.views import MAX_VIEWS
 from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES
 from paramserver_kernels.engine.optimizer import state_count
 
@@ -121,7 +121,7 @@ def exchange_of(table: TableSpec, cluster: Cluster, workers: int, *, rounds: boo
         replicated = min(workers * pushed, size) if workers <= MAX_ENCODED_PUSHES else size
     else:
         replicated *= min(workers, 2)  # pushes that arrive during a batch share the next one
-        pulled = pulled if workers <= MAX_VIEWS else size
+        pulled = pulled if workers <= MAX_SHADOWS else size
     return Exchange(
         cluster, workers, table.slices, microbatches, pushes, pushed, pulled, replicated
     )
@@ -133,7 +133,7 @@ def _count_subtrees(microbatches: int, workers: int) -> int:
 
 
 def traffic(exchange: Exchange, seconds: float, round_trip: float) -> dict[str, Cost]:
-    """Return the traffic between all machines in one exchange, by term of the cost model.
+    """Return the traffic between all machines in one exchange, by component of the cost model.
 
     Args:
         exchange: What is sent.
@@ -166,10 +166,10 @@ def traffic(exchange: Exchange, seconds: float, round_trip: float) -> dict[str, 
         "Slice replication": Cost(
             2 * exchange.links, backups * (exchange.replicated + 25 * slices) + 100 * exchange.links
         ),
-        **{term: Cost(a * seconds, b * seconds) for term, (a, b) in per_second.items()},
+        **{component: Cost(a * seconds, b * seconds) for component, (a, b) in per_second.items()},
     }
 
 
 def total(costs: dict[str, Cost]) -> Cost:
-    """Return the sum of all terms."""
+    """Return the sum of all components."""
     return Cost(*map(sum, zip(*costs.values(), strict=True)))

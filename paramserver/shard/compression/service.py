@@ -9,7 +9,7 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.config.spec.slicing import ITEMSIZE
-from paramserver.errors import BadMessage, OutOfMemory, ViewLost
+from paramserver.errors import BadMessage, OutOfMemory, ShadowLost
 from paramserver.rpc.requests import HandlerResult, Response, await_response
 from paramserver.shard.applier import Applier
 from paramserver.shard.compression.slices import fits_event_loop
@@ -23,7 +23,7 @@ from paramserver_kernels.codec import REFERENCE, CodecRunner
 MAX_DECODED_BYTES = 256 << 20
 """The most to which a request's sums after the first may expand; top-k expands a thousandfold."""
 SPARE_FRACTION = 0.5
-"""The part of a shard's free memory that views may take; checkpoints and rounds need some too."""
+"""The part of a shard's free memory that shadows may take; checkpoints and rounds need some too."""
 
 
 def encoded_size(table: ShardTable, slices: Sequence[Slice]) -> int:
@@ -82,20 +82,22 @@ def pull_reply(
     uncommitted: bool,
     spare: float,
 ) -> HandlerResult:
-    """Build a reply that advances a worker's views of the slices; see `SliceViews.pull`."""
-    views = [slice_.views for slice_ in slices if slice_.views is not None]
-    if len(views) != len(message.views):
-        raise BadMessage(f"a pull has {len(message.views)} views of {len(views)} compressed slices")
+    """Build a reply that advances a worker's shadows of the slices; see `SliceShadows.pull`."""
+    shadows = [slice_.shadows for slice_ in slices if slice_.shadows is not None]
+    if len(shadows) != len(message.shadows):
+        raise BadMessage(
+            f"a pull has {len(message.shadows)} shadows of {len(shadows)} compressed slices"
+        )
     pinned = {slice_: slice_.pin(message.step, uncommitted=uncommitted) for slice_ in slices}
     versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in pinned.items()]
     committed = committed_step(slices)
 
     def reply(runner: CodecRunner) -> Response:
-        if not all(own.knows(name) for own, name in zip(views, message.views, strict=True)):
-            raise ViewLost(f"this shard lacks {message.worker}'s version of table {table.name!r}")
+        if not all(own.knows(name) for own, name in zip(shadows, message.shadows, strict=True)):
+            raise ShadowLost(f"this shard lacks {message.worker}'s version of table {table.name!r}")
         pulled = [
             own.pull(message.worker, old, weights.array, weights.n, runner, spare)
-            for own, old, weights in zip(views, message.views, pinned.values(), strict=True)
+            for own, old, weights in zip(shadows, message.shadows, pinned.values(), strict=True)
         ]
         names, body = zip(*pulled, strict=True)
         return Response(PullReply(True, versions, committed, names), body)
@@ -108,12 +110,12 @@ def pull_reply(
         unpin()
         done.exception()  # mark as retrieved: it may have no waiter
 
-    if fits_event_loop(table.spec.size):  # by table, so that a slice's views stay on one thread
+    if fits_event_loop(table.spec.size):  # by table, so that a slice's shadows stay on one thread
         try:
             return reply(REFERENCE)
         finally:
             unpin()
-    # If the request is canceled, the thread still reads the weights, for a view that others share.
+    # If the request is canceled, the thread still reads the weights, for a shadow that others share.
     done = applier.run_codec(reply)
     done.add_done_callback(finish)
     return asyncio.shield(done)

@@ -34,7 +34,7 @@ from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
 from paramserver.shard.jobs import Clamp, Job, Op, SumSquares
 from paramserver.shard.messages import PushSums
 from paramserver.shard.rows.update import RowUpdate, missing_bytes
-from paramserver.shard.slice import Slice, SliceSnapshot
+from paramserver.shard.slice import Slice, SliceCopy
 from paramserver.shard.table import ShardTable, Work, record_vectors, require_writable
 from paramserver_kernels.errors import NotFinite
 
@@ -238,7 +238,7 @@ class StepWork(Work):
         self._changes: list[Change] = []
         self._row_update: RowUpdate | None = None
         self._gradients: list[tuple[Slice, Floats]] = []
-        self._snapshots: list[tuple[Slice, SliceSnapshot]] = []
+        self._snapshots: list[tuple[Slice, SliceCopy]] = []
         for slice_ in slices:
             sums = slice_.sums
             if sums.is_complete and _can_apply(table, slice_):

@@ -263,13 +263,13 @@ class StepSums:
             node.values = node.buffer.view(np.float64) if self._weighted else node.buffer
         else:
             node.buffer, node.values, target.buffer = target.buffer, target.values, None
-        terms = [
+        summands = [
             (operand.values, operand.examples if operand.body is not None else 1)
             for operand in node.operands
             if operand is not target and operand.values is not None
         ]
         assert node.values is not None
-        ops.append(Sum(node.values, terms, first=target is None))
+        ops.append(Sum(node.values, summands, first=target is None))
         inputs += node.operands
         node.operands = ()
 

@@ -64,8 +64,8 @@ class OutgoingBatch(NamedTuple):
         """Record the outcome, commit the sent version if it was acknowledged, and unpin the arrays."""
         replica = self.local.replica
         (replica.on_ack if acked else replica.on_failure)(self.batch)
-        if self.rows is not None and self.rows.pin is not None:
-            self.rows.pin.release()
+        if self.rows is not None and self.rows.pinned is not None:
+            self.rows.pinned.release()
         if self.message.round is not None and not acked:
             self.local.discard_round()  # the successor may be unable to reproduce its result
         if self.primary is None:

@@ -256,7 +256,7 @@ class Replicator:
             message, body, rows = ReplicateSlices(replicated.name, []), [], list[Piece]()
             for outgoing in batches:
                 header: SliceBatch | None = outgoing.message
-                if outgoing.rows is not None and (outgoing.rows.ahead or outgoing.rows.pin):
+                if outgoing.rows is not None and (outgoing.rows.ahead or outgoing.rows.pinned):
                     header = await self._stage(replicated, link, outgoing, on_progress)
                 if header is not None:
                     message.batches.append(header)
@@ -482,9 +482,9 @@ class Replicator:
 async def _pieces_ahead(rows: OutgoingRows) -> AsyncGenerator[Piece]:
     for piece in rows.ahead:
         yield piece
-    if rows.pin is not None:
-        for store in range(len(rows.pin.partition.stores)):
-            async with aclosing(read_pinned(rows.pin, store)) as blocks:
+    if rows.pinned is not None:
+        for store in range(len(rows.pinned.partition.stores)):
+            async with aclosing(read_pinned(rows.pinned, store)) as blocks:
                 async for block in blocks:
                     yield RowPiece(SNAPSHOT_ROWS, store, len(block.keys)), block
 

@@ -16,7 +16,7 @@ from paramserver.config.spec.rows import KEY_BYTES, RowBlock, merge_blocks
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadMessage, Rejected
 from paramserver.shard.replication.messages import SNAPSHOT_ROWS, RowPiece, RowsBatch
-from paramserver.shard.rows.partition import LoggedUpdate, RowMemory, RowPartition, RowPin
+from paramserver.shard.rows.partition import LoggedUpdate, RowMemory, RowPartition, RowSnapshot
 from paramserver.shard.slice import RETAINED_STEPS
 
 MAX_INLINE_BYTES = 8 << 20
@@ -35,7 +35,7 @@ class OutgoingRows:
         updates: The number of updates whose logs are sent.
         inline: The pieces in the batch's message.
         ahead: The pieces of the logs that are sent before it.
-        pin: A snapshot that is sent before it; the sender releases the pin.
+        pinned: A snapshot that is sent before it; the sender releases it.
         nbytes: The size of all of these.
     """
 
@@ -43,7 +43,7 @@ class OutgoingRows:
     updates: int
     inline: Sequence[Piece]
     ahead: Sequence[Piece]
-    pin: RowPin | None
+    pinned: RowSnapshot | None
     nbytes: int
 
     def describe(self, transfer: int = 0, staged: int = 0) -> RowsBatch:
@@ -68,13 +68,13 @@ def export_rows(partition: RowPartition, updates: int | None, *, has_steps: bool
         for piece in _pieces(update, store, block)
     ]
     size = sum([block.nbytes for _, block in pieces]) + (partition.nbytes if snapshot else 0)
-    pin = partition.pin(len(logs)) if snapshot else None
+    pinned = partition.pin(len(logs)) if snapshot else None
     if size > MAX_INLINE_BYTES or len(pieces) > MAX_INLINE_PIECES:
-        return OutgoingRows(snapshot, len(logs), (), pieces, pin, max(size, MAX_INLINE_BYTES))
-    if pin is not None:
+        return OutgoingRows(snapshot, len(logs), (), pieces, pinned, max(size, MAX_INLINE_BYTES))
+    if pinned is not None:
         for store in range(len(partition.stores)):
-            pieces += _pieces(SNAPSHOT_ROWS, store, pin.read(store, np.sort(pin.keys(store))))
-        pin.release()
+            pieces += _pieces(SNAPSHOT_ROWS, store, pinned.read(store, np.sort(pinned.keys(store))))
+        pinned.release()
     return OutgoingRows(snapshot, len(logs), pieces, (), None, size)
 
 

@@ -15,7 +15,7 @@ from paramserver.base.identity import PeerId
 from paramserver.errors import NonFinite, ParamserverError, Rejected
 from paramserver.shard.jobs import Job, Merge
 from paramserver.shard.memory import allocate, allocate_resident, copy_array
-from paramserver.shard.messages import Push, RoundTerms
+from paramserver.shard.messages import Push, RoundRules
 from paramserver.shard.replication.messages import (
     MAX_ENCODED_PUSHES,
     DedupEntry,
@@ -40,13 +40,13 @@ def require_rounds(table: ShardTable) -> None:
         )
 
 
-def overtaken(slices: Sequence[Slice], terms: RoundTerms) -> list[Slice]:
+def overtaken(slices: Sequence[Slice], rules: RoundRules) -> list[Slice]:
     """Return the slices whose open round must close before a push of a later synchronization.
 
     If that push joined the round, its workers would stay one round apart from then on, and wait for
     each other in every round.
     """
-    return [s for s in slices if s.round is not None and s.round.sync < terms.sync]
+    return [s for s in slices if s.round is not None and s.round.sync < rules.sync]
 
 
 def join_rounds(
@@ -61,7 +61,7 @@ def join_rounds(
 
     Args:
         table: The table.
-        message: The push, with its terms.
+        message: The push, with its rules.
         new: Some of its slices.
         values: The concatenated values of all its slices.
         body: What they were decoded from, if the push is encoded.
@@ -70,10 +70,10 @@ def join_rounds(
     Raises:
         OutOfMemory: Nothing was changed.
     """
-    assert message.terms is not None
-    worker, examples = PeerId(message.worker, message.incarnation), message.terms.examples
+    assert message.rules is not None
+    worker, examples = PeerId(message.worker, message.incarnation), message.rules.examples
     entry = DedupEntry(*worker, message.sequence, message.acknowledged_below)
-    sync = message.terms.sync
+    sync = message.rules.sync
     rounds = {s.index: s.round or Round(allocate_resident(s.size), now, sync) for s in new}
     encoded, start = _copy_encoded(table, message, rounds, body), 0
     for index, _, version in message.slices:
@@ -113,14 +113,14 @@ def _has_backups(table: ShardTable) -> bool:
     return table.replication is not None and table.replication.has_backups
 
 
-def closes_at(round_: Round, terms: RoundTerms, now: float) -> float:
+def closes_at(round_: Round, rules: RoundRules, now: float) -> float:
     """Return when a round closes if no other push arrives, and note its workers and its quorum."""
-    round_.workers = terms.workers
-    if len(round_.pushes) >= terms.workers:
+    round_.workers = rules.workers
+    if len(round_.pushes) >= rules.workers:
         return now
-    if len(round_.pushes) >= terms.quorum:
+    if len(round_.pushes) >= rules.quorum:
         round_.quorum_at = min(round_.quorum_at, now)
-    return min(round_.quorum_at + terms.grace, round_.opened_at + terms.timeout)
+    return min(round_.quorum_at + rules.grace, round_.opened_at + rules.timeout)
 
 
 def share_of(round_: Round, n: int, past: Sequence[int]) -> float:

@@ -11,15 +11,15 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from paramserver.rpc.wire.registry import Count, RequestMessage, message
-from paramserver.shard.messages import LeaseId, SliceRef
+from paramserver.shard.messages import SliceRef, SnapshotId
 
 Key = Annotated[int, Field(ge=0, lt=1 << 64)]
 
 
 class PinnedStore(NamedTuple):
-    """A store of a slice, as `Capture` has pinned it for a lease after ``updates`` updates."""
+    """A store of a slice, as `ReadSnapshot` has pinned it after ``updates`` updates."""
 
-    lease: LeaseId
+    snapshot: SnapshotId
     slice: Count
     updates: Count
     store: Count
@@ -42,12 +42,12 @@ class CountRows(RequestMessage[CountRowsReply]):
 
 
 @message(87)
-class LeaseReply:
-    """Reply to `ReadRows`, with the rows as its body, and to `RenewLease`."""
+class PinnedRowsReply:
+    """Reply to `ReadRows`, with the rows as its body, and to `KeepPinned`."""
 
 
 @message(86)
-class ReadRows(RequestMessage[LeaseReply]):
+class ReadRows(RequestMessage[PinnedRowsReply]):
     """Read the first ``columns`` of exactly ``rows`` pinned rows, from key ``start`` on."""
 
     pinned: PinnedStore
@@ -57,10 +57,10 @@ class ReadRows(RequestMessage[LeaseReply]):
 
 
 @message(88)
-class RenewLease(RequestMessage[LeaseReply]):
-    """Keep a lease's rows pinned for a few more timeouts, or ``release`` them, if it exists."""
+class KeepPinned(RequestMessage[PinnedRowsReply]):
+    """Keep a snapshot's rows pinned for a few more timeouts, or ``release`` them, if it exists."""
 
-    lease: LeaseId
+    snapshot: SnapshotId
     release: bool = False
 
 

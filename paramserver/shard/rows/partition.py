@@ -134,7 +134,7 @@ class RowPartition:
         self.stores = [*map(RowStore, store_widths(spec))]
         self.n = 0
         self.log: deque[LoggedUpdate] = deque()
-        self.pins: list[RowPin] = []
+        self.snapshots: list[RowSnapshot] = []
         self.tentative = False
         self._log_bytes = 0
         memory.partitions.add(self)
@@ -196,8 +196,8 @@ class RowPartition:
                 store.write(block, slots, records)
         self.n += 1
         self._append(before, after)
-        if self.pins:
-            self.pins[-1].record(before)
+        if self.snapshots:
+            self.snapshots[-1].record(before)
         for index, table in enumerate(self.tables):
             if table.expire_after is not None:
                 self._sweep(
@@ -216,7 +216,7 @@ class RowPartition:
 
     def _sweep(self, index: int, expire_after: int, slots: int) -> None:
         """Free some rows that have expired in every version that can still be read."""
-        oldest = min([self.n - len(self.log), *(pin.expired_at for pin in self.pins)])
+        oldest = min([self.n - len(self.log), *(one.expired_at for one in self.snapshots)])
         age = expire_after + self.n - oldest
         self.stores[index].sweep(slots, lambda records: ages(records, self.n) >= age)
 
@@ -232,22 +232,23 @@ class RowPartition:
         ):
             self._log_bytes -= self.log.popleft().nbytes
 
-    def pin(self, undone: int = 0) -> RowPin:
-        """Keep the current version readable, without copying it, until the pin is released.
+    def pin(self, undone: int = 0) -> RowSnapshot:
+        """Keep the current version readable, without copying it, until the snapshot is released.
 
         Args:
-            undone: The number of latest updates in `log` that the pin's reader may undo. Rows that
-                have expired in those are part of the pin.
+            undone: The number of latest updates in `log` that the snapshot's reader may undo. Rows that
+                have expired in those are part of the snapshot.
         """
-        self.pins.append(RowPin(self, undone))
-        return self.pins[-1]
+        self.snapshots.append(RowSnapshot(self, undone))
+        return self.snapshots[-1]
 
 
-class RowPin:
+class RowSnapshot:
     """The rows of a partition at update count ``n``; see `paramserver.shard.rows.scan`.
 
-    It keeps the old record of each row that changes until the next pin is taken. So it never outgrows
-    the partition, and the many pins with which a checkpoint begins cost no more than one.
+    It keeps the old record of each row that changes until the next snapshot is taken. So it never
+    outgrows the partition, and the many snapshots with which a checkpoint begins cost no more than
+    one.
 
     Attributes:
         sizes: The number of records in each store, including expired ones that were not freed yet.
@@ -273,8 +274,8 @@ class RowPin:
 
     def _changes(self, store: int) -> list[RowBlock]:
         """Return the undo logs of all updates since this version, oldest first."""
-        pins = self.partition.pins
-        return [block for pin in pins[pins.index(self) :] for block in pin._undo[store]]
+        snapshots = self.partition.snapshots
+        return [block for one in snapshots[snapshots.index(self) :] for block in one._undo[store]]
 
     def keys(self, store: int) -> Keys:
         """Return a new array with the keys of all pinned rows, and others: repeated, in no order."""
@@ -299,12 +300,12 @@ class RowPin:
 
     def release(self) -> None:
         """Unpin the version. Idempotent."""
-        pins = self.partition.pins
-        if self in pins:
-            if position := pins.index(self):
-                for earlier, own in zip(pins[position - 1]._undo, self._undo, strict=True):
+        snapshots = self.partition.snapshots
+        if self in snapshots:
+            if position := snapshots.index(self):
+                for earlier, own in zip(snapshots[position - 1]._undo, self._undo, strict=True):
                     earlier += own
-            del pins[position]
+            del snapshots[position]
             self._undo.clear()
 
 

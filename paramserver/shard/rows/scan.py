@@ -8,23 +8,23 @@ from collections.abc import AsyncGenerator
 import numpy as np
 
 from paramserver.config.spec.rows import KEY_BYTES, Keys, RowBlock
-from paramserver.shard.rows.partition import RowPin
+from paramserver.shard.rows.partition import RowSnapshot
 
 CHUNK_BYTES = 2 << 20
 """The size of a chunk; reading one takes about 10 ms."""
 MAX_INLINE_SORT = 1 << 16
 
 
-async def read_pinned(pin: RowPin, store: int) -> AsyncGenerator[RowBlock]:
+async def read_pinned(snapshot: RowSnapshot, store: int) -> AsyncGenerator[RowBlock]:
     """Yield the pinned records of a store as blocks that are not empty, in ascending order.
 
     The result depends only on the version, not on the replica. It holds 8 bytes per row meanwhile.
     """
-    keys, rows = await sorted_keys(pin, store), chunk_rows(pin.partition.widths[store])
+    keys, rows = await sorted_keys(snapshot, store), chunk_rows(snapshot.partition.widths[store])
     for start in range(0, len(keys), rows):
         if start:
             await asyncio.sleep(0)
-        block = pin.read(store, keys[start : start + rows])
+        block = snapshot.read(store, keys[start : start + rows])
         if len(block.keys):
             yield block
 
@@ -34,9 +34,9 @@ def chunk_rows(width: int) -> int:
     return max(CHUNK_BYTES // (KEY_BYTES + 4 * width), 1)
 
 
-def sorted_keys(pin: RowPin, store: int) -> asyncio.Future[Keys]:
+def sorted_keys(snapshot: RowSnapshot, store: int) -> asyncio.Future[Keys]:
     """Return the ascending distinct keys of all pinned records of a store, and of some others."""
-    loop, keys = asyncio.get_running_loop(), pin.keys(store)
+    loop, keys = asyncio.get_running_loop(), snapshot.keys(store)
     if len(keys) > MAX_INLINE_SORT:
         return loop.run_in_executor(None, _sorted_distinct, keys)
     done: asyncio.Future[Keys] = loop.create_future()

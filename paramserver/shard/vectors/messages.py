@@ -13,15 +13,15 @@ from pydantic import Field
 from paramserver.rpc.wire.registry import Count, RequestMessage, message
 from paramserver.shard.messages import SliceRef
 
-MAX_TERMS = 1024
-"""Maximum total number of terms in the linear combinations of one request."""
+MAX_SUMMANDS = 1024
+"""Maximum total number of summands in the linear combinations of one request."""
 MAX_DOTS = 4096
 
 VectorId = Annotated[int, Field(ge=0, le=1 << 53)]
 Coefficient = Annotated[float, Field(allow_inf_nan=False)]
 
 
-class Term(NamedTuple):
+class Summand(NamedTuple):
     """``coefficient * vector``, multiplied elementwise by the vector ``factor`` if that is set."""
 
     coefficient: Coefficient
@@ -30,10 +30,10 @@ class Term(NamedTuple):
 
 
 class LinearCombination(NamedTuple):
-    """Defines a new ``vector`` as the sum of ``terms``; zero if there are none."""
+    """Defines a new ``vector`` as the sum of ``summands``; zero if there are none."""
 
     vector: VectorId
-    terms: Annotated[list[Term], Field(max_length=MAX_TERMS)]
+    summands: Annotated[list[Summand], Field(max_length=MAX_SUMMANDS)]
 
 
 class DotPair(NamedTuple):
@@ -70,8 +70,8 @@ class Compute(RequestMessage[ComputeReply]):
     owner: int
     request: Count
     slices: list[SliceRef]
-    drop: Annotated[list[VectorId], Field(max_length=MAX_TERMS)]
+    drop: Annotated[list[VectorId], Field(max_length=MAX_SUMMANDS)]
     put: VectorId | None
-    combinations: Annotated[list[LinearCombination], Field(max_length=MAX_TERMS)]
+    combinations: Annotated[list[LinearCombination], Field(max_length=MAX_SUMMANDS)]
     dots: Annotated[list[DotPair], Field(max_length=MAX_DOTS)]
     get: VectorId | None

@@ -16,7 +16,7 @@ from paramserver.errors import (
 from paramserver.shard.jobs import Combine, Dot, Job, Op
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, Work, record_vectors
-from paramserver.shard.vectors.messages import MAX_TERMS, Compute
+from paramserver.shard.vectors.messages import MAX_SUMMANDS, Compute
 from paramserver.shard.vectors.store import (
     GRADIENT,
     MAX_SLICE_BYTES,
@@ -41,13 +41,13 @@ class ComputeWork(Work):
         """Validate a request; ``body`` holds the slices' concatenated ranges of the uploaded vector.
 
         Raises:
-            BadMessage: The request has too many terms, or uploads or downloads the weights.
+            BadMessage: The request has too many summands, or uploads or downloads the weights.
             Rejected: The table is stopped, or the request overwrites the weights of a BSP table
                 without a solver.
         """
         super().__init__(table, slices)
-        if sum(len(combination.terms) for combination in message.combinations) > MAX_TERMS:
-            raise BadMessage(f"a request may have at most {MAX_TERMS} terms")
+        if sum(len(combination.summands) for combination in message.combinations) > MAX_SUMMANDS:
+            raise BadMessage(f"a request may have at most {MAX_SUMMANDS} summands")
         if WEIGHTS in (message.put, message.get):
             raise BadMessage("use push and pull for the weights, not the vector put and get")
         has_solver = table.spec.combine == "solver"
@@ -117,27 +117,29 @@ class ComputeWork(Work):
         """Allocate a slice's new vectors, and append the operations that fill them to ``ops``."""
         message, created = self._message, dict[int, Floats]()
 
-        def add(number: int, terms: Sequence[tuple[float, Floats, Floats | None]]) -> None:
+        def add(number: int, summands: Sequence[tuple[float, Floats, Floats | None]]) -> None:
             if number != WEIGHTS and (
                 number in created or number in slice_.vectors or number == GRADIENT
             ):
                 raise Rejected(f"vector {number} already exists, and vectors are immutable")
             (out,) = self.table.buffers.acquire([slice_.size])
-            ops.append(Combine(terms, out))
+            ops.append(Combine(summands, out))
             created[number] = out
 
         if message.put is not None:
             add(message.put, [(1.0, body, None)])
-        for number, terms in message.combinations:
+        for number, summands in message.combinations:
             if number == WEIGHTS and self.table.has_steps:
                 self._require_gradient(slice_)
             resolved = [
                 (
-                    term.coefficient,
-                    self._lookup(slice_, created, term.vector),
-                    self._lookup(slice_, created, term.factor) if term.factor is not None else None,
+                    summand.coefficient,
+                    self._lookup(slice_, created, summand.vector),
+                    self._lookup(slice_, created, summand.factor)
+                    if summand.factor is not None
+                    else None,
                 )
-                for term in terms
+                for summand in summands
             ]
             add(number, resolved)
         kept = len(slice_.vectors) - sum(number in slice_.vectors for number in message.drop)

@@ -155,7 +155,7 @@ class StoredRuns:
 
     async def release(self, state: RunState) -> None:
         """Make the cluster forget a run that was submitted with a driver, unless it took over."""
-        await self._request(ReleaseRun(state.run, state.term))
+        await self._request(ReleaseRun(state.run, state.tenure))
 
     async def states(self) -> list[RunState]:
         """Return the states of the open and of the most recent runs, the oldest first."""

@@ -46,13 +46,13 @@ SCAN_INTERVAL = 30.0
 """Seconds between looks at the storage while the cluster's members stay the same."""
 
 StartDriver = Callable[[RunState], Coroutine[None, None, str | None]]
-"""Runs the driver of a term until it exits or is cancelled; returns why it crashed, if it did."""
+"""Runs the driver of a tenure until it exits or is cancelled; returns why it crashed, if it did."""
 
 
 class DriverHost:
     """Serves the runs in a cluster's storage, and starts their drivers.
 
-    Every shard with storage has one. They race for the next term of a run whose owner has left the
+    Every shard with storage has one. They race for the next tenure of a run whose owner has left the
     cluster, and the storage picks the winner; see `paramserver.training.detached.stored`.
 
     Args:
@@ -67,7 +67,7 @@ class DriverHost:
         self._group = asyncio.TaskGroup()
         self._drivers: dict[str, asyncio.Task[None]] = {}
         self._exits: dict[str, str | None] = {}  # by run: how this shard's last driver ended
-        self._ownerless: dict[tuple[str, int], float] = {}  # by run and term: since when
+        self._ownerless: dict[tuple[str, int], float] = {}  # by run and tenure: since when
         self._errors: set[str] = set()
         self._changes, self._dirty = Notifier(), True
         peer.handlers.update(collect_handlers(self))
@@ -117,35 +117,37 @@ class DriverHost:
         if run.name in self._drivers:
             return None
         state = await call(run.state)
-        term, claim = await call(run.latest_term)  # second, so that a takeover is never missed
-        if state is None or (state.ended and state.term == term):
+        tenure, claim = await call(run.latest_tenure)  # second, so that a takeover is never missed
+        if state is None or (state.ended and state.tenure == tenure):
             self._exits.pop(run.name, None)
             records = peer.coordinator.records
             document, spec = await read_submitted(records, run.name)
-            if spec is not None and 0 < spec.term <= term:  # its driver did not live to withdraw it
+            if (
+                spec is not None and 0 < spec.tenure <= tenure
+            ):  # its driver did not live to withdraw it
                 assert document is not None
                 await discard(records, document, spec, f"run {run.name} has ended")
-            return await call(run.close, term)
+            return await call(run.close, tenure)
         coordinator, now = peer.coordinator, asyncio.get_running_loop().time()
         mine = claim.owner == peer.me
         if not mine and is_member(coordinator, claim.owner):
             return None
-        since = self._ownerless[run.name, term] = ownerless.get((run.name, term), now)
+        since = self._ownerless[run.name, tenure] = ownerless.get((run.name, tenure), now)
         # An owner whose session has expired may be about to register again.
         cluster = peer.config.cluster
         grace = cluster.timeout if claim.attached else cluster.session_timeout
-        # A term without an owner and a state: a shard is releasing or deleting the run right now.
-        if not mine and (claim.owner is not None or state.term < term) and now - since < grace:
+        # A tenure without an owner and a state: a shard is releasing or deleting the run right now.
+        if not mine and (claim.owner is not None or state.tenure < tenure) and now - since < grace:
             return None
         own = coordinator.members.own_info
         able = coordinator.state == "connected" and coordinator.quiesced and own and not own.leaving
         if able and len(self._drivers) < MAX_DRIVERS:
-            await self._take_over(run, term + 1)
+            await self._take_over(run, tenure + 1)
         return None
 
-    async def _take_over(self, run: StoredRun, term: int) -> None:
+    async def _take_over(self, run: StoredRun, tenure: int) -> None:
         me, call = self._peer.me, self._calls.run
-        state = await call(run.claim, term, Claim(owner=me))
+        state = await call(run.claim, tenure, Claim(owner=me))
         if state is not None and not state.ended:
             state = state.updated(host=me.name, attached=False, waits_for="its driver to start")
             if run.name in self._exits:
@@ -160,7 +162,7 @@ class DriverHost:
         if state is None or state.ended:
             self._wake()
             return
-        log.info("driving run %s in term %d", run.name, term)
+        log.info("driving run %s in tenure %d", run.name, tenure)
         self._drivers[run.name] = self._group.create_task(self._drive(state))
 
     async def _drive(self, state: RunState) -> None:
@@ -176,7 +178,7 @@ class DriverHost:
 
     @handles(PutInput)
     async def _put_input(self, request: Request[PutInput]) -> Response:
-        run, part = self._stored(request.message.run), request.message.part._replace(term=0)
+        run, part = self._stored(request.message.run), request.message.part._replace(tenure=0)
         content = bytes(request.body)
         await self._calls.run(verify, part, content, run.name)
         await self._calls.run(run.write_part, part, content)
@@ -225,7 +227,7 @@ class DriverHost:
     @handles(ReleaseRun)
     async def _release(self, request: Request[ReleaseRun]) -> Response:
         with contextlib.suppress(LockLost):
-            await self._calls.run(self._stored(request.message.run).release, request.message.term)
+            await self._calls.run(self._stored(request.message.run).release, request.message.tenure)
         return _states()
 
     @handles(DeleteStoredRun)

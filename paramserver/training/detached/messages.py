@@ -12,19 +12,19 @@ from paramserver.rpc.wire.registry import RequestMessage, message
 MAX_PART_BYTES = 64 << 20
 MAX_LISTED_RUNS = 200
 
-Term = Annotated[int, Field(ge=0, le=1 << 30)]
+Tenure = Annotated[int, Field(ge=0, le=1 << 30)]
 
 
 class Part(NamedTuple):
     """An immutable piece of a run's file.
 
     Attributes:
-        term: The term of the driver that wrote it; 0 for an input from the submitter.
+        tenure: The tenure of the driver that wrote it; 0 for an input from the submitter.
         digest: Its content hash.
         size: Its size in bytes.
     """
 
-    term: Term
+    tenure: Tenure
     digest: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
     size: Annotated[int, Field(gt=0, le=MAX_PART_BYTES)]
 
@@ -83,10 +83,10 @@ class StopStoredRun(RequestMessage[StoredStates]):
 
 @message(222)
 class ReleaseRun(RequestMessage[StoredStates]):
-    """Forget a run that its submitter drove to the end, unless ``term`` is no longer the latest."""
+    """Forget a run that its submitter drove to the end, unless ``tenure`` is no longer the latest."""
 
     run: RunName
-    term: Term
+    tenure: Tenure
 
 
 @message(223)

@@ -1,18 +1,18 @@
-"""A run in ``cluster.storage``, and the terms that fence its drivers.
+"""A run in ``cluster.storage``, and the tenures that fence its drivers.
 
     detached/open/RUN/0               exists until the run has ended
-    detached/terms/RUN/TERM           the peer that claimed this term; created once
-    detached/states/RUN/TERM          the `RunState`, as the driver of this term last wrote it
+    detached/tenures/RUN/TENURE           the peer that claimed this tenure; created once
+    detached/states/RUN/TENURE          the `RunState`, as the driver of this tenure last wrote it
     detached/inputs/RUN/HASH          the parts of the `Submission` and of its files
-    detached/outputs/RUN/TERM-HASH    the parts of the run's directory, and of their index
+    detached/outputs/RUN/TENURE-HASH    the parts of the run's directory, and of their index
     detached/stop/RUN                 exists once a stop was requested
 
-Each driver writes only keys of its own term, and the state of the highest term is the run's. So what
-a replaced driver writes has no effect, however long it was frozen. A driver deletes parts only after
-it has written a state without them and then seen no later term. A successor claims its term before it
-reads the state, so it never inherits a deleted part. No clock is involved.
+Each driver writes only keys of its own tenure, and the state of the highest tenure is the run's. So
+what a replaced driver writes has no effect, however long it was frozen. A driver deletes parts only
+after it has written a state without them and then seen no later tenure. A successor claims its tenure
+before it reads the state, so it never inherits a deleted part. No clock is involved.
 
-Of a deleted run only the highest term remains, which fences its drivers from a later run of its name.
+Of a deleted run only the highest tenure remains, which fences its drivers from a later run of its name.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from paramserver.checkpoint.storage.directory import Directory
 from paramserver.checkpoint.tables.runs import RunSlices
 from paramserver.config.spec.models import FrozenModel
 from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, StorageFailed, UserError
-from paramserver.training.detached.messages import MAX_LISTED_RUNS, Part, Term
+from paramserver.training.detached.messages import MAX_LISTED_RUNS, Part, Tenure
 
 M = TypeVar("M", bound=BaseModel)
 
 ROOT = "detached"
-FOLDERS = ("open", "stop", "inputs", "outputs", "states", "terms")
+FOLDERS = ("open", "stop", "inputs", "outputs", "states", "tenures")
 """In the order of deletion, so that a run whose deletion was interrupted is still listed."""
 PART_BYTES = 4 << 20
 MAX_STATE_BYTES = 1 << 16
@@ -62,7 +62,7 @@ class Submission(Index):
 
 
 class Claim(FrozenModel):
-    """A term's owner: the shard whose child drives the run, or the submitter if ``attached``."""
+    """A tenure's owner: the shard whose child drives the run, or the submitter if ``attached``."""
 
     owner: tuple[str, int] | None
     attached: bool = False
@@ -74,7 +74,7 @@ class RunState(FrozenModel):
     Attributes:
         format: The version of the layout.
         run: The run's name.
-        term: The term of the driver that wrote this state.
+        tenure: The tenure of the driver that wrote this state.
         submitted: When the run was submitted, in Unix seconds.
         submission: The part that holds its `Submission`.
         index: The part that holds the `Index` of its directory, once that has files.
@@ -91,9 +91,9 @@ class RunState(FrozenModel):
         failures: Drivers that crashed or gave up since that checkpoint.
     """
 
-    format: Literal["paramserver-detached/1"] = "paramserver-detached/1"
+    format: Literal["paramserver-detached/2"] = "paramserver-detached/2"
     run: RunName
-    term: Term
+    tenure: Tenure
     submitted: float
     submission: Part
     index: Part | None = None
@@ -129,9 +129,9 @@ def parse(model: type[M], content: bytes | bytearray | str, what: str) -> M:
         raise InvalidDocument(f"{what} is invalid: {where:.100}: {first['msg']:.200}") from None
 
 
-def part_of(content: bytes, term: int) -> Part:
-    """Return the part that a driver of ``term`` would store ``content`` as."""
-    return Part(term, content_hash(content), len(content))
+def part_of(content: bytes, tenure: int) -> Part:
+    """Return the part that a driver of ``tenure`` would store ``content`` as."""
+    return Part(tenure, content_hash(content), len(content))
 
 
 def verify(part: Part, content: bytes | bytearray | memoryview, run: str) -> None:
@@ -155,14 +155,14 @@ def open_runs(storage: Directory) -> list[str]:
 
 def recent_states(storage: Directory) -> list[RunState]:
     """Return the states of the open and of the most recent runs, the oldest first."""
-    terms: dict[str, int] = {}
+    tenures: dict[str, int] = {}
     for key in storage.list(f"{ROOT}/states"):
         if found := re.fullmatch(rf"{ROOT}/states/([^/]+)/([0-9]+)", key):
-            terms[found[1]] = max(terms.get(found[1], 0), int(found[2]))
+            tenures[found[1]] = max(tenures.get(found[1], 0), int(found[2]))
     states: list[RunState] = []
-    for name, term in terms.items():
+    for name, tenure in tenures.items():
         try:
-            states += filter(None, [StoredRun(storage, name).state(term)])
+            states += filter(None, [StoredRun(storage, name).state(tenure)])
         except InvalidDocument:
             continue  # the shards log it
     states.sort(key=lambda state: (not state.ended, state.submitted))
@@ -179,57 +179,59 @@ class StoredRun:
     def _key(self, folder: str, leaf: object = None) -> str:
         return f"{ROOT}/{folder}/{self.name}" + (f"/{leaf}" if leaf is not None else "")
 
-    def _terms_in(self, folder: str) -> list[int]:
+    def _tenures_in(self, folder: str) -> list[int]:
         leaves = (key.rpartition("/")[2] for key in self._storage.list(self._key(folder)))
         return sorted(int(leaf) for leaf in leaves if leaf.isascii() and leaf.isdigit())
 
-    def _read(self, model: type[M], folder: str, term: int) -> M | None:
-        content = self._storage.read(key := self._key(folder, term), MAX_STATE_BYTES)
+    def _read(self, model: type[M], folder: str, tenure: int) -> M | None:
+        content = self._storage.read(key := self._key(folder, tenure), MAX_STATE_BYTES)
         return parse(model, content, key) if content is not None else None
 
-    def latest_term(self) -> tuple[int, Claim]:
-        """Return the highest term and its claim; 0 if there is none."""
-        term = max(self._terms_in("terms"), default=0)
-        return term, self._read(Claim, "terms", term) or Claim(owner=None)
+    def latest_tenure(self) -> tuple[int, Claim]:
+        """Return the highest tenure and its claim; 0 if there is none."""
+        tenure = max(self._tenures_in("tenures"), default=0)
+        return tenure, self._read(Claim, "tenures", tenure) or Claim(owner=None)
 
-    def state(self, term: int | None = None) -> RunState | None:
-        """Return the run's state, or that of one term; None if there is none."""
-        term = term if term is not None else max(self._terms_in("states"), default=0)
-        state = self._read(RunState, "states", term)
-        if state is not None and (state.run, state.term) != (self.name, term):  # moved by hand
-            key = self._key("states", term)
-            raise InvalidDocument(f"{key} is invalid: it is term {state.term} of run {state.run}")
+    def state(self, tenure: int | None = None) -> RunState | None:
+        """Return the run's state, or that of one tenure; None if there is none."""
+        tenure = tenure if tenure is not None else max(self._tenures_in("states"), default=0)
+        state = self._read(RunState, "states", tenure)
+        if state is not None and (state.run, state.tenure) != (self.name, tenure):  # moved by hand
+            key = self._key("states", tenure)
+            raise InvalidDocument(
+                f"{key} is invalid: it is tenure {state.tenure} of run {state.run}"
+            )
         return state
 
     def write_state(self, state: RunState) -> None:
-        """Write the state of a term.
+        """Write the state of a tenure.
 
         Raises:
-            LockLost: A later term has begun, so the write may have no effect.
+            LockLost: A later tenure has begun, so the write may have no effect.
         """
-        self._storage.write(self._key("states", state.term), state.model_dump_json().encode())
-        self.check_term(state.term)
+        self._storage.write(self._key("states", state.tenure), state.model_dump_json().encode())
+        self.check_tenure(state.tenure)
 
-    def check_term(self, term: int) -> None:
-        """Raise `LockLost` if a later term than ``term`` has begun."""
-        latest = max(self._terms_in("terms"), default=0)
-        if latest < term:  # as if the file system were not mounted
+    def check_tenure(self, tenure: int) -> None:
+        """Raise `LockLost` if a later tenure than ``tenure`` has begun."""
+        latest = max(self._tenures_in("tenures"), default=0)
+        if latest < tenure:  # as if the file system were not mounted
             raise StorageFailed(f"{self._storage.location} has lost the files of run {self.name}")
-        if latest > term:
+        if latest > tenure:
             raise LockLost(f"another driver has taken over run {self.name}")
 
-    def claim(self, term: int, claim: Claim) -> RunState | None:
-        """Begin ``term``, and return the state to continue from; None if there is none.
+    def claim(self, tenure: int, claim: Claim) -> RunState | None:
+        """Begin ``tenure``, and return the state to continue from; None if there is none.
 
         Raises:
             LockLost: Another peer was faster.
         """
-        self._begin(term, claim)
+        self._begin(tenure, claim)
         state = self.state()
-        return state.updated(term=term) if state is not None else None
+        return state.updated(tenure=tenure) if state is not None else None
 
-    def _begin(self, term: int, claim: Claim) -> None:
-        if not self._storage.create(self._key("terms", term), claim.model_dump_json().encode()):
+    def _begin(self, tenure: int, claim: Claim) -> None:
+        if not self._storage.create(self._key("tenures", tenure), claim.model_dump_json().encode()):
             raise LockLost(f"another peer has taken over run {self.name}")
 
     def submit(self, submission: Part, driver: tuple[str, int] | None, now: float) -> RunState:
@@ -238,18 +240,18 @@ class StoredRun:
         Raises:
             UserError: Another run of this name has not ended.
         """
-        (term, _), state = self.latest_term(), self.state()
+        (tenure, _), state = self.latest_tenure(), self.state()
         if state is not None and not state.ended:
             # Only a repeated request: another submitter would release the run when it fails.
             submitter = state.host if state.attached else None
             if (state.submission, submitter) != (submission, driver and driver[0]):
                 raise already_training(self.name)
         else:
-            self.claim(term + 1, Claim(owner=driver, attached=driver is not None))
+            self.claim(tenure + 1, Claim(owner=driver, attached=driver is not None))
             self._storage.delete([self._key("stop")])
             state = RunState(
                 run=self.name,
-                term=term + 1,
+                tenure=tenure + 1,
                 submitted=now,
                 submission=submission,
                 host=driver[0] if driver is not None else None,
@@ -278,8 +280,8 @@ class StoredRun:
         """Return True after `request_stop`."""
         return self._storage.read(self._key("stop"), 1) is not None
 
-    def close(self, term: int) -> None:
-        """Delete the inputs of a run that ended in ``term``, so that no shard looks at it again.
+    def close(self, tenure: int) -> None:
+        """Delete the inputs of a run that ended in ``tenure``, so that no shard looks at it again.
 
         The slices that its last checkpoint makes obsolete are deleted too.
 
@@ -287,7 +289,7 @@ class StoredRun:
             LockLost: It has been submitted again.
         """
         inputs, state = self._storage.list(self._key("inputs")), self.state()
-        self.check_term(term)
+        self.check_tenure(tenure)
         if state is not None:
             self._collect_slices(state, keep_last=True)
         self._storage.delete([*inputs, self._key("stop"), self._key("open", 0)])
@@ -298,13 +300,13 @@ class StoredRun:
             checkpoint = Path(state.checkpoint or "")
             attempt, step = attempt_and_step(checkpoint)
             keep = [(attempt, step)] if keep_last and checkpoint.suffix == STORED_SUFFIX else []
-            self._slices.collect(state.term, step + 1, keep)
+            self._slices.collect(state.tenure, step + 1, keep)
 
-    def release(self, term: int) -> None:
-        """Delete a run that its submitter drove; raise `LockLost` if ``term`` has been replaced."""
-        if (state := self.claim(term + 1, Claim(owner=None))) is not None:
+    def release(self, tenure: int) -> None:
+        """Delete a run that its submitter drove; raise `LockLost` if ``tenure`` has been replaced."""
+        if (state := self.claim(tenure + 1, Claim(owner=None))) is not None:
             self.write_state(state.updated(status="stopped"))
-            self._delete_before(term + 1)
+            self._delete_before(tenure + 1)
 
     def delete(self) -> None:
         """Delete a run that has ended, is damaged, or whose submission was interrupted.
@@ -313,39 +315,41 @@ class StoredRun:
 
         Raises:
             UserError: It has not ended, or there is no such run.
-            LockLost: Another peer has begun a term meanwhile; try again.
+            LockLost: Another peer has begun a tenure meanwhile; try again.
         """
-        term = max(self._terms_in("terms"), default=0)  # first, so that no submission is missed
+        tenure = max(
+            self._tenures_in("tenures"), default=0
+        )  # first, so that no submission is missed
         state = None
         with contextlib.suppress(InvalidDocument):
             if (state := self.state()) is not None and not state.ended:
                 raise UserError(f"run {self.name} has not ended: `paramserver stop` ends it")
         slices = self._slices.files()
-        if not slices and not any(self._keys_in(one) for one in FOLDERS if one != "terms"):
+        if not slices and not any(self._keys_in(one) for one in FOLDERS if one != "tenures"):
             raise UserError(f"the cluster's storage has no run {self.name}")
-        self._begin(term + 1, Claim(owner=None))
+        self._begin(tenure + 1, Claim(owner=None))
         if state is not None:
             self._collect_slices(state, keep_last=False)
         else:
             self._storage.delete(slices)
-        self._delete_before(term + 1)
+        self._delete_before(tenure + 1)
 
     def _keys_in(self, folder: str) -> list[str]:
         if folder == "stop":
             return [self._key(folder)] if self.stop_requested() else []
         return [*self._storage.list(self._key(folder))]
 
-    def _delete_before(self, term: int) -> None:
-        """Delete everything but the claim of ``term``, unless a later term has begun."""
+    def _delete_before(self, tenure: int) -> None:
+        """Delete everything but the claim of ``tenure``, unless a later tenure has begun."""
         for folder in FOLDERS:
-            keys = [key for key in self._keys_in(folder) if key != self._key("terms", term)]
-            self.check_term(term)
+            keys = [key for key in self._keys_in(folder) if key != self._key("tenures", tenure)]
+            self.check_tenure(tenure)
             self._storage.delete(keys)
 
     def _part_key(self, part: Part) -> str:
-        if not part.term:
+        if not part.tenure:
             return self._key("inputs", part.digest)
-        return self._key("outputs", f"{part.term}-{part.digest}")
+        return self._key("outputs", f"{part.tenure}-{part.digest}")
 
     def write_part(self, part: Part, content: bytes) -> None:
         """Store the content of a part."""
@@ -362,8 +366,8 @@ class StoredRun:
         content = self.read_part(state.index) if state.index is not None else b"{}"
         return parse(Index, content, f"the index of run {self.name}").files
 
-    def delete_unused(self, term: int, used: Iterable[Part]) -> None:
-        """Delete the outputs of ``term`` and of earlier terms, except ``used``.
+    def delete_unused(self, tenure: int, used: Iterable[Part]) -> None:
+        """Delete the outputs of ``tenure`` and of earlier tenures, except ``used``.
 
         Call it only after `write_state` has succeeded for a state that needs no others.
         """
@@ -374,6 +378,6 @@ class StoredRun:
                 for key in self._storage.list(self._key("outputs"))
                 if key not in kept
                 and (writer := key.rpartition("/")[2].partition("-")[0]).isdecimal()
-                and int(writer) <= term
+                and int(writer) <= tenure
             ]
         )

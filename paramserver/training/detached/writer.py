@@ -39,14 +39,14 @@ SYNC_INTERVAL = 1.0
 STALL_TIMEOUT = 300.0
 """Seconds without a transferred part after which a driver gives the storage up."""
 LOG_FILE = "driver-{}.log"
-"""The output of the driver of a term."""
+"""The output of the driver of a tenure."""
 RUNNING_FILES = (LOG_FILE.format("*"), "*.toml", EVENTS_FILE, BEST_FILE)
 FINAL_FILES = (MODEL_FILE, RESULT_FILE)
 RETRIED_EXIT_CODES = (NotReady.exit_code, TryAgain.exit_code)
 
 
 class RunWriter:
-    """Copies a run's directory from and to the storage during one term. Its methods block.
+    """Copies a run's directory from and to the storage during one tenure. Its methods block.
 
     Attributes:
         stored: The run in the storage.
@@ -91,7 +91,7 @@ class RunWriter:
             LockLost: Another driver has taken over.
             StorageFailed: The storage is full or unreachable; it still has the previous state.
         """
-        self.stored.check_term(self.state.term)
+        self.stored.check_tenure(self.state.tenure)
         patterns = (*RUNNING_FILES, *(FINAL_FILES if final else ()))
         with contextlib.ExitStack() as stack:
             checkpoint, opened = self._open_checkpoint(stack)
@@ -114,7 +114,7 @@ class RunWriter:
         self._parts = {part.digest: part for part in used}
         self._seen = {name: self._seen[name] for name in files}
         with contextlib.suppress(StorageFailed):  # a policy may allow writing, but not deleting
-            self.stored.delete_unused(state.term, used)
+            self.stored.delete_unused(state.tenure, used)
 
     def _open_checkpoint(
         self, stack: contextlib.ExitStack
@@ -141,7 +141,7 @@ class RunWriter:
         return self._seen[name][1]
 
     def _write(self, content: bytes) -> Part:
-        part = part_of(content, self.state.term)
+        part = part_of(content, self.state.tenure)
         if part.digest not in self._parts:
             self.stored.write_part(part, content)
             self._parts[part.digest] = part
@@ -150,7 +150,7 @@ class RunWriter:
 
 
 class StoredDriver:
-    """Keeps the storage up to date while a run trains, and ends the run's term.
+    """Keeps the storage up to date while a run trains, and ends the run's tenure.
 
     Args:
         peer: The driver's running peer.
@@ -207,7 +207,7 @@ class StoredDriver:
             outcome = {"status": result.status, "error": result.error, "exit_code": code}
             await self._store({**outcome, "waits_for": None}, final=True)
         # Only now: until then, a successor could save it.
-        await withdraw(self._peer, result.run, writer.state.term)
+        await withdraw(self._peer, result.run, writer.state.tenure)
 
     async def _sync_until(self, training: asyncio.Future[object]) -> None:
         failing = False
@@ -244,7 +244,7 @@ class StoredDriver:
         """Return the result of a blocking call, for as long as it makes progress.
 
         Raises:
-            TryAgain: It hangs. The term must end, because its write might still arrive.
+            TryAgain: It hangs. The tenure must end, because its write might still arrive.
         """
         loop = asyncio.get_running_loop()
         future, seen = loop.run_in_executor(None, call), self._writer.transferred

@@ -279,7 +279,7 @@ class Driver:
             )
             if previous is not None and adopts:
                 spec = previous.model_copy(
-                    update={"driver": self._spec.driver, "term": self._spec.term}
+                    update={"driver": self._spec.driver, "tenure": self._spec.tenure}
                 )
             else:
                 # An attempt that died before its first checkpoint may still be there, half restored.
@@ -300,10 +300,10 @@ class Driver:
             # Delete it last: otherwise the leader could reject the old configuration a second time.
             await records.delete_outcome(name)
 
-    def _check_term(self) -> None:
+    def _check_tenure(self) -> None:
         """Raise `LockLost` if another driver has taken the run over."""
         spec, run = self._spec, self._peer.view.map.runs.get(self._spec.name)
-        if run is not None and run.attempt >= spec.attempt and run.term > spec.term:
+        if run is not None and run.attempt >= spec.attempt and run.tenure > spec.tenure:
             raise taken_over(spec.name)
 
     async def _follow(
@@ -339,7 +339,7 @@ class Driver:
         while True:
             if self._poll_peers():
                 failing_since = None
-            self._check_term()
+            self._check_tenure()
             self._announce_wait()
             try:
                 address = self._peer.runs.address(name)
@@ -349,7 +349,7 @@ class Driver:
                 directive = await pool.request(
                     address, AwaitDirective(name, revision), timeout=timeout
                 )
-                self._check_term()
+                self._check_tenure()
                 if directive.attempt != self._spec.attempt:
                     raise UnknownTable(f"run {name} is still at an earlier attempt")
                 await saver.restore(initializing=directive.initializing)
@@ -430,7 +430,7 @@ class Driver:
             document, stored = await read_submitted(coordinator.records, spec.name)
             from_backup = (
                 stored is not None
-                and (stored.attempt, stored.term) < (spec.attempt, spec.term)
+                and (stored.attempt, stored.tenure) < (spec.attempt, spec.tenure)
                 and (wiped or stored.driver == spec.driver)
             )
             if document is None or from_backup:
@@ -527,7 +527,7 @@ class Driver:
         """Remove the run from the cluster, so that the shards free its slices."""
         if self._unreachable and self._peer.coordinator.state != "connected":
             return  # the cluster is gone, or its leader will notice that this driver is
-        if not self.plan.term:
+        if not self.plan.tenure:
             await withdraw(self._peer, self._spec.name, 0, self._spec.attempt)
 
 

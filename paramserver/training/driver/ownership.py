@@ -1,7 +1,7 @@
 """Which driver owns a run, and how another one takes it over.
 
-The run's specification in the coordinator names its driver and that driver's term. It changes only
-by compare-and-set, and a driver never replaces or withdraws that of a later term.
+The run's specification in the coordinator names its driver and that driver's tenure. It changes only
+by compare-and-set, and a driver never replaces or withdraws that of a later tenure.
 """
 
 from __future__ import annotations
@@ -55,12 +55,12 @@ async def wait_for_turn(peer: PeerContext, spec: RunSpec, previous: RunSpec | No
     """Return once the driver of ``spec`` may replace the specification ``previous``.
 
     Raises:
-        LockLost: It belongs to a later term.
+        LockLost: It belongs to a later tenure.
         UserError: Another live driver owns the run.
     """
-    if previous is None or previous.driver in (None, spec.driver) or previous.term < spec.term:
+    if previous is None or previous.driver in (None, spec.driver) or previous.tenure < spec.tenure:
         return
-    if 0 < spec.term < previous.term:
+    if 0 < spec.tenure < previous.tenure:
         raise taken_over(spec.name)
     coordinator, owner = peer.coordinator, previous.driver
     timeout = DEAD_DRIVER_SESSIONS * peer.config.cluster.session_timeout
@@ -81,7 +81,7 @@ async def can_adopt(
     same = (previous.recipe, previous.data_fingerprint) == (spec.recipe, spec.data_fingerprint)
     # `spec` is one attempt ahead of the checkpoint that it would resume from.
     current = previous.attempt >= spec.attempt - 1
-    if previous.term >= spec.term or not same or not current or previous.uses_solver:
+    if previous.tenure >= spec.tenure or not same or not current or previous.uses_solver:
         return False
     await peer.maps.wait_for_newer(0, spec.timeout)
     now = asyncio.get_running_loop().time
@@ -116,11 +116,11 @@ async def discard(records: Records, document: Document, spec: RunSpec, reason: s
     await records.put_withdrawal(spec.name, spec.attempt, reason)
 
 
-async def withdraw(peer: PeerContext, run: str, term: int, attempt: int | None = None) -> None:
+async def withdraw(peer: PeerContext, run: str, tenure: int, attempt: int | None = None) -> None:
     """Remove a run from the cluster, unless another driver than ``peer`` has taken it over.
 
-    If the coordinator has lost the specification, ``term`` and ``attempt`` identify the driver. The
-    attempt is needed only in term 0, which successive drivers share.
+    If the coordinator has lost the specification, ``tenure`` and ``attempt`` identify the driver. The
+    attempt is needed only in tenure 0, which successive drivers share.
     """
     records, view = peer.coordinator.records, peer.view
     try:
@@ -137,7 +137,7 @@ async def withdraw(peer: PeerContext, run: str, term: int, attempt: int | None =
         if entry is not None:
             if spec is not None:
                 await records.put_withdrawal(run, spec.attempt)
-            elif entry.term == term and attempt in (None, entry.attempt):
+            elif entry.tenure == tenure and attempt in (None, entry.attempt):
                 await records.put_withdrawal(run, entry.attempt)
         await records.replace_config(run, None, document)
     except (ParamserverError, TimeoutError) as error:

@@ -13,7 +13,6 @@ from typing import Generic, TypeVar
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.checkpoint.rows import MappedRows
-from paramserver.checkpoint.runs.capture import TableState
 from paramserver.checkpoint.runs.files import (
     CHECKPOINTS_DIR,
     MODEL_FILE,
@@ -23,6 +22,7 @@ from paramserver.checkpoint.runs.files import (
     next_attempt,
 )
 from paramserver.checkpoint.runs.row_transfer import RowSource
+from paramserver.checkpoint.runs.snapshots import TableState
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint
@@ -33,7 +33,7 @@ T = TypeVar("T", bound=Task, covariant=True)
 MUTABLE_ON_RESUME = (
     *("staleness", "local_optimizer", "pull_every", "epochs", "untrained_loss", "early_stopping"),
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
-    *("elastic_microbatches", "max_steps", "max_workers", "pause_timeout", "term", "diloco"),
+    *("elastic_microbatches", "max_steps", "max_workers", "pause_timeout", "tenure", "diloco"),
 )
 """Fields of `RunSpec` that a resumed run takes from its task instead of from its checkpoint."""
 
@@ -92,7 +92,7 @@ class Plan(Generic[T]):
         url: Where the run's directory is uploaded to, if anywhere.
         script: The path and arguments of the run's script, as its user gave them; empty for a recipe.
         pause_timeout: See `RunSpec.pause_timeout`.
-        term: See `RunSpec.term`. Above 0, the driver continues the cluster's attempt if it can, and
+        tenure: See `RunSpec.tenure`. Above 0, the driver continues the cluster's attempt if it can, and
             leaves it to its caller to `withdraw` the run once the model is safe.
         restores_best: True if the run's result depends on the file of its best model.
         model_info: Returns the `MODEL_INFO_FILE` of a checkpoint that has no model file.
@@ -111,7 +111,7 @@ class Plan(Generic[T]):
     url: str | None = None
     script: tuple[str, ...] = ()
     pause_timeout: float | None = None
-    term: int = 0
+    tenure: int = 0
     restores_best: bool = False
     model_info: Callable[[], bytes] = lambda: b"{}"
     inheritable: Callable[[], Iterable[str]] = tuple
@@ -140,7 +140,7 @@ class Plan(Generic[T]):
             microbatches = self.resume.checkpoint.spec.table.microbatches
         peers = {"workers": workers, "min_workers": min_workers, "min_shards": min_shards}
         spec = self.task.spec(self.run, workers, microbatches)
-        spec = spec.model_copy(update={"pause_timeout": self.pause_timeout, "term": self.term})
+        spec = spec.model_copy(update={"pause_timeout": self.pause_timeout, "tenure": self.tenure})
         spec = spec.model_copy(
             update={**peers, "max_workers": max_workers, "resumed": self.weights is not None}
         )

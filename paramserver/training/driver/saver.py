@@ -17,7 +17,6 @@ from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.rows import dense_part
-from paramserver.checkpoint.runs.capture import CaptureClient, TableState
 from paramserver.checkpoint.runs.checkpointer import Checkpointer, Snapshot
 from paramserver.checkpoint.runs.files import (
     CHECKPOINTS_DIR,
@@ -33,7 +32,8 @@ from paramserver.checkpoint.runs.files import (
     write,
 )
 from paramserver.checkpoint.runs.row_state import write_rows
-from paramserver.checkpoint.runs.row_transfer import RowLease
+from paramserver.checkpoint.runs.row_transfer import PinnedRows
+from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
 from paramserver.client.table import PulledTable
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import (
@@ -93,7 +93,7 @@ class RunSaver:
         self._solver = solver
         self._resume, self._weights = plan.resume, plan.weights
         self._loop = asyncio.get_running_loop()
-        self._client = CaptureClient(
+        self._client = SnapshotClient(
             peer.pool, peer.maps, spec.table_name, spec.attempt, peer.me, timeout=spec.timeout
         )
         self._checkpointer = Checkpointer(
@@ -114,8 +114,8 @@ class RunSaver:
     def _scheduler(self) -> str:
         return self._peer.runs.address(self._spec.name)
 
-    def _lease_rows(self) -> contextlib.AbstractAsyncContextManager[RowLease | None]:
-        return self._client.lease_rows() if self._spec.table.rows else contextlib.nullcontext()
+    def _pin_rows(self) -> contextlib.AbstractAsyncContextManager[PinnedRows | None]:
+        return self._client.pin_rows() if self._spec.table.rows else contextlib.nullcontext()
 
     async def restore(self, *, initializing: bool) -> None:
         """Upload the attempt's starting weights or checkpoint if the run is ``initializing``.
@@ -190,7 +190,7 @@ class RunSaver:
         try:
             if not portable:
                 return await self._store_and_collect(), None
-            async with self._lease_rows() as rows:
+            async with self._pin_rows() as rows:
                 snapshot = await self._snapshot(rows)
                 await self._check_divergence(snapshot.table.weights)
                 return await self._checkpointer.write(snapshot), None
@@ -269,7 +269,7 @@ class RunSaver:
 
     async def release_storage(self, checkpoint: Path) -> None:
         """Delete the checkpoints in the storage, once the run has ended with a good portable one."""
-        if self._plan.term or not self._storage.available:
+        if self._plan.tenure or not self._storage.available:
             return  # the shard that hosts a detached run does it, when the checkpoint is stored
         try:
             saved = list_checkpoints(checkpoint.parent)
@@ -291,8 +291,8 @@ class RunSaver:
             if directory.suffix == STORED_SUFFIX:
                 await self._loop.run_in_executor(None, shutil.rmtree, directory)
 
-    async def _snapshot(self, rows: RowLease | None) -> Snapshot:
-        """Capture the run's state and weights; an interrupted solver contributes its best weights."""
+    async def _snapshot(self, rows: PinnedRows | None) -> Snapshot:
+        """Take a snapshot of the run; an interrupted solver contributes its best weights."""
         await self._pin_best(None)
         snapshot = await self._checkpointer.take_snapshot(rows)
         await self._pin_best(_best_validation(snapshot.run))
@@ -314,7 +314,7 @@ class RunSaver:
         metadata = {best_model.VALIDATION_KEY: json.dumps(validation)}
         reporting = asyncio.create_task(self._report_download(pass_id))
         try:
-            async with self._lease_rows() as rows:
+            async with self._pin_rows() as rows:
                 if (weights := await self._pull_best(step, rows)) is None:
                     return
                 try:
@@ -327,7 +327,7 @@ class RunSaver:
         await self._peer.pool.request(self._scheduler(), saved, timeout=self._spec.timeout)
         self._best_pass = pass_id
 
-    async def _pull_best(self, step: int | None, rows: RowLease | None) -> Floats | None:
+    async def _pull_best(self, step: int | None, rows: PinnedRows | None) -> Floats | None:
         """Return the weights at ``step``, and pin the rows; None if the table is not at that step."""
         if rows is None:
             table = PulledTable(self._spec.table)
@@ -337,16 +337,16 @@ class RunSaver:
                 return table.weights
         else:
             try:
-                return (await self._client.capture(step, overdue=lambda: True, rows=rows)).weights
+                return (await self._client.snapshot(step, overdue=lambda: True, rows=rows)).weights
             except UnknownTable:
                 raise
             except Rejected as error:
-                log.debug("cannot capture step %s: %s", step, error)
+                log.debug("cannot take a snapshot of step %s: %s", step, error)
         log.warning("best model not saved: training continued before it was pulled")
         return None
 
     async def _write_model(
-        self, path: Path, weights: Floats, rows: RowLease | None, metadata: Mapping[str, str]
+        self, path: Path, weights: Floats, rows: PinnedRows | None, metadata: Mapping[str, str]
     ) -> None:
         """Write a model file atomically; raises like `write_rows`."""
         save = self._plan.task.save
@@ -383,7 +383,7 @@ class RunSaver:
             TryAgain: The peers stayed unreachable.
         """
         for remaining in reversed(range(MAX_FINAL_READS)):
-            async with self._lease_rows() as rows:
+            async with self._pin_rows() as rows:
                 snapshot = await self._final_snapshot(rows, timeout)
                 # The shards may have committed steps that the last worker did not live to report.
                 counts: Any = snapshot.run
@@ -398,7 +398,7 @@ class RunSaver:
                     log.warning("reading the run's final rows again: %s", error)
 
     async def _final_snapshot(
-        self, rows: RowLease | None, timeout: Callable[[], float]
+        self, rows: PinnedRows | None, timeout: Callable[[], float]
     ) -> Snapshot:
         started, warned = self._loop.time(), False
         clock = PauseAwareClock(started, 2 * self._spec.timeout)

@@ -61,9 +61,9 @@ class StoredCheckpoints:
     def __init__(self, spec: RunSpec, peer: PeerContext, resumed: StoredSlices | None) -> None:
         self._spec, self._peer = spec, peer
         self._router = Router(peer.maps, spec.table_name, spec.attempt)
-        # An attached driver has no term, but must be able to delete what it has resumed from.
+        # An attached driver has no tenure, but must be able to delete what it has resumed from.
         origin = CheckpointId.parse(resumed.checkpoint) if resumed is not None else None
-        self._term = spec.term or (origin.term if origin is not None else 0)
+        self._tenure = spec.tenure or (origin.tenure if origin is not None else 0)
         process = xxhash.xxh3_64_hexdigest(repr(peer.me).encode())
         self._writers = (f"{process}-{number}" for number in itertools.count(1))
         self._available = False
@@ -99,7 +99,7 @@ class StoredCheckpoints:
             await last[0].end(last[1])
 
     async def pin(self, step: int | None, *, overdue: Callable[[], bool] = lambda: False) -> Pinned:
-        """Have the primaries pin their slices; a `paramserver.checkpoint.runs.checkpointer.Capture`."""
+        """Have the primaries pin their slices. This method is a `SnapshotTaker`."""
         primaries, writer = self._last = self._primaries(), next(self._writers)
         target = step or 0  # without a solver, each BSP step is one update
         while True:
@@ -124,7 +124,7 @@ class StoredCheckpoints:
             RequestFailed, NotReady, Rejected: A primary has failed, or has lost its slices.
         """
         spec = self._spec
-        folder = str(CheckpointId(self._term, spec.attempt, step, pinned.writer))
+        folder = str(CheckpointId(self._tenure, spec.attempt, step, pinned.writer))
         self._uncommitted.append(folder)
         message = WriteSlices(spec.table_name, pinned.writer, pinned.target, True, folder)
         stored = StoredSlices(
@@ -147,7 +147,7 @@ class StoredCheckpoints:
                 needed.add(attempt_and_step(Path(name)))
         await self._ask(
             DeleteCheckpoints(
-                self._spec.name, self._term, step, sorted(needed), [*self._uncommitted]
+                self._spec.name, self._tenure, step, sorted(needed), [*self._uncommitted]
             )
         )
         self._uncommitted.clear()

@@ -30,7 +30,7 @@ from paramserver.errors import NonFinite
 from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, TrainRange
 from paramserver.scheduler.ranges import MAX_RESERVED
 from paramserver.shard.compression.slices import Encoded
-from paramserver.shard.messages import RoundTerms
+from paramserver.shard.messages import RoundRules
 from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.local_weights import LocalWeights
@@ -282,7 +282,7 @@ class DilocoTrainer:
     ) -> None:
         fragment = session.fragment(sync)
 
-        def terms() -> RoundTerms:
+        def rules() -> RoundRules:
             assert session.state is not None
             workers = max(session.state.workers, 1)
             quorum, grace = math.ceil(self._settings.quorum * workers), self._settings.grace
@@ -290,7 +290,7 @@ class DilocoTrainer:
                 quorum, grace = 1, min(grace, ASSIGNMENT_SECONDS)
             elif last:  # the others need up to two assignments to get to their last push
                 grace += 4 * ASSIGNMENT_SECONDS
-            return RoundTerms(examples, workers, quorum, grace, grace + self._spec.timeout, sync)
+            return RoundRules(examples, workers, quorum, grace, grace + self._spec.timeout, sync)
 
         with self._stopwatch.measure("network"):
             outcome = await self._table.push(
@@ -299,7 +299,7 @@ class DilocoTrainer:
                 computed_from=session.shared.versions.tolist(),
                 timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
                 slices=fragment.slices,
-                terms=terms,
+                rules=rules,
             )
         self._reporter.pending.pushed(outcome)
         fragment.synced = fragment.sent

@@ -10,7 +10,7 @@ cluster       peers that start, crash and restart
 training      the simulated task, and a handle on the driver
 faults        fault injection
 scenario      generates a cluster, a run and a fault schedule from a seed
-slow_network  scenarios with compression or DiLoCo, and the checks of views and rounds
+slow_network  scenarios with compression or DiLoCo, and the checks of shadows and rounds
 invariants    properties that must hold under any fault
 replicas      compares the rows of a slice's replicas
 runner        simulates one seed

@@ -57,5 +57,5 @@ class Setup:
         return exchange_of(self.table, cluster, self.workers, rounds=False)
 
     def predict(self, seconds: float) -> dict[str, Cost]:
-        """Return the cost of each term of the model, per step of ``seconds``."""
+        """Return the cost of each component of the model, per step of ``seconds``."""
         return traffic(self.exchange, seconds, ROUND_TRIP)

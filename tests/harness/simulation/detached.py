@@ -102,7 +102,9 @@ class CheckedDirectory(MemoryDirectory):
                         for index, file in enumerate(stored.slices):
                             self._slices.read_slice(stored.checkpoint, index, file)
             except ParamserverError as error:
-                self._loop.violations.append(f"the state of term {state.term} is broken: {error}")
+                self._loop.violations.append(
+                    f"the state of tenure {state.tenure} is broken: {error}"
+                )
 
 
 class DetachedCluster:
@@ -130,7 +132,7 @@ class DetachedCluster:
         await DriverHost(peer, self.storage, partial(self.run_driver, member)).run()
 
     async def run_driver(self, host: Member | None, state: RunState | None) -> str | None:
-        """Run the driver of a term, or else the submitter; see `StartDriver`."""
+        """Run the driver of a tenure, or else the submitter; see `StartDriver`."""
         driver = Member(self.cluster, f"driver-{next(self._numbers)}", shard=False, worker=False)
         self.drivers.append((host, driver))
         try:
@@ -144,7 +146,9 @@ class DetachedCluster:
         result = Result(spec.name, "simulation")
         if state is not None:
             writer = RunWriter(self.stored, state, output)
-            train = partial(self._train, peer, result, output, state.term, writer.inheritable.copy)
+            train = partial(
+                self._train, peer, result, output, state.tenure, writer.inheritable.copy
+            )
             await StoredDriver(peer, writer, result, lambda _: True, lambda: None).run(train)
             return
         runs = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster)
@@ -157,21 +161,21 @@ class DetachedCluster:
         peer: Peer,
         result: Result,
         output: Path,
-        term: int,
+        tenure: int,
         inheritable: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         plan = Plan(ArithmeticTask(self._spec, output), self._spec.name, CHECKPOINT_INTERVAL, 2)
         plan = replace(
             plan,
             resume=latest_resume(plan, output),
-            term=term,
+            tenure=tenure,
             pause_timeout=PAUSE_TIMEOUT,
             inheritable=inheritable,
         )
         drivers: list[Driver] = []
 
         def receive(state: RunDocument) -> None:
-            if term and state["phase"] == "finished" and self.stored.latest_term()[0] == term:
+            if tenure and state["phase"] == "finished" and self.stored.latest_tenure()[0] == tenure:
                 self.outcome = drivers[-1]._spec, state
 
         spec = plan.spec(workers=SHARDS, min_workers=1, min_shards=1)

@@ -38,7 +38,7 @@ from tests.harness.simulation.replays import ReplayChecker
 from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.rows import small_limits
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
-from tests.harness.simulation.slow_network import Ledger, ViewChecker, generate_slow_network
+from tests.harness.simulation.slow_network import Ledger, ShadowChecker, generate_slow_network
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 
@@ -66,7 +66,7 @@ class SeedResult:
         cpu: Real CPU time in seconds.
         failure: The end of the traceback, or None if the seed passed.
         trace: The last traced events.
-        events: With ``slow_network``, how often rounds ended in each way, and views were lost.
+        events: With ``slow_network``, how often rounds ended in each way, and shadows were lost.
     """
 
     seed: int
@@ -118,7 +118,7 @@ def simulate(
         ExitStack() as observers,
     ):
         if slow_network and isinstance(scenario, Scenario):
-            observers.enter_context(ViewChecker(loop.violations.append, events).installed())
+            observers.enter_context(ShadowChecker(loop.violations.append, events).installed())
             if scenario.spec.diloco is not None:
                 ledger = Ledger(scenario.spec, loop.violations.append, events)
                 observers.enter_context(ledger.installed())

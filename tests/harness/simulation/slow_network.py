@@ -1,7 +1,7 @@
 """Runs with compression or DiLoCo, and the checks that stand in for their exact sums.
 
 Every codec represents the gradients of `tests.harness.simulation.arithmetic` exactly, so a compressed
-run must still end with exact weights. Its views are not exact, and `ViewChecker` checks them.
+run must still end with exact weights. Its shadows are not exact, and `ShadowChecker` checks them.
 
 A DiLoCo round applies a mean, from which the examples cannot be counted. So `Ledger` follows every
 version of each slice through the rounds, and adds up the pushes that the final weights descend from.
@@ -20,15 +20,15 @@ from unittest import mock
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.client.compressed import ViewClient
+from paramserver.client.compressed import ShadowClient
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
 from paramserver.config.spec.run import DilocoSpec, RunSpec
-from paramserver.config.spec.table import CodecName, Compression, Optimizer, view_bytes
+from paramserver.config.spec.table import CodecName, Compression, Optimizer, shadow_bytes
+from paramserver.shard.compression.shadows import NO_SHADOW, SliceShadows
 from paramserver.shard.compression.slices import Encoded, SliceCodec
-from paramserver.shard.compression.views import NO_VIEW, SliceViews
 from paramserver.shard.jobs import Job, Merge
-from paramserver.shard.messages import RoundTerms
+from paramserver.shard.messages import RoundRules
 from paramserver.shard.rounds import state as rounds
 from paramserver.shard.slice import Round, Slice
 from tests.harness.simulation.arithmetic import INITIAL_WEIGHT
@@ -49,7 +49,7 @@ NESTEROV = Optimizer(name="nesterov", learning_rate=1.0, momentum=MOMENTUM)
 ROUNDING = 1e-4
 """The most by which float32 arithmetic near `INITIAL_WEIGHT` may miss an exact result."""
 CONTRACTION = 0.75
-"""A pull leaves at most this much of a view's distance to the weights; top-k may leave √½."""
+"""A pull leaves at most this much of a shadow's distance to the weights; top-k may leave √½."""
 
 
 def generate_slow_network(seed: int) -> Scenario:
@@ -75,14 +75,14 @@ def generate_slow_network(seed: int) -> Scenario:
     if rng.random() < 0.25 and not scenario.resizes and not scenario.neighbors:
         at, target = rng.uniform(1.0, 2.0 + 10 * scenario.work), f"peer-{rng.choice(names)}"
         faults = (*faults, Fault(TERMINATE, at, rng.uniform(0.1, 3.0), target, "host"))
-    views = ("paramserver.shard.compression.views.MAX_VIEWS", rng.choice((1, 32, 32)))
+    shadows = ("paramserver.shard.compression.shadows.MAX_SHADOWS", rng.choice((1, 32, 32)))
     inline = ("paramserver.shard.compression.slices.MAX_INLINE_SIZE", rng.choice((0, 1 << 17)))
     scenario = replace(
         scenario,
         spec=spec,
         faults=tuple(sorted(faults, key=lambda fault: fault.at)),
-        limits=(*scenario.limits, views, inline),
-        shard_memory=scenario.shard_memory and scenario.shard_memory + view_bytes(spec.table),
+        limits=(*scenario.limits, shadows, inline),
+        shard_memory=scenario.shard_memory and scenario.shard_memory + shadow_bytes(spec.table),
         speeds=tuple(rng.choice((1, 1, 3, 10)) for _ in names),
         bandwidth=rng.choice((None, None, None, 4 * spec.table.size / 0.1)),
     )
@@ -129,12 +129,12 @@ def _with_diloco(
     )
 
 
-class ViewChecker:
-    """Checks that each pull brings a view closer to the weights, and that both sides agree on it.
+class ShadowChecker:
+    """Checks that each pull brings a shadow closer to the weights, and that both sides agree on it.
 
     Args:
         fail: Aborts the simulation with a message.
-        events: Counts the lost views.
+        events: Counts the lost shadows.
     """
 
     def __init__(self, fail: Callable[[str], None], events: Counter[str]) -> None:
@@ -144,42 +144,44 @@ class ViewChecker:
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         """Observe all compressed pulls, also those from a worker's own peer."""
-        knows, pull, advance = SliceViews.knows, SliceViews.pull, ViewClient._advance
+        knows, pull, advance = SliceShadows.knows, SliceShadows.pull, ShadowClient._advance
 
-        def on_knows(views: SliceViews, name: int) -> bool:
-            self._events["lost views"] += not (known := knows(views, name))
+        def on_knows(shadows: SliceShadows, name: int) -> bool:
+            self._events["lost shadows"] += not (known := knows(shadows, name))
             return known
 
-        def on_pull(views: SliceViews, worker: str, old: int, weights: Floats, *rest: Any) -> Any:
-            new, payload = pull(views, worker, old, weights, *rest)
-            self._record(views, old, new, weights)
+        def on_pull(
+            shadows: SliceShadows, worker: str, old: int, weights: Floats, *rest: Any
+        ) -> Any:
+            new, payload = pull(shadows, worker, old, weights, *rest)
+            self._record(shadows, old, new, weights)
             return new, payload
 
-        async def on_advance(client: ViewClient, indices: Sequence[int], *rest: Any) -> None:
+        async def on_advance(client: ShadowClient, indices: Sequence[int], *rest: Any) -> None:
             await advance(client, indices, *rest)
             (_, names, _, out), bounds = rest, client._codec.bounds
             for index, name in zip(indices, names, strict=True):
                 if (out[bounds[index] : bounds[index + 1]] != self._recorded[index, name]).any():
-                    self._fail(f"{client._worker} and its shard differ on its view of {index}")
+                    self._fail(f"{client._worker} and its shard differ on its shadow of {index}")
 
         with (
-            mock.patch.multiple(SliceViews, knows=on_knows, pull=on_pull),
-            mock.patch.object(ViewClient, "_advance", on_advance),
+            mock.patch.multiple(SliceShadows, knows=on_knows, pull=on_pull),
+            mock.patch.object(ShadowClient, "_advance", on_advance),
         ):
             yield
 
-    def _record(self, views: SliceViews, old: int, new: int, weights: Floats) -> None:
-        view, index = views._views[new], views._index
-        held = view.base
-        if view.payload is not None:
-            held = views._codec.advance(index, held, view.payload)
+    def _record(self, shadows: SliceShadows, old: int, new: int, weights: Floats) -> None:
+        shadow, index = shadows._shadows[new], shadows._index
+        held = shadow.base
+        if shadow.payload is not None:
+            held = shadows._codec.advance(index, held, shadow.payload)
         self._recorded[index, new] = held
-        if old != NO_VIEW:
+        if old != NO_SHADOW:
             before, after = (
                 np.linalg.norm(v - weights) for v in (self._recorded[index, old], held)
             )
             if after > CONTRACTION * before + ROUNDING:
-                self._fail(f"a view of slice {index} went from {before:g} to {after:g} off")
+                self._fail(f"a shadow of slice {index} went from {before:g} to {after:g} off")
 
 
 class PushId(NamedTuple):
@@ -232,24 +234,24 @@ class Ledger:
             return encode(client, change, slices, *rest)
 
         async def on_push(client: TableClient, values: Any, **options: Any) -> PushResult:
-            if options.get("terms") is None:
+            if options.get("rules") is None:
                 return await push(client, values, **options)
             push_id = PushId(client._router.attempt, *client._me, client._sequence)
             for index in options["slices"]:
-                self._record_push(client, push_id, index, values, options["terms"]().examples)
+                self._record_push(client, push_id, index, values, options["rules"]().examples)
             result = await push(client, values, **options)
             self._acknowledged += [(push_id, index) for index in options["slices"]]
             return result
 
-        def on_closes_at(round_: Round, terms: RoundTerms, now: float) -> float:
-            if (time := rounds.closes_at(round_, terms, now)) <= now:
-                why = "quorum" if round_.quorum_at + terms.grace <= now else "timeout"
-                why = "all workers" if len(round_.pushes) >= terms.workers else why
+        def on_closes_at(round_: Round, rules: RoundRules, now: float) -> float:
+            if (time := rounds.closes_at(round_, rules, now)) <= now:
+                why = "quorum" if round_.quorum_at + rules.grace <= now else "timeout"
+                why = "all workers" if len(round_.pushes) >= rules.workers else why
                 self._events[f"rounds closed by {why}"] += 1
             return time
 
-        def on_overtaken(slices: Sequence[Slice], terms: RoundTerms) -> list[Slice]:
-            earlier = rounds.overtaken(slices, terms)
+        def on_overtaken(slices: Sequence[Slice], rules: RoundRules) -> list[Slice]:
+            earlier = rounds.overtaken(slices, rules)
             self._events["rounds closed by a later push"] += len(earlier)
             return earlier
 

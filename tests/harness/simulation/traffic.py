@@ -39,7 +39,7 @@ STEP_SECONDS = 0.25
 """The compute time of a step, to which the simulated network adds a few milliseconds."""
 TIMEOUT = 120.0
 """Virtual seconds for starting the cluster and training."""
-TERMS = {
+COMPONENTS = {
     "PushSums": "Gradients and weights",
     "ReplicateSlices": "Slice replication",
     "Report": "Reports",
@@ -47,13 +47,13 @@ TERMS = {
     "ReplicateCommands": "Scheduler replication",
     "AwaitDirective": "Driver",
 }
-"""The model's term of each request. All other requests count as `OTHER`."""
+"""The model's component of each request. All other requests count as `OTHER`."""
 OTHER = "Membership"
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The measured and the predicted cost per step, by term."""
+    """The measured and the predicted cost per step, by component."""
 
     measured: dict[str, Cost]
     predicted: dict[str, Cost]
@@ -67,9 +67,12 @@ class Comparison:
     def __str__(self) -> str:
         rows = [(t, self.measured.get(t, Cost(0, 0)), cost) for t, cost in self.predicted.items()]
         lines = [f"{'per step':22}{'frames':>10}{'model':>10}{'bytes':>14}{'model':>14}"]
-        for term, ours, model in [*rows, ("Total", total(self.measured), total(self.predicted))]:
+        for component, ours, model in [
+            *rows,
+            ("Total", total(self.measured), total(self.predicted)),
+        ]:
             lines.append(
-                f"{term:22}{ours.frames:10,.1f}{model.frames:10,.1f}"
+                f"{component:22}{ours.frames:10,.1f}{model.frames:10,.1f}"
                 f"{ours.bytes:14,.0f}{model.bytes:14,.0f}"
             )
         return "\n".join(lines)
@@ -98,7 +101,7 @@ def compare(setup: Setup) -> Comparison:
 async def _measure(
     setup: Setup, loop: SimulatedLoop, directory: Path
 ) -> tuple[dict[str, Cost], float]:
-    """Return the mean cost of a step by term, and its mean duration in seconds."""
+    """Return the mean cost of a step by component, and its mean duration in seconds."""
     batch_size = 1 << (setup.microbatches - 1).bit_length()
     while batch_size % setup.microbatches and batch_size < 64 * setup.microbatches:
         batch_size *= 2  # the arithmetic needs a power of two, and the model equal microbatches
@@ -148,7 +151,7 @@ async def _measure(
         raise InvariantViolation(f"the run stalled: {training}, {run.state}") from None
     costs: dict[str, Cost] = {}
     for request, traffic in fabric.traffic.items():
-        frames, size = costs.get(term := TERMS.get(request, OTHER), (0, 0))
-        costs[term] = Cost(frames + traffic.frames / STEPS, size + traffic.bytes / STEPS)
+        frames, size = costs.get(component := COMPONENTS.get(request, OTHER), (0, 0))
+        costs[component] = Cost(frames + traffic.frames / STEPS, size + traffic.bytes / STEPS)
     await cancel_and_wait(training)
     return costs, (end - start) / STEPS

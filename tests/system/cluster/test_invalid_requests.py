@@ -33,12 +33,12 @@ from paramserver.errors import (
 from paramserver.peer.peer import Peer
 from paramserver.shard import dedup, memory
 from paramserver.shard.messages import (
-    Capture,
     Evict,
     Initialize,
     Pull,
     Push,
     PushSums,
+    ReadSnapshot,
     Restore,
 )
 from paramserver_kernels.optimizer import OptimizerRunner, Update
@@ -193,8 +193,8 @@ async def test_failed_requests_leak_no_memory_and_change_no_weights(rig: Rig) ->
         (Initialize("t", [slices[0]] * len(slices)), ONE),
         (Pull("t", [slices[0]] * 2, None), ONE[:0]),
         (Pull("t", slices, 3), ONE[:0]),
-        (Capture("t", slices, 3), ONE[:0]),
-        (Capture("t", [], None), ONE[:0]),
+        (ReadSnapshot("t", slices, 3), ONE[:0]),
+        (ReadSnapshot("t", [], None), ONE[:0]),
     ]
     for message, body in attempts:
         for _ in range(3):

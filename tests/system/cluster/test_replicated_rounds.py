@@ -16,7 +16,7 @@ from paramserver.client.connect import Client, open_client
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.peer.peer import Peer
 from paramserver.shard.compression.slices import Encoded, SliceCodec
-from paramserver.shard.messages import RoundTerms
+from paramserver.shard.messages import RoundRules
 from paramserver.shard.replication.rounds import Replay
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster, until
@@ -72,8 +72,8 @@ async def test_chain_of_three_gets_the_pushes_and_survives_two_failovers(
                     every = range(spec.slices)
                     values = SliceCodec(spec).decode(every, np.frombuffer(sent.of(every), np.uint8))
                 mean += np.asarray(values) * examples / 4
-                terms = partial(RoundTerms, examples, 2, 2, 600.0, 600.0)
-                pushes.append(table.push(sent, terms=terms))
+                rules = partial(RoundRules, examples, 2, 2, 600.0, 600.0)
+                pushes.append(table.push(sent, rules=rules))
             await asyncio.gather(*pushes)
             velocity[:] = 0.9 * velocity + mean[:-STATE]
             weights[:-STATE] -= 0.7 * (mean[:-STATE] + 0.9 * velocity)

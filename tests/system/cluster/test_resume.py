@@ -11,8 +11,8 @@ import pytest
 
 from nodes.builtin.driver.resume import resume_plan
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.runs.capture import CaptureClient, TableState
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, Checkpoint, load
+from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
 from paramserver.training.result import Result
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
 
@@ -170,7 +170,7 @@ async def test_resume_supersedes_an_attempt_that_died_before_its_first_checkpoin
         await host.coordinator.records.put_config(spec.name, spec.model_dump(mode="json"))
         assert await host.view.changes.until(lambda: host.view.map.default_run is not None, 30.0)
         await host.coordinator.records.put_config(dead.name, dead.model_dump(mode="json"))
-        client = CaptureClient(
+        client = SnapshotClient(
             host.pool, host.maps, dead.table_name, dead.attempt, host.me, timeout=5.0
         )
         other = TableState.empty(dead.table)

@@ -24,7 +24,7 @@ from paramserver.checkpoint.runs.files import (
     load_latest,
 )
 from paramserver.checkpoint.runs.row_state import write_rows
-from paramserver.checkpoint.runs.row_transfer import RowLease
+from paramserver.checkpoint.runs.row_transfer import PinnedRows
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.client.table import TableClient
 from paramserver.config.spec.rows import RowBlock, RowsSpec, coalesce
@@ -168,10 +168,10 @@ async def test_a_checkpoint_taken_while_training_resumes_on_other_shards(
     periodic = Periodic()
     async with row_cluster(3, 2, periodic.on_step, replicas=2) as cluster:
 
-        async def write_late(lease: RowLease, *arguments: Any) -> None:
-            if (updates := lease.pins[0][1]) > 3:
+        async def write_late(pinned: PinnedRows, *arguments: Any) -> None:
+            if (updates := pinned.slices[0][1]) > 3:
                 await until(lambda: all(s.n >= min(updates + 8, STEPS) for s in cluster.slices()))
-            await write_rows(lease, *arguments)
+            await write_rows(pinned, *arguments)
 
         with monkeypatch.context() as patch:
             patch.setattr(checkpointer, "write_rows", write_late)
@@ -190,17 +190,19 @@ async def test_a_checkpoint_taken_while_training_resumes_on_other_shards(
 async def test_the_final_rows_are_read_again_if_a_shard_fails(
     undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    blocks, stopped = RowLease.blocks, []
+    blocks, stopped = PinnedRows.blocks, []
     async with row_cluster(2, 1, replicas=2) as cluster:
 
-        async def fail_midway(lease: RowLease, store: int, *rest: Any) -> AsyncIterator[RowBlock]:
+        async def fail_midway(
+            pinned: PinnedRows, store: int, *rest: Any
+        ) -> AsyncIterator[RowBlock]:
             if store == 3 and not stopped:  # the counters, which only a checkpoint has
                 stopped.append(await cluster.stop(cluster.shards[0]))
                 assert not (tmp_path / MODEL_FILE).exists()
-            async for block in blocks(lease, store, *rest):
+            async for block in blocks(pinned, store, *rest):
                 yield block
 
-        monkeypatch.setattr(RowLease, "blocks", fail_midway)
+        monkeypatch.setattr(PinnedRows, "blocks", fail_midway)
         result = await cluster.train(RowTask().plan(), tmp_path)
     assert stopped
     assert hashes(result) == hashes(undisturbed)

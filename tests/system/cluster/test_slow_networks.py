@@ -20,7 +20,7 @@ from paramserver.client.connect import Client, open_client
 from paramserver.cluster.messages import CreateTable
 from paramserver.config.spec.table import Compression, TableSpec
 from paramserver.errors import BadMessage, NonFinite
-from paramserver.shard.messages import PushSums, RoundTerms, SliceRef, Subtree
+from paramserver.shard.messages import PushSums, RoundRules, SliceRef, Subtree
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.operations import HostOperations
@@ -96,8 +96,8 @@ async def test_round_at_rate_one_averages_by_examples_and_closes_at_its_quorum()
         first = await client.create_table("t", start, optimizer=average, min_slice_bytes=4096)
         second = await client.open_table("t")
 
-        async def push(table: Any, weights: float, *terms: Any, slices: Any = None) -> None:
-            await table.push(start - weights, terms=lambda: RoundTerms(*terms), slices=slices)
+        async def push(table: Any, weights: float, *rules: Any, slices: Any = None) -> None:
+            await table.push(start - weights, rules=lambda: RoundRules(*rules), slices=slices)
 
         early = asyncio.create_task(push(first, 4, 3, 2, 2, 0.0, 600.0))
         tables = [peer.store.tables["t"] for peer in running.peers]
@@ -105,7 +105,7 @@ async def test_round_at_rate_one_averages_by_examples_and_closes_at_its_quorum()
         assert (await second.pull() == 8).all()
         with pytest.raises(NonFinite):
             await second.push(
-                start * np.nan, finite=True, terms=lambda: RoundTerms(1, 2, 2, 0.0, 9.0)
+                start * np.nan, finite=True, rules=lambda: RoundRules(1, 2, 2, 0.0, 9.0)
             )
         await asyncio.gather(early, push(second, 0, 1, 2, 2, 0.0, 600.0))
         assert (await first.pull() == (3 * 4 + 1 * 0) / 4).all()

@@ -14,7 +14,7 @@ import pytest
 
 from paramserver import Optimizer
 from paramserver.base.identity import new_identity
-from paramserver.checkpoint.runs.capture import CaptureClient
+from paramserver.checkpoint.runs.snapshots import SnapshotClient
 from paramserver.client.connect import Client, open_client
 from paramserver.cluster.messages import CreateTable
 from paramserver.config.sections import ClusterConfig, PeerConfig
@@ -55,12 +55,12 @@ class LossyProxy(Proxy):
             await sink.drain()
 
 
-class SnapshotClient(Client):
+class SnapshotLibrary(Client):
     """A client that can snapshot and restore tables, as the driver of a run does."""
 
-    async def open(self, name: str) -> CaptureClient:
+    async def open(self, name: str) -> SnapshotClient:
         entry = await self._find(name)
-        return CaptureClient(
+        return SnapshotClient(
             self._pool, self._maps, name, entry.attempt, self._me, timeout=self._timeout
         )
 
@@ -80,7 +80,7 @@ def shard(**keys: Any) -> Peer:
 
 
 @contextlib.asynccontextmanager
-async def behind_proxy(timeout: float) -> AsyncIterator[tuple[SnapshotClient, LossyProxy]]:
+async def behind_proxy(timeout: float) -> AsyncIterator[tuple[SnapshotLibrary, LossyProxy]]:
     """Run a shard that is reachable only through a proxy, and a client connected to it."""
     async with shard(advertise=ADVERTISED).running() as peer:
         port = peer.address.rpartition(":")[2]
@@ -88,27 +88,27 @@ async def behind_proxy(timeout: float) -> AsyncIterator[tuple[SnapshotClient, Lo
         address = await proxy.start()
         try:
             async with open_client(
-                SnapshotClient, [address], cluster="local", secret=SECRET, timeout=timeout
+                SnapshotLibrary, [address], cluster="local", secret=SECRET, timeout=timeout
             ) as client:
                 yield client, proxy
         finally:
             await proxy.close()
 
 
-async def calls_of(client: SnapshotClient) -> dict[str, Callable[[], Awaitable[Any]]]:
+async def calls_of(client: SnapshotLibrary) -> dict[str, Callable[[], Awaitable[Any]]]:
     """Return every call of a client and its tables."""
     table = await client.create_table("t", ONES, optimizer=ADD, min_slice_bytes=MIN_SLICE_BYTES)
     await client.create_table("old", ONES, min_slice_bytes=MIN_SLICE_BYTES)
     await client.create_empty("empty")
     await client.create_empty("copy")
-    capturing, copy = await client.open("t"), await client.open("copy")
+    reader, copy = await client.open("t"), await client.open("copy")
     empty = await client.open_table("empty")
-    state = await capturing.capture(None)
+    state = await reader.snapshot(None)
     return {
         "push": lambda: table.push(ONES),
         "pull": table.pull,
         "initialize": lambda: empty.initialize(ONES),
-        "capture": lambda: capturing.capture(None),
+        "snapshot": lambda: reader.snapshot(None),
         "restore": lambda: copy.restore(state, timeout=client._timeout),
         "tables": client.tables,
         "open_table": lambda: client.open_table("t"),

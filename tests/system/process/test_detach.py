@@ -128,7 +128,7 @@ def test_a_detached_run_survives_its_submitter_and_the_peer_that_drives_it(
         result, last = json.loads(attached.stdout), cluster.state(name)
         assert (result["status"], result["epochs"]) == ("done", 12)
         assert result["history"]["epoch"][-1] == 12
-        assert last.term > first.term
+        assert last.tenure > first.tenure
         for state in (first, last):  # the output of both drivers
             assert f"driving it on {state.host}" in attached.stderr
         downloaded = Path(cluster.command("other", "download", name).stdout.strip())
@@ -225,7 +225,7 @@ def test_a_frozen_driver_is_replaced_and_a_stopped_run_resumes(
         host = cluster.peers[str(first.host)].process.pid
         drivers = [*children_of(host)]
         signal_all([host, *drivers], signal.SIGSTOP)
-        cluster.worker.wait_until(lambda: cluster.state(name).term > first.term, PATIENCE)
+        cluster.worker.wait_until(lambda: cluster.state(name).tenure > first.tenure, PATIENCE)
         signal_all([host, *drivers], signal.SIGCONT)
         assert not wait_for_exit(drivers, PATIENCE)
         cluster.command("user", "stop", name)
@@ -307,7 +307,7 @@ def test_no_command_overwrites_later_training(tmp_path: Path, zookeeper: str) ->
         assert "ahead of the cluster's copy" in refused.stderr
         assert model.read_bytes() == b"trained further"
         cluster.command("user", "delete", name)
-        assert [*cluster.storage.list("detached")] == [f"detached/terms/{name}/{done.term + 1}"]
+        assert [*cluster.storage.list("detached")] == [f"detached/tenures/{name}/{done.tenure + 1}"]
 
 
 @pytest.mark.long

@@ -116,7 +116,7 @@ class HostedRun:
         self._session.take_over(
             recipe,
             dataset,
-            writer.state.term,
+            writer.state.tenure,
             weights=weights,
             rows=rows,
             submitted_checkpoint=name,
@@ -144,7 +144,7 @@ async def _drive(job: DriverJob, secret: bytes, join: str | None, directory: Pat
     storage = open_storage(job.config.cluster)
     assert storage is not None
     writer = RunWriter(StoredRun(storage, job.state.run), job.state, directory)
-    (directory / LOG_FILE.format(job.state.term)).symlink_to(job.log)
+    (directory / LOG_FILE.format(job.state.tenure)).symlink_to(job.log)
     echo(f"run {job.state.run}: driving it on {job.state.host}")
     peer = Peer(job.config, new_identity(job.name), secret, join=join, candidate=False)
     async with peer.running():

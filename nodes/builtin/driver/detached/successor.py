@@ -62,7 +62,7 @@ class SuccessorSession(TrainingSession):
         self,
         recipe: Recipe,
         dataset: Dataset,
-        term: int,
+        tenure: int,
         *,
         weights: Floats | None = None,
         rows: Path | None = None,
@@ -74,7 +74,7 @@ class SuccessorSession(TrainingSession):
         Args:
             recipe: What to train.
             dataset: Its prepared data.
-            term: This driver's term.
+            tenure: This driver's tenure.
             weights: The initial weights of a warm start, float32 [size].
             rows: The model file with its initial rows, if it has any.
             submitted_checkpoint: The name of the checkpoint that ``recipe`` was derived from, if any.
@@ -103,7 +103,7 @@ class SuccessorSession(TrainingSession):
             )
         (directory / RESULT_FILE).unlink(missing_ok=True)
         self.result.recipe, self.result.settings = recipe.name, recipe.dump()
-        plan = replace(plan, term=term, pause_timeout=recipe.cluster.pause_timeout)
+        plan = replace(plan, tenure=tenure, pause_timeout=recipe.cluster.pause_timeout)
         self._commit(plan, recipe.checkpoint)
 
     def _earlier_history(self) -> History:

@@ -186,8 +186,8 @@ def _date_parts(g: Graph, step: DateParts, x: Tensor) -> list[Tensor]:
     def mod(value: Tensor, divisor: int) -> Tensor:
         return total((value, 1), (div(value, divisor), -divisor))
 
-    def total(*terms: tuple[Tensor, int], plus: int = 0) -> Tensor:
-        products = (g("Mul", value, np.float64(factor)) for value, factor in terms)
+    def total(*summands: tuple[Tensor, int], plus: int = 0) -> Tensor:
+        products = (g("Mul", value, np.float64(factor)) for value, factor in summands)
         return g("Sum", *products, np.float64(plus))
 
     def days_before(year: Tensor) -> Tensor:

@@ -108,7 +108,7 @@ class SparseEmbedding(SparseLayer):
 
 @dataclass(frozen=True)
 class Interactions(Layer):
-    """The pairwise term of a factorization machine, of embeddings [fields, units, rank].
+    """The pairwise interactions of a factorization machine, of embeddings [fields, units, rank].
 
     Attributes:
         width: The number of outputs: zeros, followed by the units.

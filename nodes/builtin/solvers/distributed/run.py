@@ -119,7 +119,7 @@ class RecipeSolver:
             if self.outcome.objective is not None and objective.examples:
                 loss = await objective.mean_loss(self._best, self.outcome.objective)
                 self.outcome = self.outcome._replace(loss=loss)
-            self._state = await self._capture_state(vectors)
+            self._state = await self._snapshot_state(vectors)
             if not over:
                 await objective.begin_step(self._best, over=True)
 
@@ -170,7 +170,7 @@ class RecipeSolver:
             self._record(solver)
             if self._save is not None:
                 save, self._save = self._save, None
-                self._state = await self._capture_state(vectors)
+                self._state = await self._snapshot_state(vectors)
                 await save()
 
     def _record(self, solver: Solver) -> None:
@@ -179,7 +179,7 @@ class RecipeSolver:
             self.outcome = SolverOutcome(solver.point.objective)
         self._last = solver.save(), solver.live_vectors
 
-    async def _capture_state(self, vectors: TableVectors) -> SolverState:
+    async def _snapshot_state(self, vectors: TableVectors) -> SolverState:
         """Download the solver's state as of its last iteration."""
         values, kept = self._last
         arrays = {name: await vectors.get(name) for name in kept}

@@ -21,7 +21,7 @@ from paramserver.shard import applier as appliers
 from paramserver.shard import jobs
 from paramserver.shard.applier import Applier
 from paramserver.shard.memory import allocate
-from paramserver.shard.messages import Capture, SliceRef
+from paramserver.shard.messages import ReadSnapshot, SliceRef
 from paramserver.shard.service import Shard
 from paramserver.shard.snapshots import SnapshotWork
 from paramserver_kernels import optimizer
@@ -164,7 +164,7 @@ async def test_dropped_table_stops_waiting_for_memory(
             assert released.is_set()
 
 
-async def test_capture_behind_a_stalled_step_times_out(
+async def test_snapshot_behind_a_stalled_step_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     short = inject_oom(monkeypatch)
@@ -173,18 +173,18 @@ async def test_capture_behind_a_stalled_step_times_out(
     async with running_applier() as applier:
         closing = applier.submit(shard.push_microbatch(0, 0, np.full(SIZE, 1e12, np.float32)))
         service = Shard(A, applier, shard.store, wait=0.05)
-        message = Capture(
+        message = ReadSnapshot(
             table="t", slices=[SliceRef(0, 7), SliceRef(1, 7), SliceRef(2, 7)], step=None
         )
         request = Request(cast(Any, None), message, None, 1, attempt=1)
         async with asyncio.timeout(10.0):
-            answer = await service._capture(request)
+            answer = await service._read_snapshot(request)
         assert not answer.message.ready
         waiting = [one.work for one in applier._queue if isinstance(one.work, SnapshotWork)]
         assert [work.snapshots for work in waiting] == [[]], "retries would pile up snapshots"
         short[0] = False
         await closing
-        answer = await service._capture(request)
+        answer = await service._read_snapshot(request)
         assert answer.message.ready
 
 

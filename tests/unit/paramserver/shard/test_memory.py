@@ -95,7 +95,7 @@ def test_step_can_be_retried(
     assert shard.bodies.size == 0
 
 
-def test_capture(memory: LimitedAllocator) -> None:
+def test_snapshot(memory: LimitedAllocator) -> None:
     shard = FakeShard(steps=1, optimizer=ADAM)
     for step in (0, 1):
         taken = fail_at_each(

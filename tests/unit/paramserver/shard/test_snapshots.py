@@ -14,7 +14,7 @@ from paramserver.shard.snapshots import SnapshotWork
 from tests.harness.shard import SIZE, A, FakeShard
 
 
-def test_averaged_table_is_captured_at_the_start_of_the_step() -> None:
+def test_averaged_table_is_copied_at_the_start_of_the_step() -> None:
     shard = FakeShard(steps=2, combine="mean")
     work = SnapshotWork(shard.table, shard.slices, 1)
     assert not work.has_job
@@ -39,7 +39,7 @@ def test_cancelled_snapshot_is_not_taken() -> None:
     assert not any(copy.done for copy in made)
 
 
-def test_asp_table_is_captured_immediately() -> None:
+def test_asp_table_is_copied_immediately() -> None:
     shard = FakeShard(optimizer=Optimizer(name="momentum"))
     shard.finish(shard.push(A, 0, 1.0))
     work = SnapshotWork(shard.table, shard.slices, None)

@@ -66,7 +66,7 @@ def test_best_model_of_an_abandoned_attempt_is_replaced(tmp_path: Path) -> None:
     assert read_validation(tmp_path / "c" / BEST_FILE) == best
 
 
-def test_checkpoint_links_the_best_model_at_capture_time(tmp_path: Path) -> None:
+def test_checkpoint_links_the_best_model_at_snapshot_time(tmp_path: Path) -> None:
     best = write(tmp_path / BEST_FILE, 3)
     pin_best(tmp_path)
     later = write(tmp_path / BEST_FILE, 4)

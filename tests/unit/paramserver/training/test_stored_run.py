@@ -49,7 +49,7 @@ class Freezing(LocalDirectory):
 
 
 def take_over(stored: StoredRun, directory: Path) -> RunWriter:
-    state = stored.claim(stored.latest_term()[0] + 1, Claim(owner=("shard", 1)))
+    state = stored.claim(stored.latest_tenure()[0] + 1, Claim(owner=("shard", 1)))
     assert state is not None
     stored.write_state(state)
     directory.mkdir()
@@ -104,13 +104,13 @@ def test_a_driver_frozen_at_any_point_cannot_harm_its_successor(
     assert calls >= 6
 
 
-def test_only_one_peer_gets_a_term_and_old_parts_are_deleted(tmp_path: Path) -> None:
+def test_only_one_peer_gets_a_tenure_and_old_parts_are_deleted(tmp_path: Path) -> None:
     storage = LocalDirectory(tmp_path / "storage")
     stored = StoredRun(storage, "run")
     stored.submit(SUBMISSION, None, 0.0)
     writer = take_over(stored, tmp_path / "driver")
     with pytest.raises(LockLost):
-        stored.claim(writer.state.term, Claim(owner=("other", 1)))
+        stored.claim(writer.state.tenure, Claim(owner=("other", 1)))
     for step in range(1, 4):
         save_checkpoint(writer, step)
         writer.sync({})
@@ -126,10 +126,10 @@ def test_submitting_is_idempotent_and_a_late_release_changes_nothing(tmp_path: P
         stored.submit(part_of(b"another", 0), None, 2.0)
     writer = take_over(stored, tmp_path / "driver")
     with pytest.raises(LockLost):
-        stored.release(state.term)
+        stored.release(state.tenure)
     assert (open_runs(storage), recent_states(storage)) == (["run.part"], [writer.state])
-    stored.release(writer.state.term)
-    assert [*storage.list("")] == ["detached/terms/run.part/3"]
+    stored.release(writer.state.tenure)
+    assert [*storage.list("")] == ["detached/tenures/run.part/3"]
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_another_submitter_of_the_same_inputs_is_refused(
         stored.submit(SUBMISSION, second, 1.0)
 
 
-def test_a_deleted_run_leaves_one_term_that_fences_its_drivers(tmp_path: Path) -> None:
+def test_a_deleted_run_leaves_one_tenure_that_fences_its_drivers(tmp_path: Path) -> None:
     storage = LocalDirectory(tmp_path / "storage")
     other = StoredRun(storage, "run-2").submit(SUBMISSION, None, 0.0)
     before, stored = storage.list(""), StoredRun(storage, "run")
@@ -158,7 +158,7 @@ def test_a_deleted_run_leaves_one_term_that_fences_its_drivers(tmp_path: Path) -
         stored.delete()
     writer.sync({"status": "stopped"}, final=True)
     stored.delete()
-    assert storage.list("").keys() == {*before, "detached/terms/run/3"}
+    assert storage.list("").keys() == {*before, "detached/tenures/run/3"}
     assert recent_states(storage) == [other]
     with pytest.raises(UserError, match="has no run"):
         stored.delete()
@@ -173,7 +173,7 @@ def test_an_interrupted_submission_or_a_damaged_run_can_be_deleted(
 ) -> None:
     (storage := LocalDirectory(tmp_path)).write(f"detached/{key}", b"damaged")
     StoredRun(storage, "run").delete()
-    assert [*storage.list("")] == ["detached/terms/run/1"]
+    assert [*storage.list("")] == ["detached/tenures/run/1"]
 
 
 @pytest.mark.parametrize("call", range(12))
@@ -217,8 +217,8 @@ def test_an_ended_run_keeps_only_the_slices_that_can_be_resumed(
     tmp_path: Path, suffix: str, kept: list[int]
 ) -> None:
     storage, keys = LocalDirectory(tmp_path), {}
-    for term, step in ((1, 3), (1, 5), (0, 9)):  # the submitter had got further
-        keys[step] = f"runs/run/slices/{term}-1-{step:09d}-writer/0000.safetensors"
+    for tenure, step in ((1, 3), (1, 5), (0, 9)):  # the submitter had got further
+        keys[step] = f"runs/run/slices/{tenure}-1-{step:09d}-writer/0000.safetensors"
         storage.write(keys[step], b"slice")
     stored = StoredRun(storage, "run")
     state = stored.submit(SUBMISSION, None, 0.0)
@@ -266,7 +266,7 @@ def test_a_driver_can_read_the_paths_in_its_shards_configuration(tmp_path: Path)
     zookeeper = {"address": "zk:2181", "auth_file": "auth", "tls": True, **tls}
     cluster = {"host": "0.0.0.0", "secret_file": "/secret", "tls": tls, "zookeeper": zookeeper}
     config = PeerConfig.model_validate({"cluster": cluster, "status": {"token_file": "/token"}})
-    state = RunState(run="run", term=1, submitted=0.0, submission=SUBMISSION)
+    state = RunState(run="run", tenure=1, submitted=0.0, submission=SUBMISSION)
     job = DriverJob(name="driver", config=config, state=state, log=tmp_path)
     assert DriverJob.model_validate_json(job.model_dump_json()).model_dump() == job.model_dump()
 

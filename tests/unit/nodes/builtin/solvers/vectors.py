@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.builtin.solvers.interface import Pair, Terms
+from nodes.builtin.solvers.interface import Pair, Summands
 
 Array = npt.NDArray[Any]
 
@@ -26,14 +26,14 @@ class MemoryVectors:
 
     async def compute(
         self,
-        create: Mapping[str, Terms],
+        create: Mapping[str, Summands],
         dots: Sequence[Pair] = (),
         drop: Collection[str] = (),
     ) -> list[float]:
         self.requests += 1
         self.dots += len(dots)
-        for name, terms in create.items():
-            self.add(name, sum(c * self.arrays[of].astype(float) for of, c in terms.items()))
+        for name, summands in create.items():
+            self.add(name, sum(c * self.arrays[of].astype(float) for of, c in summands.items()))
         products = [float(self.arrays[a].astype(float) @ self.arrays[b]) for a, b in dots]
         for name in drop:
             del self.arrays[name]

@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.checkpoint.runs.capture import CaptureClient, TableState
 from paramserver.checkpoint.runs.checkpointer import Checkpointer, Snapshot
+from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
 from paramserver.cluster.map import Block, ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
 from paramserver.scheduler.messages import SnapshotAt
-from paramserver.shard.messages import Capture, CapturedVersion, CaptureReply
+from paramserver.shard.messages import ReadSnapshot, ReadSnapshotReply, SnapshotVersion
 from tests.harness.runs import spec
 from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 
@@ -41,12 +41,12 @@ async def test_snapshot_does_not_read_from_a_deposed_primary() -> None:
         async def wait_for_chain_version(self, chain_version: int) -> None:
             calls.append(chain_version)
 
-        async def capture(self, step: int | None, **_: Any) -> TableState:
-            calls.append("capture")
+        async def snapshot(self, step: int | None, **_: Any) -> TableState:
+            calls.append("snapshot")
             return TableState(np.zeros(10, np.float32), (), np.zeros((1, 2), np.int64))
 
     await checkpointer("asp", Pool(), Client()).take_snapshot()
-    assert calls == [7, "capture"]
+    assert calls == [7, "snapshot"]
 
 
 class SlowCluster:
@@ -61,26 +61,28 @@ class SlowCluster:
     async def request(self, *arguments: Any, **_: Any) -> object:
         await elapse(1.0)
         reached = virtual_loop().time() > HOUR
-        if not any(isinstance(argument, Capture) for argument in arguments):
+        if not any(isinstance(argument, ReadSnapshot) for argument in arguments):
             return SnapshotAt(step=5, state={"step": 5} if reached else None)
         if not (reached and self.shard_reaches_step):
-            return CaptureReply(False, [])
+            return ReadSnapshotReply(False, [])
         await elapse(HOUR)
-        return CaptureReply(True, [CapturedVersion(5, 5)])
+        return ReadSnapshotReply(True, [SnapshotVersion(5, 5)])
 
     def checkpointer(self: Any) -> Checkpointer:
         view = MapView()
         entry = TableEntry(spec=TableSpec(size=9), attempt=1, blocks=(Block(1, (0,), 1),))
         shard = Member(name="shard", incarnation=1, address="shard:1")
         view.map = ClusterMap(revision=1, members=(shard,), tables={"t": entry})
-        client = CaptureClient(self, LocalMap(view), "t", 1, PeerId("me", 1), timeout=10.0)
+        client = SnapshotClient(self, LocalMap(view), "t", 1, PeerId("me", 1), timeout=10.0)
         return checkpointer("bsp", self, client)
 
 
 def test_snapshot_waits_for_a_slow_step_and_a_slow_transfer() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         checkpointer = SlowCluster(shard_reaches_step=True).checkpointer()
-        snapshot = Snapshot(*runner.run(checkpointer._snapshot_at(5, checkpointer._client.capture)))
+        snapshot = Snapshot(
+            *runner.run(checkpointer._snapshot_at(5, checkpointer._client.snapshot))
+        )
     assert snapshot.table.versions.tolist() == [[5, 5]]
 
 
@@ -89,5 +91,5 @@ def test_snapshot_fails_if_the_shards_never_reach_the_step() -> None:
     """The primary may die with the last step's microbatches when no worker is left to resend them."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         with pytest.raises(NotReady, match="did not reach step 5"):
-            runner.run(checkpointer._snapshot_at(5, checkpointer._client.capture))
+            runner.run(checkpointer._snapshot_at(5, checkpointer._client.snapshot))
         assert HOUR < runner.get_loop().time() < HOUR + 3 * spec("bsp").recovery_timeout

@@ -17,7 +17,6 @@ import pytest
 import xxhash
 from safetensors.numpy import save_file
 
-from paramserver.checkpoint.runs.capture import TableState
 from paramserver.checkpoint.runs.files import (
     MANIFEST,
     STATE_FILE,
@@ -26,6 +25,7 @@ from paramserver.checkpoint.runs.files import (
     next_attempt,
     write,
 )
+from paramserver.checkpoint.runs.snapshots import TableState
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec

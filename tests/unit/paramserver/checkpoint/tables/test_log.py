@@ -12,7 +12,7 @@ from paramserver.checkpoint.tables.files import Manifest, decode_slice, encode_s
 from paramserver.checkpoint.tables.log import Position, TableLog, list_tables
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import Fenced, NotReady, Rejected
-from paramserver.shard.images import SliceImage
+from paramserver.shard.pinning import SliceSnapshot
 
 
 @pytest.fixture
@@ -20,24 +20,24 @@ def storage(tmp_path: Path) -> Directory:
     return LocalDirectory(tmp_path)
 
 
-def prepare(log: TableLog, epoch: int, value: int) -> tuple[Position, Manifest]:
+def prepare(log: TableLog, segment: int, value: int) -> tuple[Position, Manifest]:
     """Write the slice of a checkpoint, and return what commits it."""
-    position = log.open(epoch).next
-    image = SliceImage(value, 0, {"weights": np.full(4, value, np.float32)})
-    file = log.write_slice(checkpoint := f"{position}-{value}", 0, image)
-    fields = {"table": "t", "attempt": epoch, "time": 0.0, "shards": 1}
+    position = log.open(segment).next
+    snapshot = SliceSnapshot(value, 0, {"weights": np.full(4, value, np.float32)})
+    file = log.write_slice(checkpoint := f"{position}-{value}", 0, snapshot)
+    fields = {"table": "t", "attempt": segment, "time": 0.0, "shards": 1}
     return position, Manifest(
         spec=TableSpec(size=4), checkpoint=checkpoint, slices=[file], **fields
     )
 
 
-def save(log: TableLog, epoch: int, value: int) -> None:
-    log.commit(*prepare(log, epoch, value))
+def save(log: TableLog, segment: int, value: int) -> None:
+    log.commit(*prepare(log, segment, value))
     log.collect(1)
 
 
-def newest(log: TableLog, epoch: int) -> float:
-    _, position, manifest = log.open(epoch)
+def newest(log: TableLog, segment: int) -> float:
+    _, position, manifest = log.open(segment)
     assert position is not None
     assert manifest is not None
     return float(log.read_slice(manifest.checkpoint, 0, manifest.slices[0]).tensors["weights"][0])
@@ -57,13 +57,13 @@ def check_fencing(storage: Directory) -> None:
         with pytest.raises(Fenced):
             write()
     ([table], errors) = list_tables(storage, ())
-    assert (table.epoch, errors) == (2, [])
+    assert (table.segment, errors) == (2, [])
     save(log, 2, 5)
     assert len(storage.list("tables")) == 2, "older checkpoints, seals and leftovers are deleted"
     assert newest(log, 3) == 5
 
 
-def test_only_the_newest_epoch_commits(storage: Directory) -> None:
+def test_only_the_newest_segment_commits(storage: Directory) -> None:
     check_fencing(storage)
 
 
@@ -73,7 +73,7 @@ def test_stalled_writer_is_refused_after_its_seal_was_collected(storage: Directo
     position, manifest = prepare(log, 0, 2)
     save(log, 1, 3)
     log.write_slice(
-        manifest.checkpoint, 0, SliceImage(2, 0, {"weights": np.full(4, 2, np.float32)})
+        manifest.checkpoint, 0, SliceSnapshot(2, 0, {"weights": np.full(4, 2, np.float32)})
     )
     with pytest.raises(Fenced):
         log.commit(position, manifest)
@@ -108,9 +108,9 @@ def test_slice_holds_arrays_of_any_type_and_size(rows: int) -> None:
         "ids": np.arange(rows, dtype=np.int64) << 40,
         "rows": np.ones((rows, 16), np.float32),
     }
-    parts, entry = encode_slice(SliceImage(7, 5, tensors))
+    parts, entry = encode_slice(SliceSnapshot(7, 5, tensors))
     content = b"".join(parts)
-    image = decode_slice(content, entry)
-    assert (entry.size, image.updates, image.step) == (len(content), 7, 5)
+    snapshot = decode_slice(content, entry)
+    assert (entry.size, snapshot.updates, snapshot.step) == (len(content), 7, 5)
     for name, array in tensors.items():
-        np.testing.assert_array_equal(image.tensors[name], array, strict=True)
+        np.testing.assert_array_equal(snapshot.tensors[name], array, strict=True)

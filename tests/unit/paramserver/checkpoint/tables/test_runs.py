@@ -8,13 +8,13 @@ import numpy as np
 
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.checkpoint.tables.runs import CheckpointId, RunSlices
-from paramserver.shard.images import SliceImage
+from paramserver.shard.pinning import SliceSnapshot
 
 
-def test_collect_spares_later_terms_later_steps_what_is_needed_and_other_runs(
+def test_collect_spares_later_tenures_later_steps_what_is_needed_and_other_runs(
     tmp_path: Path,
 ) -> None:
-    image = SliceImage(0, 0, {"weights": np.zeros(4, np.float32)})
+    snapshot = SliceSnapshot(0, 0, {"weights": np.zeros(4, np.float32)})
     run, other = (RunSlices(LocalDirectory(tmp_path), name) for name in ("run", "run.2"))
     garbage = [CheckpointId(0, 1, 99, "a-1"), CheckpointId(2, 3, 50, "b-1")]
     spared = [
@@ -23,9 +23,9 @@ def test_collect_spares_later_terms_later_steps_what_is_needed_and_other_runs(
         CheckpointId(2, 2, 50, "b-2"),
     ]
     for one in (*garbage, *spared):
-        run.write_slice(str(one), 0, image)
-    file = other.write_slice(str(garbage[0]), 0, image)
-    run.collect(term=2, step=100, keep={(2, 50)})
+        run.write_slice(str(one), 0, snapshot)
+    file = other.write_slice(str(garbage[0]), 0, snapshot)
+    run.collect(tenure=2, step=100, keep={(2, 50)})
     left = {CheckpointId.parse(path.name) for path in (tmp_path / "runs/run/slices").iterdir()}
     assert left == {*spared}
     assert other.is_complete(str(garbage[0]), [file])

@@ -229,5 +229,5 @@ def test_run_without_its_driver_gives_up_its_workers_until_the_pause_timeout() -
     assert [len(timer.awaited_peers(view, now)) for now in (0, 2, 4)] == [1, 1, 0]
     cluster.withdraw("other")
     cluster.join("successor", "none")
-    cluster.submit("paused", driver=("successor", 1), term=1, pause_timeout=3.0)
-    assert (cluster.shares, cluster.map.runs["paused"].term) == ({"paused": ["w0", "w1"]}, 1)
+    cluster.submit("paused", driver=("successor", 1), tenure=1, pause_timeout=3.0)
+    assert (cluster.shares, cluster.map.runs["paused"].tenure) == ({"paused": ["w0", "w1"]}, 1)

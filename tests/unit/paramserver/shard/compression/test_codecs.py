@@ -1,4 +1,4 @@
-"""The codecs, error feedback, and the views behind compressed pulls."""
+"""The codecs, error feedback, and the shadows behind compressed pulls."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from paramserver.config.spec.table import RESERVED_COPIES, Compression, TableSpec
-from paramserver.errors import BadMessage, NonFinite, ViewLost
-from paramserver.shard.compression import views
+from paramserver.errors import BadMessage, NonFinite, ShadowLost
+from paramserver.shard.compression import shadows as shadows
+from paramserver.shard.compression.shadows import NO_SHADOW, SliceShadows
 from paramserver.shard.compression.slices import ErrorFeedback, SliceCodec
-from paramserver.shard.compression.views import NO_VIEW, SliceViews
 
 CODECS = ["bf16", "int8", "int4", "top_k"]
 
@@ -107,27 +107,27 @@ def test_top_k_indices_must_ascend_within_their_block(indices: tuple[int, int]) 
 
 
 class Holder:
-    """A worker's side of its view."""
+    """A worker's side of its shadow."""
 
-    def __init__(self, name: str, codec: SliceCodec, shard: SliceViews) -> None:
+    def __init__(self, name: str, codec: SliceCodec, shard: SliceShadows) -> None:
         self.name, self.codec, self.shard = name, codec, shard
-        self.view, self.weights = NO_VIEW, np.zeros(300, np.float32)
+        self.shadow, self.weights = NO_SHADOW, np.zeros(300, np.float32)
 
     def pull(self, weights: Any, n: int, *, lost: bool = False, spare: float = 99) -> None:
-        view, payload = self.shard.pull(self.name, self.view, weights, n, spare=spare)
-        if not lost and self.view == NO_VIEW:
-            self.view, self.weights = view, np.frombuffer(payload, np.float32)
+        shadow, payload = self.shard.pull(self.name, self.shadow, weights, n, spare=spare)
+        if not lost and self.shadow == NO_SHADOW:
+            self.shadow, self.weights = shadow, np.frombuffer(payload, np.float32)
         elif not lost:
-            self.view, self.weights = (
-                view,
+            self.shadow, self.weights = (
+                shadow,
                 self.codec.advance(0, self.weights, np.asarray(payload)),
             )
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_views_do_not_drift_when_replies_are_lost(name: str, rng: np.random.Generator) -> None:
+def test_shadows_do_not_drift_when_replies_are_lost(name: str, rng: np.random.Generator) -> None:
     codec = codec_of(name, 300)
-    shard = SliceViews(codec, 0)
+    shard = SliceShadows(codec, 0)
     holders, weights = [Holder(name, codec, shard) for name in "abc"], np.ones(300, np.float32)
     for n in range(400):
         weights = weights + rng.standard_normal(300, np.float32) * np.float32(n < 200)
@@ -138,12 +138,12 @@ def test_views_do_not_drift_when_replies_are_lost(name: str, rng: np.random.Gene
         np.testing.assert_allclose(holder.weights, weights, rtol=0, atol=1e-5)
 
 
-def test_workers_in_step_share_a_view_and_others_are_bounded(
+def test_workers_in_step_share_a_shadow_and_others_are_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(views, "MAX_VIEWS", 2)
+    monkeypatch.setattr(shadows, "MAX_SHADOWS", 2)
     codec = codec_of("int4", 300)
-    shard = SliceViews(codec, 0)
+    shard = SliceShadows(codec, 0)
     holders, weights = (
         [Holder(str(at), codec, shard) for at in range(9)],
         np.arange(300, dtype="f4"),
@@ -151,46 +151,54 @@ def test_workers_in_step_share_a_view_and_others_are_bounded(
     for n in range(9):
         for holder in holders[: n + 1]:
             holder.pull(weights * n, n)
-    assert len({holder.view for holder in holders}) == 1
+    assert len({holder.shadow for holder in holders}) == 1
     for n, holder in enumerate(holders[:5], 9):
         holder.pull(weights * n, n)
-    assert [shard.knows(holder.view) for holder in holders[:5]] == [False, False, True, True, True]
+    assert [shard.knows(holder.shadow) for holder in holders[:5]] == [
+        False,
+        False,
+        True,
+        True,
+        True,
+    ]
 
 
 @pytest.mark.parametrize("name", CODECS)
 def test_reserved_memory_suffices_for_workers_in_step(name: str, rng: np.random.Generator) -> None:
     codec = codec_of(name, 300)
-    shard = SliceViews(codec, 0)
+    shard = SliceShadows(codec, 0)
     holders = [Holder(str(at), codec, shard) for at in range(5)]
     for n in range(6):
         weights = rng.standard_normal(300, np.float32)
         for holder in holders:
             holder.pull(weights, n, spare=0)
-            assert all(shard.knows(other.view) for other in holders)
+            assert all(shard.knows(other.shadow) for other in holders)
 
 
 @pytest.mark.parametrize(("spare", "kept"), [(0, 2), (4, 5)])
-def test_views_stay_within_their_memory(spare: int, kept: int, rng: np.random.Generator) -> None:
+def test_shadows_stay_within_their_memory(spare: int, kept: int, rng: np.random.Generator) -> None:
     codec = codec_of("int8", 1024)
-    shard = SliceViews(codec, 0)
+    shard = SliceShadows(codec, 0)
     holders = [Holder(str(at), codec, shard) for at in range(9)]
     for n in range(18):
         holders[n // 2].pull(rng.standard_normal(1024, np.float32), n, spare=spare)
         assert shard.nbytes <= (RESERVED_COPIES + spare) * 4096
-    assert [shard.knows(holder.view) for holder in holders] == [False] * (9 - kept) + [True] * kept
+    assert [shard.knows(holder.shadow) for holder in holders] == [False] * (9 - kept) + [
+        True
+    ] * kept
     shard.release("7")
     holders[8].pull(np.zeros(1024, np.float32), 18, spare=99)
-    assert not shard.knows(holders[7].view)
+    assert not shard.knows(holders[7].shadow)
 
 
-def test_view_has_the_exact_state_and_is_lost_if_a_difference_overflows() -> None:
+def test_shadow_has_the_exact_state_and_is_lost_if_a_difference_overflows() -> None:
     codec = codec_of("int4", 300, state=2)
-    holder = Holder("a", codec, SliceViews(codec, 0))
+    holder = Holder("a", codec, SliceShadows(codec, 0))
     for n, value in enumerate([3e38, 1e-3]):
         holder.pull(np.full(300, value, np.float32), n)
     assert (holder.weights[-2:] == np.float32(1e-3)).all()
     holder.pull(np.full(300, 3e38, np.float32), 2)
-    with pytest.raises(ViewLost):
+    with pytest.raises(ShadowLost):
         holder.pull(np.full(300, -3e38, np.float32), 3)
 
 

@@ -15,8 +15,8 @@ from paramserver.base.arrays import Floats
 from paramserver.config.spec.table import Compression, Consistency, TableSpec
 from paramserver.rpc.requests import Request, await_response
 from paramserver.shard.compression import service as compressed
+from paramserver.shard.compression.shadows import NO_SHADOW
 from paramserver.shard.compression.slices import MAX_INLINE_SIZE, ErrorFeedback, SliceCodec
-from paramserver.shard.compression.views import NO_VIEW
 from paramserver.shard.messages import Pull, Push, PushedSlice, PushSums, SliceRef, Subtree
 from paramserver.shard.rows.partition import RowMemory
 from paramserver.shard.service import MAX_INLINE_NORM_SIZE, Shard
@@ -27,14 +27,14 @@ SPEC = TableSpec(size=MAX_INLINE_SIZE + 1, compression=Compression(codec="int8")
 REFS = [SliceRef(0, 1)]
 
 
-@pytest.mark.parametrize("view", [NO_VIEW, 99])
-async def test_canceled_pull_keeps_its_weights_until_the_thread_is_done(view: int) -> None:
+@pytest.mark.parametrize("shadow", [NO_SHADOW, 99])
+async def test_canceled_pull_keeps_its_weights_until_the_thread_is_done(shadow: int) -> None:
     table, released = SliceStore().assign("t", SPEC, 0, REFS), threading.Event()
     slice_ = table.slices[0]
     slice_.restore(np.ones(slice_.size, np.float32), (), 0, 0)
     async with running_applier() as applier:
         applier.run_codec(lambda _: released.wait(60))
-        message = Pull("t", REFS, None, False, worker="w", views=(view,))
+        message = Pull("t", REFS, None, False, worker="w", shadows=(shadow,))
         reply = compressed.pull_reply(applier, table, [slice_], message, uncommitted=False, spare=0)
         assert isinstance(reply, asyncio.Future)
         reply.cancel()

@@ -32,7 +32,7 @@ from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.replication.slice_replica import SliceReplica
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
-from paramserver.shard.vectors.messages import Compute, LinearCombination, Term
+from paramserver.shard.vectors.messages import Compute, LinearCombination, Summand
 from paramserver.shard.vectors.operations import ComputeWork
 from tests.harness.shard import SIZE, A, FakeShard, running_applier
 
@@ -334,8 +334,8 @@ def compute(
         drop=[drop] if drop else [],
         put=None,
         combinations=[
-            LinearCombination(number, [Term(c, of, None) for of, c in terms.items()])
-            for number, terms in combinations
+            LinearCombination(number, [Summand(c, of, None) for of, c in summands.items()])
+            for number, summands in combinations
         ],
         dots=[],
         get=None,

@@ -1,4 +1,4 @@
-"""Pins that overlap, their leases, and the records that a slice is restored with."""
+"""Snapshots that overlap, their expiry, and the records that a slice is restored with."""
 
 from __future__ import annotations
 
@@ -14,66 +14,71 @@ from paramserver.config.spec.rows import RowBlock, RowsSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadMessage, NonFinite, NotReady
 from paramserver.rpc.requests import await_response
-from paramserver.shard.rows.leases import RowLeases
-from paramserver.shard.rows.messages import CountRows, PinnedStore, ReadRows, RenewLease
+from paramserver.shard.rows.messages import CountRows, KeepPinned, PinnedStore, ReadRows
 from paramserver.shard.rows.optimizers import optimize, warm_records
-from paramserver.shard.rows.partition import RowPin
+from paramserver.shard.rows.partition import RowSnapshot
+from paramserver.shard.rows.snapshots import RowSnapshotService
 from paramserver.shard.snapshots import load_rows, require_rows
 from paramserver.shard.table import ShardTable
 from tests.harness.virtual_time import VirtualLoop, elapse
 from tests.unit.paramserver.shard.rows.test_partition import partition_of, pinned, read, update
 
 
-async def test_pins_keep_their_versions_whichever_is_released(rng: np.random.Generator) -> None:
-    partition, pins = partition_of(expire_after=9), dict[RowPin, dict[int, float]]()
+async def test_snapshots_keep_their_versions_whichever_is_released(
+    rng: np.random.Generator,
+) -> None:
+    partition, snapshots = partition_of(expire_after=9), dict[RowSnapshot, dict[int, float]]()
     for _ in range(150):
         update(partition, rng.integers(200, size=rng.integers(30)))
         partition.trim(0, 0)
         if rng.random() < 0.4:
-            pins[partition.pin()] = read(partition, range(200))
-        if len(pins) > 5:
-            pin = [*pins][rng.integers(len(pins))]
-            assert await pinned(pin) == pins.pop(pin)
-            pin.release()
+            snapshots[partition.pin()] = read(partition, range(200))
+        if len(snapshots) > 5:
+            snapshot = [*snapshots][rng.integers(len(snapshots))]
+            assert await pinned(snapshot) == snapshots.pop(snapshot)
+            snapshot.release()
 
 
-def test_many_pins_keep_each_change_once() -> None:
+def test_many_snapshots_keep_each_change_once() -> None:
     partition = partition_of()
     for step in range(100):
         partition.pin()
         update(partition, range(10 * step, 10 * step + 10))
-    assert sum(len(block.keys) for pin in partition.pins for block in pin._undo[0]) == 1000
+    assert (
+        sum(len(block.keys) for snapshot in partition.snapshots for block in snapshot._undo[0])
+        == 1000
+    )
 
 
-async def ask(leases: RowLeases, message: object) -> Any:
+async def ask(service: RowSnapshotService, message: object) -> Any:
     request: Any = SimpleNamespace(message=message)
-    return (await await_response(leases.handlers[type(message)](request))).message
+    return (await await_response(service.handlers[type(message)](request))).message
 
 
-def test_a_lease_lasts_while_it_is_renewed_and_its_table_exists() -> None:
+def test_rows_stay_pinned_while_they_are_kept_and_their_table_exists() -> None:
     async def scenario() -> None:
-        partition, leases = partition_of(), RowLeases(30.0)
+        partition, service = partition_of(), RowSnapshotService(30.0)
         update(partition, range(7))
         for name in ("silent", "alive", "released", "dropped"):
-            leases.hold(name, ("t", int(name == "dropped")), {0: partition.pin()})
+            service.hold(name, ("t", int(name == "dropped")), {0: partition.pin()})
         update(partition, range(20))
-        leases.retain({("t", 0)})
-        await ask(leases, RenewLease("released", release=True))
-        assert len(partition.pins) == 2
+        service.retain({("t", 0)})
+        await ask(service, KeepPinned("released", release=True))
+        assert len(partition.snapshots) == 2
         for _ in range(4):
             await elapse(20.0)
-            await ask(leases, RenewLease("alive"))
-        assert (await ask(leases, CountRows(PinnedStore("alive", 0, 1, 0), 0))).rows == 7
+            await ask(service, KeepPinned("alive"))
+        assert (await ask(service, CountRows(PinnedStore("alive", 0, 1, 0), 0))).rows == 7
         for store in PinnedStore("silent", 0, 1, 0), PinnedStore("alive", 0, 2, 0):
             with pytest.raises(NotReady, match="has expired"):
-                await ask(leases, ReadRows(store, 0, 1, 1))
+                await ask(service, ReadRows(store, 0, 1, 1))
         for store_index, rows, columns in (1, 1, 1), (0, 8, 1), (0, 1, 2), (0, 1 << 40, 1):
             with pytest.raises(BadMessage):
                 await ask(
-                    leases, ReadRows(PinnedStore("alive", 0, 1, store_index), 0, rows, columns)
+                    service, ReadRows(PinnedStore("alive", 0, 1, store_index), 0, rows, columns)
                 )
         await elapse(31.0)
-        assert not partition.pins
+        assert not partition.snapshots
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(scenario())

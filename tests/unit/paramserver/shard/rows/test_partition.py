@@ -12,7 +12,7 @@ from paramserver.config.spec.rows import RowBlock, RowsSpec, coalesce, ids_of, i
 from paramserver.config.spec.table import TableSpec
 from paramserver.shard.replication.rows import IncomingRows, export_rows
 from paramserver.shard.rows import index, scan, store
-from paramserver.shard.rows.partition import RowMemory, RowPartition, RowPin
+from paramserver.shard.rows.partition import RowMemory, RowPartition, RowSnapshot
 from paramserver.shard.rows.store import RowStore
 from paramserver.shard.rows.update import RowGradients, RowUpdate, read_rows
 from paramserver_kernels.errors import NotFinite
@@ -40,8 +40,8 @@ def read(partition: RowPartition, ids: Any, n: int | None = None) -> dict[int, f
     return {i: w for i, w in zip(ids_of(keys).tolist(), weights[:, 0].tolist(), strict=True) if w}
 
 
-async def pinned(pin: RowPin) -> dict[int, float]:
-    blocks = [block async for block in scan.read_pinned(pin, 0)]
+async def pinned(snapshot: RowSnapshot) -> dict[int, float]:
+    blocks = [block async for block in scan.read_pinned(snapshot, 0)]
     keys = [key for block in blocks for key in block.keys.tolist()]
     assert keys == sorted(set(keys))
     return {int(i): v for b in blocks for i, v in zip(ids_of(b.keys), b.values[:, 0], strict=True)}
@@ -103,7 +103,7 @@ def test_growing_never_rehashes_the_whole_index_at_once(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize(("admit_after", "expire_after"), [(1, None), (3, None), (1, 4), (2, 6)])
-async def test_versions_pins_and_backups_match_a_dict(
+async def test_versions_snapshots_and_backups_match_a_dict(
     admit_after: int,
     expire_after: int | None,
     rng: np.random.Generator,
@@ -114,7 +114,7 @@ async def test_versions_pins_and_backups_match_a_dict(
         partition_of(admit_after=admit_after, expire_after=expire_after) for _ in "ab"
     )
     values, seen, last = dict[int, float](), dict[int, int](), dict[int, int]()
-    versions, pins, every = [dict(values)], list[RowPin](), np.arange(500)
+    versions, snapshots, every = [dict(values)], list[RowSnapshot](), np.arange(500)
     for n in range(1, 120):
         ids = np.unique(rng.integers(2 * n, 2 * n + 90, 25)).tolist()
         update(primary, ids)
@@ -132,10 +132,10 @@ async def test_versions_pins_and_backups_match_a_dict(
             for at in range(max(n - keep, 0), n + 1):
                 assert read(replica, every, at) == versions[at]
         if n in (20, 30, 31):
-            pins.append(primary.pin())
-        while n == 70 and pins:
-            assert await pinned(pins[-1]) == versions[pins[-1].n]
-            pins.pop().release()
+            snapshots.append(primary.pin())
+        while n == 70 and snapshots:
+            assert await pinned(snapshots[-1]) == versions[snapshots[-1].n]
+            snapshots.pop().release()
     assert await pinned(backup.pin()) == values
     assert len(values) <= primary.counts[0] <= len(values) + (60 if expire_after else 0)
 

@@ -11,7 +11,7 @@ from paramserver.base.arrays import Floats
 from paramserver.errors import BadMessage, NonFinite, NotReady, OutOfMemory, Rejected, StaleSequence
 from paramserver.shard import memory as shard_memory
 from paramserver.shard.messages import SliceRef
-from paramserver.shard.vectors.messages import Compute, DotPair, LinearCombination, Term
+from paramserver.shard.vectors.messages import Compute, DotPair, LinearCombination, Summand
 from paramserver.shard.vectors.operations import ComputeWork
 from paramserver.shard.vectors.store import MAX_VECTORS
 from tests.harness.shard import SIZE, FakeShard, LimitedAllocator
@@ -36,8 +36,8 @@ def compute_work(
         drop=[*drop],
         put=put,
         combinations=[
-            LinearCombination(number, [Term(c, of, None) for of, c in terms.items()])
-            for number, terms in combinations
+            LinearCombination(number, [Summand(c, of, None) for of, c in summands.items()])
+            for number, summands in combinations
         ],
         dots=[DotPair(*pair) for pair in dots],
         get=None,
@@ -158,7 +158,7 @@ def test_malformed_requests_are_rejected() -> None:
     shard = FakeShard()
     with pytest.raises(BadMessage, match="use push and pull for the weights"):
         compute_work(shard, 1, put=0)
-    with pytest.raises(BadMessage, match="at most 1024 terms"):
+    with pytest.raises(BadMessage, match="at most 1024 summands"):
         compute_work(shard, 1, *((number, {0: 1.0}) for number in range(2, 1027)))
     with pytest.raises(Rejected, match="are immutable"):
         compute_work(shard, 1, put=1).prepare()

@@ -12,14 +12,14 @@ import numpy.typing as npt
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.checkpoint.runs.row_transfer import RowLease, RowSource, RowUpload
+from paramserver.checkpoint.runs.row_transfer import PinnedRows, RowSource, RowUpload
 from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import SliceGroup, slice_refs
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import TableEntry
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
-from paramserver.shard.messages import Capture, CapturedVersion, Restore
+from paramserver.shard.messages import ReadSnapshot, Restore, SnapshotVersion
 from paramserver_kernels.optimizer import state_count
 
 
@@ -55,39 +55,39 @@ class TableState:
         return int(self.versions[:, 0].max())
 
 
-class CaptureClient(TableClient):
+class SnapshotClient(TableClient):
     """A `TableClient` that can also snapshot and restore the table, with its optimizer state."""
 
-    _leases = 0
+    _snapshots = 0
 
     def _arrays_per_request(self, entry: TableEntry) -> int:
         return 1 + state_count(entry.spec.optimizer.name)
 
     @contextlib.asynccontextmanager
-    async def lease_rows(self) -> AsyncIterator[RowLease]:
-        """Yield a lease for `capture`, whose rows stay pinned until the block or this process ends."""
-        self._leases += 1
-        name = f"{self._me.incarnation}-{self._leases}-{self.name}-{self._router.attempt}"
-        lease = RowLease(self._pool, self._router, name, self._timeout)
-        keeping = asyncio.create_task(lease.keep())
+    async def pin_rows(self) -> AsyncIterator[PinnedRows]:
+        """Yield the ``rows`` for `snapshot`; they stay pinned until the block or this process ends."""
+        self._snapshots += 1
+        name = f"{self._me.incarnation}-{self._snapshots}-{self.name}-{self._router.attempt}"
+        pinned = PinnedRows(self._pool, self._router, name, self._timeout)
+        keeping = asyncio.create_task(pinned.keep())
         try:
-            yield lease
+            yield pinned
         finally:
             await cancel_and_wait(keeping)
-            await lease.release()
+            await pinned.release()
 
-    async def capture(
+    async def snapshot(
         self,
         step: int | None,
         *,
         overdue: Callable[[], bool] = lambda: False,
-        rows: RowLease | None = None,
+        rows: PinnedRows | None = None,
     ) -> TableState:
         """Take a snapshot of the weights and the optimizer state.
 
         Args:
             step: In BSP, the step at whose start to take the snapshot; the call waits for it as long
-                as the shards respond. If None, each slice is captured in its current state.
+                as the shards respond. If None, each slice is copied in its current state.
             overdue: Returns True once the shards should have reached ``step``. A transfer that is in
                 progress is not interrupted.
             rows: Pins the table's rows at the same version, in place of any that it had.
@@ -109,7 +109,7 @@ class CaptureClient(TableClient):
                 rows.holders[group.member] = None
             reply = await self._pool.request(
                 group.member.address,
-                Capture(self.name, slice_refs(entry, group), step, rows.id if rows else None),
+                ReadSnapshot(self.name, slice_refs(entry, group), step, rows.id if rows else None),
                 timeout=retry.remaining,
                 on_progress=retry.on_progress,
                 into=into,
@@ -120,7 +120,7 @@ class CaptureClient(TableClient):
                 pending.difference_update(group.indices)
                 if rows is not None:
                     for index, version in zip(group.indices, reply.versions, strict=True):
-                        rows.pins[index] = group.member, version.n
+                        rows.slices[index] = group.member, version.n
             elif step is None:
                 raise NotReady(
                     f"{group.member.name} has not finished its snapshot of table {self.name!r} yet"
@@ -168,7 +168,7 @@ class CaptureClient(TableClient):
             counts = tuple(map(upload.count, group.indices)) if rows else ()
             parts = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
             versions = [
-                CapturedVersion(int(n), int(step))
+                SnapshotVersion(int(n), int(step))
                 for n, step in state.versions[list(group.indices)]
             ]
             await self._pool.request(

@@ -1,7 +1,7 @@
-"""Images of slices, and the choice of the versions that form a table's checkpoint. No I/O.
+"""Pinned snapshots of slices, and the choice of the versions that form a table's checkpoint. No I/O.
 
-An image is a set of named arrays of any type and size, and any rows. `pin_image` and `load_image` are
-all that `paramserver.checkpoint.tables` knows about the arrays.
+A snapshot is a set of named arrays of any type and size, and any rows. `pin_snapshot` and
+`load_snapshot` are all that `paramserver.checkpoint.tables` knows about the arrays.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.errors import BadCheckpoint
-from paramserver.shard import snapshots
 from paramserver.shard.jobs import Job
-from paramserver.shard.rows.partition import RowPartition, RowPin
+from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 from paramserver.shard.slice import Slice
+from paramserver.shard.snapshots import restore
 from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.optimizer import state_count
 
@@ -26,7 +26,7 @@ MIN_VERSIONS, MAX_VERSIONS, VERSIONS_BYTES = 2, 256, 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class SliceImage:
+class SliceSnapshot:
     """A slice's durable state after ``updates`` updates, at the start of BSP step ``step``.
 
     ``tensors`` and ``rows`` do not change until ``release`` is called.
@@ -36,10 +36,10 @@ class SliceImage:
     step: int
     tensors: Mapping[str, npt.NDArray[Any]]
     release: Callable[[], None] = lambda: None
-    rows: RowPin | None = None
+    rows: RowSnapshot | None = None
 
 
-def pin_image(slice_: Slice) -> SliceImage:
+def pin_snapshot(slice_: Slice) -> SliceSnapshot:
     """Return a slice's newest state without copying it. No update of the slice may be running."""
     (weights,), state = slice_.pin_newest(previous=0), slice_.pin_state()
     rows = slice_.rows.pin() if slice_.rows is not None else None
@@ -51,40 +51,40 @@ def pin_image(slice_: Slice) -> SliceImage:
             rows.release()
 
     tensors = dict(zip(_tensor_names(len(state)), (weights.array, *state), strict=True))
-    return SliceImage(weights.n, weights.step, tensors, release, rows)
+    return SliceSnapshot(weights.n, weights.step, tensors, release, rows)
 
 
-def load_image(
-    table: ShardTable, slice_: Slice, image: SliceImage, rows: RowPartition | None = None
+def load_snapshot(
+    table: ShardTable, slice_: Slice, snapshot: SliceSnapshot, rows: RowPartition | None = None
 ) -> None:
-    """Initialize a slice from an image and the ``rows`` that were loaded for it, and replicate it.
+    """Initialize a slice from a snapshot and the ``rows`` that were loaded for it, and replicate it.
 
     Raises:
         BadCheckpoint: The tensors do not match the slice.
         NonFinite, OutOfMemory, Rejected: See `paramserver.shard.snapshots.restore`.
     """
     names = _tensor_names(state_count(table.optimizer.name))
-    found = {name: (array.dtype, array.shape) for name, array in image.tensors.items()}
+    found = {name: (array.dtype, array.shape) for name, array in snapshot.tensors.items()}
     if found != dict.fromkeys(names, (np.dtype(np.float32), (slice_.size,))):
         raise BadCheckpoint(f"the stored arrays of slice {slice_.name} do not match its table")
-    values = np.stack([image.tensors[name] for name in names])
+    values = np.stack([snapshot.tensors[name] for name in names])
     slice_.rows = rows
-    snapshots.restore(table, [slice_], values, [(image.updates, image.step)])
+    restore(table, [slice_], values, [(snapshot.updates, snapshot.step)])
 
 
-def weights_of(image: SliceImage) -> npt.NDArray[Any]:
-    """Return an image's dense weights; raise `BadCheckpoint` if it has none."""
+def weights_of(snapshot: SliceSnapshot) -> npt.NDArray[Any]:
+    """Return a snapshot's dense weights; raise `BadCheckpoint` if it has none."""
     (name,) = _tensor_names(0)
-    if name not in image.tensors:
+    if name not in snapshot.tensors:
         raise BadCheckpoint("the stored slice has no weights")
-    return image.tensors[name]
+    return snapshot.tensors[name]
 
 
 def _tensor_names(states: int) -> list[str]:
     return ["weights", *(f"state.{index}" for index in range(states))]
 
 
-class Cut(Work):
+class PinWork(Work):
     """Pins one version of each slice for a checkpoint, while updates go on.
 
     Shards hear of a checkpoint at different moments, so they do not know yet which update count all
@@ -109,7 +109,7 @@ class Cut(Work):
         self.first: list[int] = []
         self.changes = 0
         self._on_change = on_change
-        self._kept: dict[int, list[SliceImage]] = {}  # by slice index, oldest first
+        self._kept: dict[int, list[SliceSnapshot]] = {}  # by slice index, oldest first
         self._max_versions = MIN_VERSIONS
         self._target: int | None = None
         self._stopped = False
@@ -122,21 +122,21 @@ class Cut(Work):
         """Pin the current versions, and start following the slices."""
         if self._stopped:
             return
-        images = [pin_image(slice_) for slice_ in self.slices]
-        self.first = [image.updates for image in images]
-        size = sum(array.nbytes for image in images for array in image.tensors.values())
+        snapshots = [pin_snapshot(slice_) for slice_ in self.slices]
+        self.first = [snapshot.updates for snapshot in snapshots]
+        size = sum(array.nbytes for snapshot in snapshots for array in snapshot.tensors.values())
         self._max_versions = min(max(VERSIONS_BYTES // max(size, 1), MIN_VERSIONS), MAX_VERSIONS)
-        for slice_, image in zip(self.slices, images, strict=True):
-            self._kept[slice_.index] = [image]
+        for slice_, snapshot in zip(self.slices, snapshots, strict=True):
+            self._kept[slice_.index] = [snapshot]
             slice_.on_publish = self._follow
 
     def _follow(self, slice_: Slice) -> None:
         kept = self._kept[slice_.index]
         if self._target is None and len(kept) < self._max_versions:
-            kept.append(pin_image(slice_))
+            kept.append(pin_snapshot(slice_))
         elif self._target is not None and slice_.n <= self._target:
             kept.pop().release()
-            kept.append(pin_image(slice_))
+            kept.append(pin_snapshot(slice_))
         else:
             return
         self.changes += 1
@@ -173,21 +173,21 @@ class Cut(Work):
             if slice_.on_publish == self._follow:
                 slice_.on_publish = None
 
-    def take(self, slice_: Slice) -> SliceImage:
+    def take(self, slice_: Slice) -> SliceSnapshot:
         """Hand over a slice's chosen version after `stop`; the caller must release it."""
-        (image,) = self._kept.pop(slice_.index)
-        return image
+        (snapshot,) = self._kept.pop(slice_.index)
+        return snapshot
 
     def release(self) -> None:
         """Stop, and unpin all versions that were not taken."""
         self.stop()
         while self._kept:
-            for image in self._kept.popitem()[1]:
-                image.release()
+            for snapshot in self._kept.popitem()[1]:
+                snapshot.release()
 
 
-class CutAt(Cut):
-    """A `Cut` whose count is known ahead. It pins each slice once it has ``updates`` or more."""
+class PinAtWork(PinWork):
+    """A `PinWork` whose count is known ahead. It pins each slice once it has ``updates`` or more."""
 
     def __init__(
         self,
@@ -211,7 +211,7 @@ class CutAt(Cut):
     def _follow(self, slice_: Slice) -> None:
         assert self._target is not None
         if slice_.n >= self._target and slice_.index not in self._kept:
-            self._kept[slice_.index] = [pin_image(slice_)]
+            self._kept[slice_.index] = [pin_snapshot(slice_)]
             self.changes += 1
             self._on_change()
 
