@@ -12,7 +12,7 @@ from nodes.builtin.data import load_dataset
 from nodes.builtin.models.file import read_table_schema
 from nodes.builtin.planning.choice import Planner
 from nodes.builtin.planning.measure import measure_step
-from nodes.builtin.planning.report import Report
+from nodes.builtin.planning.report import PlanReport
 from nodes.builtin.planning.units import parse_bandwidth, parse_latency
 from nodes.builtin.planning.variants import find_variants
 from nodes.builtin.recipe.config import Recipe
@@ -121,7 +121,7 @@ def plan(
     arguments += [word for text in set_ or () for word in ("--set", text)]
     address = join if joins else "HOST:PORT"
     where = _words({"join": address, "zookeeper": zookeeper, "secret-file": secret_file})
-    report = Report(planner, planner.plan(), name, source, arguments, where)
+    report = PlanReport(planner, planner.plan(), name, source, arguments, where)
     print(json.dumps(report.document(), allow_nan=False) if json_ else report.text(), flush=True)
 
 

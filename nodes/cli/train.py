@@ -25,7 +25,7 @@ from paramserver.cli.options import CLUSTER_PANEL, Join, Secret, Sets, ZooKeeper
 from paramserver.cli.signals import Signals, interruptible
 from paramserver.config.address import check_join
 from paramserver.errors import UserError
-from paramserver.monitor.events.progress import Progress, in_terminal
+from paramserver.monitor.events.progress import ProgressDisplay, in_terminal
 from paramserver.monitor.events.progress_lines import ProgressMode, open_progress
 from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.result import Result
@@ -151,7 +151,7 @@ class Foreground:
                 prepare()
             run_loop(self._run(session, open_progress(self._progress)))
 
-    async def _run(self, session: Session[Any], progress: Progress) -> None:
+    async def _run(self, session: Session[Any], progress: ProgressDisplay) -> None:
         self.signals = Signals(session.stop, progress.close)
         self.signals.install()
         await session.run(progress)

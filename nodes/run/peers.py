@@ -19,7 +19,7 @@ from paramserver.config.launch import MIN_PEER_BYTES, LaunchConfig
 from paramserver.config.sections import ClusterConfig, DeviceConfig, PeerConfig, StatusConfig
 from paramserver.errors import UserError
 from paramserver.peer.launch.children import partition_cores
-from paramserver.peer.launch.launcher import Command, Job, Launcher
+from paramserver.peer.launch.launcher import Launcher, LaunchJob, PeerCommand
 from paramserver.peer.launch.managers.local import LOOPBACK
 from paramserver_kernels.device.selection import select_all, select_gpus, selects_all
 
@@ -142,7 +142,7 @@ def _check_count(count: int) -> None:
 class Peers:
     """The job that starts a run's peers, and the names of those that are workers."""
 
-    job: Job
+    job: LaunchJob
     workers: frozenset[str]
 
     @property
@@ -207,8 +207,12 @@ def plan_peers(recipe: Recipe, run: str, directory: Path, slot: int = 0) -> Peer
         options = ("worker", "--name", name, "--roles", role, "--device", next(devices), *common)
         threads = recipe.device.cores or launch.cpus or max(len(cores), 1)
         pinned = frozenset(cores if threads <= len(cores) else ())
-        commands[name] = Command("paramserver", options, environment(threads), pinned, launch.gpus)
-    job = Job(run, commands, cluster.worker_count + shards, launch, directory, cluster.advertise)
+        commands[name] = PeerCommand(
+            "paramserver", options, environment(threads), pinned, launch.gpus
+        )
+    job = LaunchJob(
+        run, commands, cluster.worker_count + shards, launch, directory, cluster.advertise
+    )
     return Peers(job, frozenset(workers))
 
 
@@ -223,12 +227,12 @@ def check_local_resources(launch: LaunchConfig, count: int) -> None:
             )
 
 
-def shard_commands(count: int, select: str, common: Sequence[str]) -> dict[str, Command]:
+def shard_commands(count: int, select: str, common: Sequence[str]) -> dict[str, PeerCommand]:
     """Return the commands of dedicated shards on the device ``select``, by name."""
     commands = {}
     for name in (f"shard-{index}" for index in range(count)):
         options = ("start", "--name", name, f"--set=device.select={select}", *common)
-        commands[name] = Command("paramserver", options, environment(1))
+        commands[name] = PeerCommand("paramserver", options, environment(1))
     return commands
 
 

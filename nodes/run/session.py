@@ -36,7 +36,7 @@ from paramserver.errors import (
 )
 from paramserver.monitor.events.event_log import EventLog
 from paramserver.monitor.events.history import History
-from paramserver.monitor.events.progress import Progress
+from paramserver.monitor.events.progress import ProgressDisplay
 from paramserver.monitor.planning.throughput import is_predictable
 from paramserver.monitor.tracking.tracker import Tracker
 from paramserver.peer.launch.managers import create_launcher
@@ -112,7 +112,7 @@ class Session(ABC, Generic[T]):
         self._launched: Launch | None = None
         self._driver: Driver | None = None
         self._page: RunPage | None = None
-        self._progress = Progress()
+        self._progress = ProgressDisplay()
         self._trackers: list[Tracker] = []
         self._task: asyncio.Task[object] | None = None
         self._stop_requested = False
@@ -170,7 +170,7 @@ class Session(ABC, Generic[T]):
     async def _train(self, stream: EventStream, page: RunPage) -> None:
         """Drive the run to its end, and pass each of its states to ``stream``."""
 
-    async def run(self, progress: Progress, *sinks: Sink) -> None:
+    async def run(self, progress: ProgressDisplay, *sinks: Sink) -> None:
         """Train to the end, on the launched peers or on the cluster.
 
         A requested stop is not an error: the result's status is then "stopped".

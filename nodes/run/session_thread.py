@@ -20,7 +20,7 @@ from nodes.run.session import Session
 from paramserver.base.loop import run_loop
 from paramserver.cli.signals import SignalDebouncer
 from paramserver.monitor.events.mailbox import Mailbox
-from paramserver.monitor.events.progress import Progress
+from paramserver.monitor.events.progress import ProgressDisplay
 from paramserver.training.events import Event
 
 Callback = Callable[[Event], object]
@@ -41,7 +41,7 @@ class SessionRun:
     """
 
     def __init__(
-        self, session: Session[Any], progress: Progress, callbacks: Sequence[Callback] = ()
+        self, session: Session[Any], progress: ProgressDisplay, callbacks: Sequence[Callback] = ()
     ) -> None:
         self.name = session.result.run
         self._session = session

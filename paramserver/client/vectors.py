@@ -19,7 +19,7 @@ from paramserver.rpc.pool import ConnectionPool
 from paramserver.shard.vectors.messages import (
     MAX_DOTS,
     MAX_SUMMANDS,
-    Compute,
+    CombineVectors,
     DotPair,
     LinearCombination,
     Summand,
@@ -218,7 +218,7 @@ class TableVectors:
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
             span = slice(group.start, group.stop)
-            message = Compute(
+            message = CombineVectors(
                 table=self._table,
                 owner=self._owner,
                 request=request,

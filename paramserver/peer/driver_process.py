@@ -12,7 +12,7 @@ from paramserver.config.sections import PeerConfig
 from paramserver.config.spec.models import FrozenModel
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.children import POLL_INTERVAL, Child, stop_children
-from paramserver.peer.launch.launcher import Command
+from paramserver.peer.launch.launcher import PeerCommand
 from paramserver.peer.peer import Peer
 from paramserver.training.detached.stored import RunState
 
@@ -55,7 +55,7 @@ async def run_driver_process(peer: Peer, secret: bytes, state: RunState) -> str 
                 name=name, config=config.model_copy(update=ports), state=state, log=output
             )
             path.write_text(job.model_dump_json())
-            child = Child(Command(DRIVER_MODULE, (str(path),), ONE_THREAD), output)
+            child = Child(PeerCommand(DRIVER_MODULE, (str(path),), ONE_THREAD), output)
             try:
                 join = peer.join or ("" if uses_zookeeper else peer.address)
                 child.send_bootstrap(BootstrapInfo(secret.hex(), join))

@@ -42,7 +42,7 @@ from paramserver.monitor.doctor.dial_back import DialBackService
 from paramserver.monitor.doctor.measurement import measurement_handlers
 from paramserver.monitor.health.monitor import HealthMonitor
 from paramserver.monitor.status.server import StatusServer, StatusServerFactory
-from paramserver.monitor.status.snapshot import PeerStatus
+from paramserver.monitor.status.snapshot import StatusBuilder
 from paramserver.peer.drain import Drain
 from paramserver.peer.map_exchange import MapExchange
 from paramserver.peer.memory_limit import default_shard_memory
@@ -209,7 +209,7 @@ class Peer:
             owns_cluster=self._hosts_coordinator and not candidate,
         )
         self.requests.add(self.health.handlers)
-        self._status = PeerStatus(
+        self._status = StatusBuilder(
             config.cluster.name,
             me,
             self.roles,

@@ -26,7 +26,7 @@ from paramserver.scheduler.state import MetricSums
 from paramserver.scheduler.statistics import Totals
 
 FORMAT = 7
-"""Format version of `Progress`. Increase it when a field changes its name or meaning."""
+"""Format version of `SavedProgress`. Increase it when a field changes its name or meaning."""
 
 Examples = Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
 
@@ -42,7 +42,7 @@ def _check_format(version: int) -> int:
 
 @with_config(ConfigDict(extra="forbid", allow_inf_nan=False))
 @dataclass(kw_only=True)
-class Progress(Totals):
+class SavedProgress(Totals):
     """Everything that a later attempt of a run needs in order to resume it.
 
     The fields are checked against each other. A checksum detects corruption but not tampering, and
@@ -87,7 +87,7 @@ class Progress(Totals):
     kinds: list[str]
 
     @model_validator(mode="after")
-    def _check(self) -> Progress:
+    def _check(self) -> SavedProgress:
         if self.position >= self.examples_per_epoch:
             raise ValueError(f"position {self.position} is past the end of the epoch")
         if self.consistency != "bsp":
@@ -105,7 +105,7 @@ class Progress(Totals):
         return state
 
     @classmethod
-    def from_dict(cls, state: Mapping[str, object], spec: RunSpec) -> Progress:
+    def from_dict(cls, state: Mapping[str, object], spec: RunSpec) -> SavedProgress:
         """Validate untrusted output of `to_dict` for resuming the run `spec`.
 
         Raises:

@@ -26,7 +26,7 @@ from paramserver.scheduler.early_stopping import EarlyStopping, divergence
 from paramserver.scheduler.evaluation import Evaluations, Split
 from paramserver.scheduler.journal import Journal
 from paramserver.scheduler.messages import SnapshotAt
-from paramserver.scheduler.progress import FORMAT, Progress
+from paramserver.scheduler.progress import FORMAT, SavedProgress
 from paramserver.scheduler.ranges import RangeAssigner
 from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.staleness import StalenessBound
@@ -428,7 +428,7 @@ class Run:
     # Checkpoints
 
     def progress(self, now: float) -> dict[str, Any]:
-        """Return the durable part of the state as JSON-compatible values; see `Progress`."""
+        """Return the durable part of the state as JSON-compatible values; see `SavedProgress`."""
         stopping = self.early_stopping
         # Until the best model is saved, a resumed run must repeat the validation that found it.
         history = stopping.history if self.evaluations.pending_best is None else stopping.previous
@@ -436,7 +436,7 @@ class Run:
         if self.spec.diloco is not None:  # as if all workers were lost now
             held = [one for worker in self.workers.active.values() for one in worker.training]
             totals["repeated_examples"] += sum(len(one.remaining) for one in held)
-        return Progress(
+        return SavedProgress(
             **totals,
             format=FORMAT,
             consistency=self.spec.table.consistency,
@@ -470,7 +470,7 @@ class Run:
         Raises:
             BadCheckpoint: The state is corrupt, has another format, or belongs to a different run.
         """
-        saved = Progress.from_dict(state, self.spec)
+        saved = SavedProgress.from_dict(state, self.spec)
         statistics, step, stopping = self.statistics, self.step, self.early_stopping
         vars(statistics).update(_totals(saved))
         step.number = step.committed = step.first = saved.step
@@ -570,5 +570,5 @@ class Run:
 
 
 def _totals(source: Totals) -> dict[str, Any]:
-    """Return the fields that `Statistics` and `Progress` have in common."""
+    """Return the fields that `Statistics` and `SavedProgress` have in common."""
     return {field.name: getattr(source, field.name) for field in fields(Totals)}

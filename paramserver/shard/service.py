@@ -74,7 +74,7 @@ from paramserver.shard.rows.snapshots import UNPIN_TIMEOUTS, RowSnapshotService
 from paramserver.shard.slice import DEMOTED, Slice
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable, TableReplication, require_writable
-from paramserver.shard.vectors.messages import Compute, ComputeReply
+from paramserver.shard.vectors.messages import CombineVectors, ComputeReply
 from paramserver.shard.vectors.operations import ComputeWork
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
 from paramserver_kernels.optimizer import state_count
@@ -584,8 +584,8 @@ class Shard:
 
     # Vectors
 
-    @handles(Compute)
-    async def _compute(self, request: Request[Compute]) -> Response:
+    @handles(CombineVectors)
+    async def _compute(self, request: Request[CombineVectors]) -> Response:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         body = self._body(request, slices if message.put is not None else ())

@@ -14,7 +14,7 @@ from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.cluster.coordination.store.embedded import TreeHost
 from paramserver.cluster.coordination.store.ensemble import EnsembleDialer, parse_address
 from paramserver.cluster.coordination.store.interface import Delete
-from paramserver.cluster.coordination.store.link import Dial, Link
+from paramserver.cluster.coordination.store.link import Dial, StoreLink
 from paramserver.cluster.coordination.store.messages import (
     Caller,
     CloseSession,
@@ -41,7 +41,7 @@ class Faults:
         self.loses: list[str] = []
         """The next write under each of these paths loses its reply and its link."""
 
-    async def dial(self, seconds: float) -> Link:
+    async def dial(self, seconds: float) -> StoreLink:
         if self.refuses:
             raise Unreachable("the test refuses connections")
         if self.frozen:
@@ -65,7 +65,7 @@ class Faults:
 
 
 class FaultyLink:
-    def __init__(self, inner: Link, faults: Faults) -> None:
+    def __init__(self, inner: StoreLink, faults: Faults) -> None:
         self._inner = inner
         self._faults = faults
         self._broken = faults.end()

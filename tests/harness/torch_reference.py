@@ -18,7 +18,7 @@ from nodes.builtin.models.layers.elementwise import (
     Prelu,
     Softmax,
 )
-from nodes.builtin.models.layers.interface import Layer
+from nodes.builtin.models.layers.interface import BaseLayer
 from nodes.builtin.models.layers.normalization import BatchNorm, LayerNorm
 from nodes.builtin.models.layers.pooling import Pool2d
 
@@ -42,7 +42,9 @@ def torch_gradient(model: Model, weights: Floats, x: Floats, y: npt.NDArray[np.i
     return np.asarray(flat.grad)
 
 
-def _forward(layer: Layer, params: list[torch.Tensor], inputs: list[torch.Tensor]) -> torch.Tensor:
+def _forward(
+    layer: BaseLayer, params: list[torch.Tensor], inputs: list[torch.Tensor]
+) -> torch.Tensor:
     """Return a layer's output in training mode, before its activation function."""
     x = inputs[0]
     match layer:
@@ -77,7 +79,7 @@ def _forward(layer: Layer, params: list[torch.Tensor], inputs: list[torch.Tensor
             return _recurrent(layer, params, x)
         case rearranging.Permute():
             return x.permute(0, *(axis + 1 for axis in layer.axes))
-        case rearranging.Flip():
+        case rearranging.Reverse():
             return x.flip(layer.axis + 1)
         case rearranging.Repeat():
             for axis, factor in enumerate(layer.factors):

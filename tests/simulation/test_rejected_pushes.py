@@ -17,7 +17,7 @@ from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer
 from paramserver.errors import NonFinite, UserError
 from paramserver.shard.messages import Initialize, Push, PushSums
-from paramserver.shard.vectors.messages import MAX_TERMS, Compute
+from paramserver.shard.vectors.messages import MAX_TERMS, CombineVectors
 from tests.simulation.test_steps import SIZE, TIMEOUT, Rig, simulate
 
 ONES = np.ones(SIZE, np.float32)
@@ -54,7 +54,9 @@ def rejected_before_sending(rig: Rig) -> Iterator[None]:
     rig.fabric.request_hooks.append(requests.append)
     with pytest.raises((NonFinite, UserError)):
         yield
-    assert not [one for one in requests if isinstance(one, Push | PushSums | Compute | Initialize)]
+    assert not [
+        one for one in requests if isinstance(one, Push | PushSums | CombineVectors | Initialize)
+    ]
 
 
 def test_push() -> None:

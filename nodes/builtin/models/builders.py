@@ -20,7 +20,7 @@ from nodes.builtin.models.layers.elementwise import (
     Prelu,
     Softmax,
 )
-from nodes.builtin.models.layers.interface import Layer, Shape
+from nodes.builtin.models.layers.interface import BaseLayer, Shape
 from nodes.builtin.models.layers.merging import (
     Concatenate,
     Distance,
@@ -31,10 +31,10 @@ from nodes.builtin.models.layers.merging import (
 )
 from nodes.builtin.models.layers.normalization import BatchNorm, LayerNorm
 from nodes.builtin.models.layers.pooling import Pool2d
-from nodes.builtin.models.layers.rearranging import Flip, Pad, Permute, Repeat
+from nodes.builtin.models.layers.rearranging import Pad, Permute, Repeat, Reverse
 from nodes.builtin.models.layers.sequences import (
     Attention,
-    Embedding,
+    DenseEmbedding,
     Lstm,
     Mask,
     PositionEmbedding,
@@ -92,7 +92,7 @@ def _add_activation(
     return scope.add(_activation_layer(name, config, source.shape), source, suffix=name)
 
 
-def _activation_layer(name: str, config: LayerConfig, shape: Shape) -> Layer:
+def _activation_layer(name: str, config: LayerConfig, shape: Shape) -> BaseLayer:
     if name in ACTIVATIONS and config.alpha is None and config.max_value is None:
         return Activation(shape, name)
     if name in ("gelu", "softmax"):
@@ -103,7 +103,7 @@ def _activation_layer(name: str, config: LayerConfig, shape: Shape) -> Layer:
     return Nonlinear(shape, Nonlinearity(function, alpha, limit))
 
 
-def _with_options(config: LayerConfig, layer: Layer) -> Layer:
+def _with_options(config: LayerConfig, layer: BaseLayer) -> BaseLayer:
     """Return a layer without the weights that `bias = false` and `scale = false` remove."""
     names = {weight.name for weight in layer.weights}
     omitted = {name for name in names if name.endswith("bias") and config.bias is False}
@@ -242,7 +242,7 @@ def _mask(scope: LayerScope, config: LayerConfig) -> Source:
 def _embedding(scope: LayerScope, config: LayerConfig) -> Source:
     source = scope.single_input()
     vocab_size = config.vocab_size or scope.builder.output_units
-    return scope.add(Embedding(source.shape, vocab_size, config.units or 1), source)
+    return scope.add(DenseEmbedding(source.shape, vocab_size, config.units or 1), source)
 
 
 def _embedding_bag(scope: LayerScope, config: LayerConfig) -> Source:
@@ -274,25 +274,25 @@ def _recurrent(scope: LayerScope, config: LayerConfig) -> Source:
     units, is_hard = config.units or 1, config.recurrent_activation == "hard_sigmoid"
     slope = (config.alpha or DEFAULT_ALPHAS["hard_sigmoid"]) if is_hard else 0.0
     activations = CellActivations(config.activation or "tanh", slope)
-    layer: Layer = Lstm(steps, features, units, activations)
+    layer: BaseLayer = Lstm(steps, features, units, activations)
     if config.type != "lstm":
         kind: Literal["gru", "rnn"] = "gru" if config.type == "gru" else "rnn"
         cell = Cell(kind, activations, config.reset_after is not False)
         layer = Recurrent(steps, features, units, cell)
 
     def direction(name: str, *, reverse: bool) -> Source:
-        def add(layer: Layer, *sources: Source, part: str = "") -> Source:
+        def add(layer: BaseLayer, *sources: Source, part: str = "") -> Source:
             return scope.add(layer, *sources, suffix=".".join(filter(None, (name, part))))
 
         sources = [
-            add(Flip(one.shape, 0), one, part=part) if reverse else one
+            add(Reverse(one.shape, 0), one, part=part) if reverse else one
             for one, part in zip(inputs, ("flip_input", "flip_mask"), strict=False)
         ]
         source = add(_with_options(config, layer), *sources)
         if config.return_sequences is False:
             last = add(Slice(source.shape, 0, steps - 1, steps), source, part="last")
             return Source(last.vertex, (units,))
-        return add(Flip(source.shape, 0), source, part="flip_output") if reverse else source
+        return add(Reverse(source.shape, 0), source, part="flip_output") if reverse else source
 
     if not config.bidirectional:
         return direction("", reverse=bool(config.reverse))
@@ -407,7 +407,7 @@ def _transpose(scope: LayerScope, config: LayerConfig) -> Source:
 def _flip(scope: LayerScope, config: LayerConfig) -> Source:
     source, axis = scope.single_input(), config.axis or 0
     _check_axes(scope, "axis", [axis], source)
-    return scope.add(Flip(source.shape, axis), source)
+    return scope.add(Reverse(source.shape, axis), source)
 
 
 def _pad(scope: LayerScope, config: LayerConfig) -> Source:

@@ -12,7 +12,7 @@ from nodes.builtin.models.backward_plan import BackwardPlan
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, DISTANCE_LOSSES, ModelConfig
 from nodes.builtin.models.graph import INPUT_VERTEX, Head, Vertex, feature_indices
 from nodes.builtin.models.layers.elementwise import Gelu, Nonlinear, Softmax
-from nodes.builtin.models.layers.sequences import Attention, Embedding, Lstm, Recurrent
+from nodes.builtin.models.layers.sequences import Attention, DenseEmbedding, Lstm, Recurrent
 from nodes.builtin.models.layers.sparse import SparseLayer
 from nodes.builtin.models.layers.wrappers import unwrap
 from nodes.errors import ModelError
@@ -110,7 +110,7 @@ def check_data(vertices: Sequence[Vertex], heads: Sequence[Head], dataset: Datas
                     f"{where} expects a mask of 0 and 1, but the mask is standardized: set "
                     "data.standardize = false, and scale the other features yourself"
                 )
-        if isinstance(layer, Embedding) and schema.positions == 1:
+        if isinstance(layer, DenseEmbedding) and schema.positions == 1:
             columns = feature_indices(vertices, vertex.sources[0])
             if columns is not None and not _valid_ids(
                 dataset.train.features(1024)[:, columns], layer
@@ -121,5 +121,5 @@ def check_data(vertices: Sequence[Vertex], heads: Sequence[Head], dataset: Datas
                 )
 
 
-def _valid_ids(ids: Features, layer: Embedding) -> bool:
+def _valid_ids(ids: Features, layer: DenseEmbedding) -> bool:
     return bool((ids == np.floor(ids)).all() and ids.min() >= 0 and ids.max() < layer.vocab_size)

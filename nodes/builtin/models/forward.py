@@ -30,7 +30,7 @@ class Forward(Protocol):
         """Return the outputs [rows, width] of preprocessed examples [rows, inputs] with their ids."""
 
 
-class RowSource(Protocol):
+class RowLookup(Protocol):
     """A sparse table for inference, such as `paramserver.checkpoint.rows.MappedRows`."""
 
     def lookup(self, ids: npt.NDArray[np.int64], /) -> Floats:
@@ -50,7 +50,7 @@ class HostForward:
     """
 
     def __init__(
-        self, model: Model, weights: Floats, tables: Mapping[str, RowSource] | None = None
+        self, model: Model, weights: Floats, tables: Mapping[str, RowLookup] | None = None
     ) -> None:
         self._tables = tables or {}
         self._model = model
@@ -89,7 +89,7 @@ class EngineForward:
         engine: Engine,
         model: Model,
         weights: Floats,
-        tables: Mapping[str, RowSource] | None = None,
+        tables: Mapping[str, RowLookup] | None = None,
     ) -> None:
         self._tables = tables or {}
         self._engine = engine
@@ -120,7 +120,7 @@ class EngineForward:
 
 
 def _load_rows(
-    activations: Activations, tables: Mapping[str, RowSource], ids: IdBatch | None, examples: slice
+    activations: Activations, tables: Mapping[str, RowLookup], ids: IdBatch | None, examples: slice
 ) -> None:
     """Look up and upload the rows of some examples, if the model has sparse layers."""
     if activations.sparse is None:

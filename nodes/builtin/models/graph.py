@@ -1,6 +1,6 @@
 """A model's computation graph, and the builder that creates it from layer configurations.
 
-A vertex is one `Layer` with references to its inputs. A configured layer can expand to several
+A vertex is one `BaseLayer` with references to its inputs. A configured layer can expand to several
 vertices (`self_attention`) or to none (`reshape`).
 """
 
@@ -17,7 +17,7 @@ import numpy.typing as npt
 from nodes.builtin.data.schema import IdSchema
 from nodes.builtin.models.config import Loss
 from nodes.builtin.models.layer_config import SPARSE_TYPES, LayerConfig
-from nodes.builtin.models.layers.interface import Layer, Shape
+from nodes.builtin.models.layers.interface import BaseLayer, Shape
 from nodes.builtin.models.layers.merging import Slice
 from nodes.builtin.models.layers.wrappers import time_distributed
 from nodes.errors import ModelError
@@ -63,7 +63,7 @@ class Vertex:
 
     name: str
     type: str
-    layer: Layer
+    layer: BaseLayer
     sources: tuple[Source, ...]
     frozen: bool
     layer_index: int
@@ -219,7 +219,7 @@ class LayerScope:
             )
         return source.shape[0], source.shape[1]
 
-    def add(self, layer: Layer, *sources: Source, suffix: str = "") -> Source:
+    def add(self, layer: BaseLayer, *sources: Source, suffix: str = "") -> Source:
         """Add a vertex and return its output; `suffix` distinguishes the vertices of one layer."""
         name = f"{self.name}.{suffix}" if suffix else self.name
         vertices, outputs = self.builder.vertices, layer.outputs

@@ -19,7 +19,7 @@ from nodes.builtin.models.checks import check_data, check_inputs, check_outputs,
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, Loss, ModelConfig
 from nodes.builtin.models.graph import INPUT_NAME, INPUT_VERTEX, GraphBuilder, Head, Source, Vertex
 from nodes.builtin.models.initialization import initialize
-from nodes.builtin.models.layers.interface import Layer, Shape, Weight
+from nodes.builtin.models.layers.interface import BaseLayer, Shape, Weight
 from nodes.builtin.models.layers.merging import Slice
 from nodes.builtin.models.layers.sparse import SparseLayer
 from nodes.errors import ModelError
@@ -200,7 +200,7 @@ class Model:
         )
 
     @property
-    def layers(self) -> tuple[Layer, ...]:
+    def layers(self) -> tuple[BaseLayer, ...]:
         """The layer of each vertex, in order."""
         return tuple(vertex.layer for vertex in self.vertices)
 

@@ -6,7 +6,7 @@ from nodes.builtin.models.graph import INPUT_VERTEX, LayerScope, Source
 from nodes.builtin.models.layer_config import LayerConfig
 from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.merging import ElementwiseMerge
-from nodes.builtin.models.layers.sparse import EmbeddingBag, Interactions, SparseEmbedding
+from nodes.builtin.models.layers.sparse import Interactions, SparseBag, SparseEmbedding
 from nodes.builtin.models.layers.wrappers import WithoutWeights
 from paramserver.config.spec.rows import MAX_DIM, MAX_SPARSE_TABLES, RowsSpec, SparseOptimizer
 from paramserver_kernels.ops.sparse import BagSpec
@@ -24,7 +24,7 @@ def linear_model(scope: LayerScope, config: LayerConfig) -> Source:
     has_factors = config.type == "factorization_machine" and config.inputs is None
     bag = BagSpec(units, (config.rank or DEFAULT_RANK) if has_factors else 0)
     spec = _rows_spec(scope, config, bag.columns, EMBEDDING_INIT_SCALE if has_factors else 0.0)
-    summands = [scope.add(EmbeddingBag(scope.name, spec, bag, width, bias=True))]
+    summands = [scope.add(SparseBag(scope.name, spec, bag, width, bias=True))]
     if config.inputs is not None:
         embeddings = scope.single_input()
         fields, size = scope.sequence_shape(embeddings, config.type)
@@ -47,7 +47,7 @@ def embedding_bag(scope: LayerScope, config: LayerConfig) -> Source:
     """Add an `embedding_bag` layer, without its activation."""
     bag = BagSpec(config.units or 1, mean=config.pooling == "mean")
     spec = _rows_spec(scope, config, bag.columns, EMBEDDING_INIT_SCALE)
-    return scope.add(EmbeddingBag(scope.name, spec, bag, bag.units, bias=False))
+    return scope.add(SparseBag(scope.name, spec, bag, bag.units, bias=False))
 
 
 def sparse_embedding(scope: LayerScope, config: LayerConfig) -> Source:

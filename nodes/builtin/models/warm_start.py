@@ -16,7 +16,7 @@ from nodes.builtin.models.file import FACTOR, MEAN, MODEL_FILE, read_table_schem
 from nodes.builtin.models.graph import INPUT_VERTEX, feature_indices
 from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.merging import Slice
-from nodes.builtin.models.layers.sequences import Embedding
+from nodes.builtin.models.layers.sequences import DenseEmbedding
 from nodes.builtin.models.layers.sparse import SparseEmbedding
 from nodes.builtin.models.layers.wrappers import unwrap
 from nodes.builtin.models.model import Model
@@ -223,7 +223,7 @@ def _class_axes(model: Model) -> dict[str, int]:
         tensors, layer = model.vertex_tensors[index], unwrap(vertex.layer)
         if isinstance(layer, Dense) and index in model.output_vertices:
             axes |= {tensor.name: len(tensor.shape) - 1 for tensor in tensors}
-        elif isinstance(layer, Embedding) and model.positions > 1:
+        elif isinstance(layer, DenseEmbedding) and model.positions > 1:
             axes[tensors[0].name] = 0
     return axes
 

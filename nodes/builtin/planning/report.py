@@ -26,7 +26,7 @@ HEADER = ("mode", "examples/s", "speedup", "compute", "bytes/step", "run", "bott
 
 
 @dataclass(frozen=True)
-class Report:
+class PlanReport:
     """A ``plan`` by a ``planner``, with what the command line knows.
 
     Attributes:

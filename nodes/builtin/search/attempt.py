@@ -21,7 +21,7 @@ from nodes.run.session_thread import SessionRun
 from paramserver.base.wording import redirect_echo
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, load_latest
 from paramserver.errors import BadCheckpoint, ParamserverError, TryAgain, UserError
-from paramserver.monitor.events.progress import Progress
+from paramserver.monitor.events.progress import ProgressDisplay
 from paramserver.peer.launch.children import partition_cores
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.driver.best_model import BEST_FILE, read_validation
@@ -76,7 +76,7 @@ def _pinned(cores: set[int]) -> Iterator[None]:
             os.sched_setaffinity(0, before)
 
 
-class Attempt(Progress):
+class Attempt(ProgressDisplay):
     """Trains a trial from its latest checkpoint, or else from the start.
 
     The callbacks are called on other threads.

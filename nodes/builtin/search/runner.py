@@ -18,7 +18,7 @@ from nodes.builtin.search.display import Display
 from nodes.builtin.search.journal import Journal
 from nodes.builtin.search.records import Trial, ranked
 from nodes.builtin.search.study import Study
-from nodes.builtin.search.variants import Variants
+from nodes.builtin.search.variants import TrialRecipes
 from nodes.errors import InvalidPoint
 from nodes.run.session_thread import handle_signals
 from paramserver.base.wording import echo
@@ -31,7 +31,7 @@ REFRESH_INTERVAL = 0.2
 """Seconds between updates of the display."""
 
 
-class Runner:
+class SearchRunner:
     """Runs a search until it has ``trials`` outcomes, is stopped, or fails.
 
     Args:
@@ -49,7 +49,7 @@ class Runner:
 
     def __init__(
         self,
-        variants: Variants,
+        variants: TrialRecipes,
         study: Study,
         journal: Journal,
         display: Display,

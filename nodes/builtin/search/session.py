@@ -17,11 +17,11 @@ from nodes.builtin.search.journal import JOURNAL_FILE, Journal
 from nodes.builtin.search.plot import draw_plot
 from nodes.builtin.search.records import Settings, Trial, choose_sampler, ranked
 from nodes.builtin.search.report import SearchResult, format_csv, format_score, row_of
-from nodes.builtin.search.runner import Runner
+from nodes.builtin.search.runner import SearchRunner
 from nodes.builtin.search.space import Space, count_points, grid_point, probe_points
 from nodes.builtin.search.study import Study
 from nodes.builtin.search.variants import (
-    Variants,
+    TrialRecipes,
     check_keys,
     document_of,
     resumed_recipe,
@@ -89,7 +89,7 @@ class SearchSession:
         self.signals: list[signal.Signals] = []
         self._lock = RunDirectory(self.directory, resuming=resume is not None)
         self._journal = Journal(self.directory)
-        self._prepared: tuple[Settings, Variants] | None = None
+        self._prepared: tuple[Settings, TrialRecipes] | None = None
 
     @contextlib.contextmanager
     def open(self) -> Iterator[None]:
@@ -126,7 +126,7 @@ class SearchSession:
         _check_recipe(recipe, space)
         recipe = with_validation(with_peer_per_gpu(recipe))
         workers = recipe.launch.max_peers or recipe.cluster.worker_count
-        variants = Variants(recipe, workers)
+        variants = TrialRecipes(recipe, workers)
         size = count_points(space)
         every = (grid_point(space, index) for index in range(count))
         for point in every if count == size else probe_points(space):
@@ -153,7 +153,7 @@ class SearchSession:
         )
         if count < len(self._journal.trials):
             raise UserError(f"--trials {trials}: {len(self._journal.trials)} have already started")
-        variants = Variants(recipe, settings.workers)
+        variants = TrialRecipes(recipe, settings.workers)
         if variants.dataset.fingerprint() != settings.data:
             raise UserError(
                 f"{variants.dataset.name}: the data has changed since the search began, so the "
@@ -182,7 +182,7 @@ class SearchSession:
         self.result.metric = metric = recipe.early_stopping.metric
         self.result.keys = list(settings.space)
         self._announce(settings, variants)
-        runner = Runner(
+        runner = SearchRunner(
             variants,
             Study(settings, journal.trials.values(), maximize=maximize, seed=recipe.seed),
             journal,
@@ -218,7 +218,7 @@ class SearchSession:
             with contextlib.suppress(OSError):  # it would hide that the search was killed
                 (self.directory / RESULT_FILE).unlink()
 
-    def _announce(self, settings: Settings, variants: Variants) -> None:
+    def _announce(self, settings: Settings, variants: TrialRecipes) -> None:
         recipe = variants.recipe
         echo(repr(variants.dataset))
         echo(
@@ -230,7 +230,7 @@ class SearchSession:
         if recipe.consistency != "bsp":
             echo(f"{recipe.consistency} depends on timing, so a recipe's score varies between runs")
 
-    def _write_results(self, settings: Settings, variants: Variants) -> None:
+    def _write_results(self, settings: Settings, variants: TrialRecipes) -> None:
         result, recipe = self.result, variants.recipe
         trials = ranked(self._journal.trials.values(), maximize=variants.maximize)
         result.trials = list(map(row_of, trials))
@@ -252,7 +252,7 @@ class SearchSession:
                 raise
             echo(str(error))
 
-    def _write_best(self, best: Trial, variants: Variants) -> None:
+    def _write_best(self, best: Trial, variants: TrialRecipes) -> None:
         result, model = self.result, self.directory / BEST_FILE
         result.best, result.test_metrics = row_of(best), best.test
         recipe, _ = variants.build(best.params)

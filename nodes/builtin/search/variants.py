@@ -128,7 +128,7 @@ def _load(recipe: Recipe) -> Dataset:
     return load_dataset(recipe.data, read_table_schema(weights) if weights is not None else None)
 
 
-class Variants:
+class TrialRecipes:
     """Builds the recipes of a search's trials. Loads the data, which the trials then share.
 
     Args:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from nodes.builtin.solvers.interface import Pair, Summands
-from nodes.builtin.solvers.method import Point, Step, VectorRequest
+from nodes.builtin.solvers.method import AcceptedStep, Point, VectorRequest
 
 MAX_OVERLAP = 0.2
 """Restart once |g_new · g_old| / |g_new|² reaches this value (Powell 1977, "Restart procedures")."""
@@ -54,7 +54,7 @@ class ConjugateGradient:
         """Request the dot product of the old and new gradients."""
         return VectorRequest({}, [(point.gradient, gradient)])
 
-    def accept(self, step: Step, products: Mapping[Pair, float]) -> None:
+    def accept(self, step: AcceptedStep, products: Mapping[Pair, float]) -> None:
         """Compute beta for the next direction, or restart."""
         old = step.before.gradient_norm * step.before.gradient_norm
         new = step.after.gradient_norm * step.after.gradient_norm

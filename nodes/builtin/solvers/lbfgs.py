@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from nodes.builtin.solvers.interface import Pair, Summands
-from nodes.builtin.solvers.method import Point, Step, VectorRequest
+from nodes.builtin.solvers.method import AcceptedStep, Point, VectorRequest
 
 MIN_CURVATURE = 2.0**-23
 """A correction pair is stored only if the step raised the slope by more than this fraction.
@@ -83,7 +83,7 @@ class Lbfgs:
             create, [(name, new.gradient) for name in names] + [(name, gradient) for name in names]
         )
 
-    def accept(self, step: Step, products: Mapping[Pair, float]) -> None:
+    def accept(self, step: AcceptedStep, products: Mapping[Pair, float]) -> None:
         """Store the step's correction pair, unless its curvature is too small."""
         before, after = step.before, step.after
         new = _CorrectionPair(

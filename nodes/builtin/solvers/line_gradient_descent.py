@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from nodes.builtin.solvers.interface import Pair, Summands
-from nodes.builtin.solvers.method import Point, Step, VectorRequest
+from nodes.builtin.solvers.method import AcceptedStep, Point, VectorRequest
 
 RELAXATION = 0.8
 """Each line search starts at this fraction of the previous search's estimated optimal step size."""
@@ -37,7 +37,7 @@ class LineGradientDescent:
         """Request nothing: the line search's slopes are sufficient."""
         return VectorRequest({}, ())
 
-    def accept(self, step: Step, products: Mapping[Pair, float]) -> None:
+    def accept(self, step: AcceptedStep, products: Mapping[Pair, float]) -> None:
         """Estimate the next initial step size from this step's slopes."""
         self._initial_step = RELAXATION * step.secant_length
 

@@ -32,7 +32,7 @@ class Point:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class AcceptedStep:
     """A step that the line search accepted.
 
     Attributes:
@@ -81,7 +81,7 @@ class Method(Protocol):
     def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
         """Return the vectors and dot products that `accept` needs for a step to `position`."""
 
-    def accept(self, step: Step, products: Mapping[Pair, float]) -> None:
+    def accept(self, step: AcceptedStep, products: Mapping[Pair, float]) -> None:
         """Update the state with an accepted step and the dot products named by `request`."""
 
     def restart(self) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 
 from nodes.builtin.solvers.interface import Objective, Summands, Vectors
 from nodes.builtin.solvers.line_search import LineSearch, SearchStatus
-from nodes.builtin.solvers.method import Method, Point, Step, VectorRequest
+from nodes.builtin.solvers.method import AcceptedStep, Method, Point, VectorRequest
 from nodes.builtin.solvers.stopping import WINDOW, StoppingCriteria, StopReason
 
 MAX_STEPS_PER_ITERATION = 10
@@ -191,7 +191,7 @@ class Solver:
                 )
         return None
 
-    async def _search(self, origin: Point) -> Step | None:
+    async def _search(self, origin: Point) -> AcceptedStep | None:
         """Run a line search along the method's next direction; return the accepted step, if any."""
         summands, initial_step = self._method.direction(origin)
         direction = f"{self._prefix}d{self._trials + 1}"
@@ -237,7 +237,7 @@ class Solver:
 
     async def _evaluate_trial(
         self, origin: Point, direction: str, slope: float, search: LineSearch
-    ) -> Step | None:
+    ) -> AcceptedStep | None:
         """Evaluate the latest trial position; return the step if the line search accepts it."""
         position, gradient = f"{self._prefix}x{self._trials}", f"{self._prefix}g{self._trials}"
         objective = await self._objective.evaluate(position, gradient)
@@ -260,6 +260,8 @@ class Solver:
         if search.status is not SearchStatus.ACCEPTED:
             return None
         accepted = Point(position, gradient, objective, math.sqrt(products[gradient, gradient]))
-        step = Step(origin, accepted, direction, search.step, slope, products[direction, gradient])
+        step = AcceptedStep(
+            origin, accepted, direction, search.step, slope, products[direction, gradient]
+        )
         self._method.accept(step, products)
         return step

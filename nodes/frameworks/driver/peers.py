@@ -19,7 +19,7 @@ from paramserver.config.address import is_loopback
 from paramserver.config.documents import dotted, leaves, toml_value
 from paramserver.errors import UserError
 from paramserver.peer.launch.children import partition_cores
-from paramserver.peer.launch.launcher import Command, Job
+from paramserver.peer.launch.launcher import LaunchJob, PeerCommand
 
 _DRIVER_KEYS = {"peers", "workers", "shards", "port"}
 _THREAD_VARIABLES = ("MKL_NUM_THREADS", "PJRT_NPROC")  # JAX ignores OMP_NUM_THREADS
@@ -70,8 +70,10 @@ def plan_copies(
         if gpu is not None:
             variables["CUDA_VISIBLE_DEVICES"] = gpu
         pinned = frozenset(cores if threads <= len(cores) else ())
-        commands[name] = Command("paramserver", options, variables, pinned, launch.gpus)
-    job = Job(run, commands, cluster.worker_count + shards, launch, directory, cluster.advertise)
+        commands[name] = PeerCommand("paramserver", options, variables, pinned, launch.gpus)
+    job = LaunchJob(
+        run, commands, cluster.worker_count + shards, launch, directory, cluster.advertise
+    )
     return Peers(job, frozenset(workers))
 
 

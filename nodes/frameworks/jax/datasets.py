@@ -13,7 +13,7 @@ from nodes.frameworks.worker.sampling import seed_python_and_numpy
 from paramserver.errors import UserError
 
 
-class Dataset:
+class BatchedDataset:
     """Loads batches of a pytree of arrays, or of a map-style dataset."""
 
     def __init__(self, source: Any, what: str, collate: Any) -> None:

@@ -11,7 +11,7 @@ import numpy as np
 
 from nodes.frameworks.description import USE_DILOCO, Description
 from nodes.frameworks.jax import jax
-from nodes.frameworks.jax.datasets import Dataset
+from nodes.frameworks.jax.datasets import BatchedDataset
 from nodes.frameworks.jax.local import (
     BuiltinOptimizer,
     OptaxOptimizer,
@@ -89,9 +89,9 @@ def prepare(
     """
     if (validation_dataset is None) != (validation_step is None):
         raise UserError("pass both validation_dataset and validation_step, or neither")
-    datasets = [Dataset(dataset, "the dataset", collate_fn)]
+    datasets = [BatchedDataset(dataset, "the dataset", collate_fn)]
     if validation_dataset is not None:
-        datasets.append(Dataset(validation_dataset, "validation_dataset", collate_fn))
+        datasets.append(BatchedDataset(validation_dataset, "validation_dataset", collate_fn))
     return JaxRun(
         Tree(params, "parameter"),
         Tree({"state": state}, "buffer"),
@@ -117,7 +117,7 @@ class JaxRun(ScriptRun[Any]):
         self,
         params: Tree,
         state: Tree,
-        datasets: Sequence[Dataset],
+        datasets: Sequence[BatchedDataset],
         validation_step: Any,
         optimizer: Any,
         *,

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from nodes.frameworks.description import Slot, overlapping
-from nodes.frameworks.torch.parameters import Parameters
+from nodes.frameworks.torch.parameters import TorchParameters
 from nodes.frameworks.torch.schedule import is_required
 from nodes.frameworks.torch.surroundings import is_copy
 from paramserver.base.arrays import Floats
@@ -19,8 +19,8 @@ CHECKED_STEP = 10
 """After this many local steps, a copy of the weights in the optimizer's state is no coincidence."""
 
 
-class LocalParameters(Parameters):
-    """Parameters whose gradients stay on their device; see `Parameters` for the arguments.
+class LocalParameters(TorchParameters):
+    """Parameters whose gradients stay on their device; see `TorchParameters` for the arguments.
 
     Attributes:
         gradients: Those of the last `backward`; None for an unused parameter.

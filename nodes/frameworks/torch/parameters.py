@@ -31,7 +31,7 @@ class _HiddenGradient(torch.Tensor):
         return "<the gradient of a microbatch>"
 
 
-class Parameters:
+class TorchParameters:
     """A model's trainable parameters, in table order.
 
     A contiguous float32 parameter on the CPU is a view of the array that weights arrive in, and its

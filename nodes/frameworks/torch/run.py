@@ -16,7 +16,7 @@ from nodes.frameworks.torch.loading import BatchLoader, seed_globally
 from nodes.frameworks.torch.local import InnerOptimizer, LocalParameters, check_inner_optimizer
 from nodes.frameworks.torch.model import ModelTensors
 from nodes.frameworks.torch.optimizer import ShardSchedule, parameter_groups
-from nodes.frameworks.torch.parameters import Parameters
+from nodes.frameworks.torch.parameters import TorchParameters
 from nodes.frameworks.torch.schedule import Schedule
 from nodes.frameworks.torch.sparse_tables import SparseTables
 from nodes.frameworks.torch.surroundings import Surroundings
@@ -249,7 +249,7 @@ class TorchRun(ScriptRun[Any]):
         self._surroundings = Surroundings(self._model, tensors.names)
         self._switches = Switches(self._model, tensors.parameters)
         aliased = self._surroundings.aliased
-        kind = LocalParameters if self._local else Parameters
+        kind = LocalParameters if self._local else TorchParameters
         self._parameters = kind(tensors.parameters, description.parameters, aliased)
         if self._local:
             self._inner = InnerOptimizer(self._optimizer, tensors.parameters, **self._clipping)

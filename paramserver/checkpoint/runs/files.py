@@ -51,7 +51,7 @@ from paramserver.config.spec.run import MAX_ATTEMPTS, RunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint, NotReady
 from paramserver.rpc.wire.registry import Count
-from paramserver.scheduler.progress import Progress
+from paramserver.scheduler.progress import SavedProgress
 from paramserver_kernels.optimizer import state_count
 
 FORMAT = "paramserver-checkpoint/5"
@@ -98,7 +98,7 @@ class _Manifest(FrozenModel):
     step: Count
     written: float
     spec: RunSpec
-    run: Progress
+    run: SavedProgress
     versions: list[tuple[Count, Count]]
     files: dict[str, _File]
     stored: StoredSlices | None = None

@@ -36,7 +36,7 @@ class ObjectInfo(NamedTuple):
     modified: str
 
 
-class Document(NamedTuple):
+class SmallObject(NamedTuple):
     """A small object's content, its version for `Bucket.write_if`, and its Unix time of writing."""
 
     content: bytes
@@ -113,7 +113,7 @@ class Bucket:
             source = iter(lambda: reader.submit(lambda: next(pieces, b"")).result(), b"")
             self._store.put(key, source, chunk_size=size, max_concurrency=transfers)
 
-    def read_document(self, key: str) -> Document | None:
+    def read_document(self, key: str) -> SmallObject | None:
         """Read an object, truncated at about `MAX_DOCUMENT_BYTES`; return None if there is none."""
         with self._errors(key):
             try:
@@ -128,7 +128,7 @@ class Bucket:
                 if len(content) > MAX_DOCUMENT_BYTES:
                     break
         version = {name: meta[name] for name in ("e_tag", "version") if meta[name] is not None}
-        return Document(bytes(content), version, meta["last_modified"].timestamp())
+        return SmallObject(bytes(content), version, meta["last_modified"].timestamp())
 
     def write_if(self, key: str, content: bytes, version: dict[str, Any] | None) -> bool:
         """Write an object only if it has ``version``, or for None, is absent; return True if so."""

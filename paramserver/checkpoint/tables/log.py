@@ -37,7 +37,7 @@ MAX_SEAL_CONFLICTS = 100
 _POSITION = re.compile(rf"{ROOT}/[^/]+/(?:log|slices)/(\d{{6,15}})-(\d{{10,15}})(.*)")
 
 
-class Position(NamedTuple):
+class LogPosition(NamedTuple):
     """A position in the log. The names of positions sort as the positions do."""
 
     segment: int
@@ -50,24 +50,28 @@ class Position(NamedTuple):
 class _Records(NamedTuple):
     """A listing of the log: the positions of all records and of the manifests, in order."""
 
-    positions: list[Position]
-    manifests: list[Position]
+    positions: list[LogPosition]
+    manifests: list[LogPosition]
     dropped: bool
 
     @property
-    def next(self) -> Position:
+    def next(self) -> LogPosition:
         """The position that the next record would take."""
         if not self.positions:
-            return Position(0, 0)
+            return LogPosition(0, 0)
         segment, number = last = self.positions[-1]
-        return Position(segment, number + 1) if last in self.manifests else Position(segment + 1, 0)
+        return (
+            LogPosition(segment, number + 1)
+            if last in self.manifests
+            else LogPosition(segment + 1, 0)
+        )
 
 
 class Head(NamedTuple):
     """The next free position of a log, and its newest manifest, if any, with its position."""
 
-    next: Position
-    newest: Position | None
+    next: LogPosition
+    newest: LogPosition | None
     manifest: Manifest | None
 
 
@@ -169,7 +173,7 @@ class TableLog(SliceFiles):
             "give each its own cluster.name"
         )
 
-    def commit(self, position: Position, manifest: Manifest) -> None:
+    def commit(self, position: LogPosition, manifest: Manifest) -> None:
         """Make a checkpoint the newest. After an error, it may or may not be committed.
 
         Raises:
@@ -200,7 +204,7 @@ class TableLog(SliceFiles):
         records = self._records()
         kept = {position: self._manifest(position) for position in records.manifests[-keep:]}
         folders = tuple(f"{self._prefix}/slices/{one.checkpoint}/" for one in kept.values())
-        oldest, garbage = min(kept, default=Position(0, 0)), []
+        oldest, garbage = min(kept, default=LogPosition(0, 0)), []
         for key in self._storage.list(self._prefix):
             position, suffix = _parse(key)
             if position is None or position >= records.next or key.startswith(folders):
@@ -244,7 +248,7 @@ class TableLog(SliceFiles):
         positions = sorted(found)
         return _Records(positions, [at for at in positions if found[at]], self._tombstone in sizes)
 
-    def _manifest(self, position: Position) -> Manifest:
+    def _manifest(self, position: LogPosition) -> Manifest:
         key = self._record_key(position)
         content = self._storage.read(key, MAX_MANIFEST_BYTES)
         if content is None:
@@ -263,14 +267,14 @@ class TableLog(SliceFiles):
             "cluster is stopped"
         )
 
-    def _record_key(self, position: Position | None) -> str:
+    def _record_key(self, position: LogPosition | None) -> str:
         return f"{self._prefix}/log/{position}.json"
 
 
-def _parse(key: str) -> tuple[Position | None, str]:
+def _parse(key: str) -> tuple[LogPosition | None, str]:
     """Return the position that a file belongs to, if any, and the rest of its key."""
     match = _POSITION.fullmatch(key)
-    return (Position(int(match[1]), int(match[2])), match[3]) if match else (None, "")
+    return (LogPosition(int(match[1]), int(match[2])), match[3]) if match else (None, "")
 
 
 def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[StoredTable], list[str]]:

@@ -14,7 +14,7 @@ MAX_WIDTH = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class Defect:
     """Something missing or broken, with a suggested fix (empty if ``what`` includes it)."""
 
     what: str
@@ -27,7 +27,7 @@ class Findings:
     def __init__(self, output: Callable[[str], None]) -> None:
         self._output = output
         self._width = min(shutil.get_terminal_size((MAX_WIDTH, 24)).columns, MAX_WIDTH)
-        self.problems: list[Problem] = []
+        self.problems: list[Defect] = []
 
     def heading(self, text: str) -> None:
         """Start a section."""
@@ -44,7 +44,7 @@ class Findings:
 
     def problem(self, what: str, fix: str = "") -> None:
         """Report a problem; `end` repeats it together with ``fix``."""
-        self.problems.append(Problem(what, fix))
+        self.problems.append(Defect(what, fix))
         self._print_wrapped(f"{INDENT}problem  ", what)
 
     def table(self, rows: Sequence[Sequence[str]], align: str) -> None:

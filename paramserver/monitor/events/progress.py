@@ -16,13 +16,13 @@ LINE_WIDTH = 80
 """Optional fields are omitted from a line that would be wider than this many columns."""
 
 
-class Progress:
+class ProgressDisplay:
     """An event sink that displays a run; this base class displays nothing.
 
     Keep it open as a context manager while the run is displayed.
     """
 
-    def __enter__(self) -> Progress:
+    def __enter__(self) -> ProgressDisplay:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -18,7 +18,7 @@ from rich.text import Text
 from paramserver.base.wording import echo, redirect_echo
 from paramserver.monitor.events.progress import (
     EventLines,
-    Progress,
+    ProgressDisplay,
     format_activity,
     format_epoch,
     format_metrics,
@@ -52,7 +52,7 @@ def can_draw() -> bool:
     return console.is_terminal and console.is_interactive and not isinstance(sys.stderr, FileProxy)
 
 
-class TerminalProgress(Progress):
+class TerminalProgress(ProgressDisplay):
     """Draws a run's progress bar, metrics, throughput, staleness and workers on stderr."""
 
     def __init__(self) -> None:

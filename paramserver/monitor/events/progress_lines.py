@@ -12,7 +12,7 @@ from paramserver.base.wording import echo
 from paramserver.monitor.events.progress import (
     LINE_WIDTH,
     EventLines,
-    Progress,
+    ProgressDisplay,
     format_epoch,
     format_metrics,
     format_workers,
@@ -34,10 +34,10 @@ class ProgressMode(StrEnum):
     NONE = "none"
 
 
-def open_progress(mode: ProgressMode) -> Progress:
+def open_progress(mode: ProgressMode) -> ProgressDisplay:
     """Return the progress display for `mode`, which writes to stderr."""
     if mode is ProgressMode.NONE:
-        return Progress()
+        return ProgressDisplay()
     if mode is ProgressMode.AUTO and sys.stderr and sys.stderr.isatty() and in_foreground():
         from paramserver.monitor.events import progress_bar  # rich is slow to import
 
@@ -46,7 +46,7 @@ def open_progress(mode: ProgressMode) -> Progress:
     return ProgressLines()
 
 
-class ProgressLines(Progress):
+class ProgressLines(ProgressDisplay):
     """Prints a line per epoch, phase and worker event, and a status line during long epochs.
 
     Args:

@@ -30,7 +30,7 @@ SUMMARY_INTERVAL = 60.0
 """Seconds between two lines in the log about the cluster's health, runs and checkpoints."""
 
 
-class PeerStatus:
+class StatusBuilder:
     """Builds the status document and the readiness state of a peer.
 
     Args:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from paramserver.base.package_names import safe_path
 from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import MAX_LOG_BYTES, Command
+from paramserver.peer.launch.launcher import MAX_LOG_BYTES, PeerCommand
 
 POLL_INTERVAL = 0.1
 """Seconds between checks of child processes."""
@@ -36,7 +36,7 @@ class Child:
         OSError: The process could not be created, e.g. for lack of memory.
     """
 
-    def __init__(self, command: Command, log: Path) -> None:
+    def __init__(self, command: PeerCommand, log: Path) -> None:
         self._log = log
         read, self._lifeline = os.pipe()
         try:

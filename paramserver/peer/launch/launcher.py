@@ -17,7 +17,7 @@ MAX_LOG_BYTES = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class PeerCommand:
     """A peer's command: ``python -m module arguments``, and an option that names its bootstrap.
 
     That option is ``--lifeline FD`` (see `paramserver.peer.launch.lifeline`) or ``--bootstrap FILE``
@@ -47,14 +47,14 @@ class Command:
         return json.dumps([self.module, self.arguments, dict(self.environment)])
 
     @classmethod
-    def decode(cls, text: str) -> Command:
+    def decode(cls, text: str) -> PeerCommand:
         """Return the command that `encode` wrote."""
         module, arguments, environment = json.loads(text)
         return cls(module, tuple(arguments), environment)
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class LaunchJob:
     """The peers of one run.
 
     Attributes:
@@ -67,7 +67,7 @@ class Job:
     """
 
     name: str
-    commands: Mapping[str, Command]
+    commands: Mapping[str, PeerCommand]
     min_peers: int
     config: LaunchConfig
     directory: Path
@@ -115,7 +115,7 @@ def describe_exit(code: int) -> str:
 
 
 class Launcher(Protocol):
-    """Runs the peers of one `Job` on a cluster manager. Its constructor takes the job, and does no I/O.
+    """Runs one `LaunchJob` on a cluster manager. Its constructor takes the job, and does no I/O.
 
     The methods block for a bounded time, and are never called concurrently. A process may have
     several launchers at once; a connection or local cluster manager that they share lives until it

@@ -18,7 +18,7 @@ from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import echo, pluralize
 from paramserver.errors import NotReady, ParamserverError, TryAgain
 from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import Job, Launcher, PeerStatus
+from paramserver.peer.launch.launcher import Launcher, LaunchJob, PeerStatus
 from paramserver.peer.launch.logs import failure_reason, peer_error, startup_progress
 
 log = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ class Supervisor:
     def __init__(
         self,
         launcher: Launcher,
-        job: Job,
+        job: LaunchJob,
         workers: Collection[str],
         bootstrap: BootstrapInfo,
         report: Callable[[str], None] = echo,

@@ -17,7 +17,7 @@ VERSION = 2
 """Format version of commands. Increase it when an existing event changes its meaning."""
 
 
-class Command(NamedTuple):
+class LogEntry(NamedTuple):
     """A log entry: an event, its 1-based index, and the run time at which it was handled."""
 
     number: int
@@ -29,7 +29,7 @@ class Command(NamedTuple):
         return VERSION, self.number, self.at, *registry.encode(self.event)
 
     @classmethod
-    def decode(cls, values: Sequence[Any]) -> Command:
+    def decode(cls, values: Sequence[Any]) -> LogEntry:
         """Parse the output of `encode`.
 
         Raises:

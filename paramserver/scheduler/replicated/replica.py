@@ -14,7 +14,7 @@ from paramserver.errors import Moved, NotReady, WrongAttempt
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.rpc.wire.codec import pack, unpack
-from paramserver.scheduler.commands.history import Command
+from paramserver.scheduler.commands.history import LogEntry
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.shard.replication.messages import ReplicateCommands, ReplicateCommandsReply
 
@@ -89,7 +89,7 @@ class RunReplica:
         self.changes.notify()
         return True
 
-    def _encode(self, batch: Batch[Command]) -> bytes:
+    def _encode(self, batch: Batch[LogEntry]) -> bytes:
         """Serialize a batch's commands, or a snapshot of the run for a joining replica."""
         if batch.prev_index is None:
             return self.replicated.snapshot()
@@ -109,7 +109,7 @@ class RunReplica:
         )
         body = bytes(request.body)
         encoded = () if message.prev_index is None else unpack(body, max_size=len(body))
-        changes = tuple(map(Command.decode, encoded))
+        changes = tuple(map(LogEntry.decode, encoded))
         batch_seq = self.replicated.receive(
             Batch(message.chain_version, 0, message.prev_index, message.last_index, changes), body
         )

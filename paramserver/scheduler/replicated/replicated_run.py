@@ -15,7 +15,7 @@ from paramserver.cluster.chain import Batch, Position, Replica, ReplicaRole
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import BadMessage, InvalidDocument
 from paramserver.scheduler.commands.events import Event
-from paramserver.scheduler.commands.history import Command
+from paramserver.scheduler.commands.history import LogEntry
 from paramserver.scheduler.commands.instructions import Instruction
 from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.run import Run
@@ -52,7 +52,7 @@ class ReplicatedRun:
     ) -> None:
         self.spec = spec
         self.run = Run(spec, 0.0)
-        self.replica = Replica[Command](position)
+        self.replica = Replica[LogEntry](position)
         self._wake_sender = wake_sender
         self._start_time = now
         self._uncommitted: deque[CommandOutput] = deque()
@@ -85,7 +85,7 @@ class ReplicatedRun:
         Raises:
             Moved: This replica is not the primary.
         """
-        command = Command(self.replica.last_index + 1, self.time(now), event)
+        command = LogEntry(self.replica.last_index + 1, self.time(now), event)
         self.replica.append(command)
         self._uncommitted.append(
             CommandOutput(command.number, handle(self.run, command.event, command.at))
@@ -105,7 +105,7 @@ class ReplicatedRun:
         """Return a snapshot of the whole state after the last command, for a joining replica."""
         return dumps(self.run)
 
-    def receive(self, batch: Batch[Command], snapshot: bytes = b"") -> int:
+    def receive(self, batch: Batch[LogEntry], snapshot: bytes = b"") -> int:
         """Apply a batch from the predecessor. A rejected batch changes nothing.
 
         Args:

@@ -45,13 +45,13 @@ class DotPair(NamedTuple):
 
 @message(81)
 class ComputeReply:
-    """Reply to `Compute`: each slice's partial dot products. Body: the requested vector, if any."""
+    """Reply to `CombineVectors`: each slice's partial dot products. Body: any requested vector."""
 
     dots: list[list[float]]
 
 
 @message(80)
-class Compute(RequestMessage[ComputeReply]):
+class CombineVectors(RequestMessage[ComputeReply]):
     """Create and delete solver vectors and compute dot products on the shards.
 
     A client sends each request to all slices, and sends the next only after all have replied.

@@ -1,4 +1,4 @@
-"""Executes `Compute` requests: linear combinations and dot products of solver vectors."""
+"""Executes `CombineVectors` requests: linear combinations and dot products of solver vectors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from paramserver.errors import (
 from paramserver.shard.jobs import Combine, Dot, Job, Op
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, Work, record_vectors
-from paramserver.shard.vectors.messages import MAX_SUMMANDS, Compute
+from paramserver.shard.vectors.messages import MAX_SUMMANDS, CombineVectors
 from paramserver.shard.vectors.store import (
     GRADIENT,
     MAX_SLICE_BYTES,
@@ -28,7 +28,7 @@ from paramserver_kernels.errors import NotFinite
 
 
 class ComputeWork(Work):
-    """Executes one `Compute` request atomically on its slices. A retry creates no vectors again.
+    """Executes one `CombineVectors` request atomically on its slices. A retry creates no vectors again.
 
     Attributes:
         dots: Each slice's partial result of each dot product.
@@ -36,7 +36,7 @@ class ComputeWork(Work):
     """
 
     def __init__(
-        self, table: ShardTable, slices: Sequence[Slice], message: Compute, body: Floats
+        self, table: ShardTable, slices: Sequence[Slice], message: CombineVectors, body: Floats
     ) -> None:
         """Validate a request; ``body`` holds the slices' concatenated ranges of the uploaded vector.
 

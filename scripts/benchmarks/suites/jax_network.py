@@ -8,10 +8,10 @@ from nodes.builtin.models import Model
 from nodes.builtin.models.graph import INPUT_VERTEX
 from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.elementwise import Gelu
-from nodes.builtin.models.layers.interface import Layer
+from nodes.builtin.models.layers.interface import BaseLayer
 from nodes.builtin.models.layers.merging import ElementwiseMerge, Slice
 from nodes.builtin.models.layers.normalization import LayerNorm
-from nodes.builtin.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
+from nodes.builtin.models.layers.sequences import Attention, DenseEmbedding, Lstm, PositionEmbedding
 from paramserver.errors import ParamserverError
 
 
@@ -34,13 +34,13 @@ def forward_pass(jax: Any, model: Model, weights: list[Any], x: Any) -> Any:
     return activations[model.heads[0].source.vertex]
 
 
-def _compute(jax: Any, layer: Layer, params: list[Any], inputs: list[Any]) -> Any:
+def _compute(jax: Any, layer: BaseLayer, params: list[Any], inputs: list[Any]) -> Any:
     """Return a layer's output before its activation."""
     x, numpy = inputs[0], jax.numpy
     match layer:
         case Dense():
             return x.reshape(len(x), *layer.outputs[:-1], layer.width) @ params[0] + params[1]
-        case Embedding():
+        case DenseEmbedding():
             return params[0][x.astype(int)]
         case PositionEmbedding():
             return x + params[0]

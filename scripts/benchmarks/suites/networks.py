@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.models import LayerConfig, Model, ModelConfig
-from nodes.builtin.models.layers.sequences import Embedding
+from nodes.builtin.models.layers.sequences import DenseEmbedding
 
 Floats = npt.NDArray[np.float32]
 
@@ -78,7 +78,7 @@ def has_images(model: Model) -> bool:
 
 def has_sequences(model: Model) -> bool:
     """Return True if the inputs are sequences of token IDs."""
-    return isinstance(model.layers[0], Embedding)
+    return isinstance(model.layers[0], DenseEmbedding)
 
 
 def minibatches(model: Model, batch: int) -> list[tuple[Floats, npt.NDArray[np.int32]]]:

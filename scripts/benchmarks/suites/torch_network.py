@@ -12,14 +12,14 @@ from nodes.builtin.models.graph import INPUT_VERTEX
 from nodes.builtin.models.layers.convolution import Conv2d
 from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.elementwise import Gelu
-from nodes.builtin.models.layers.interface import Layer
+from nodes.builtin.models.layers.interface import BaseLayer
 from nodes.builtin.models.layers.merging import (
     ElementwiseMerge,
     Slice,
 )
 from nodes.builtin.models.layers.normalization import LayerNorm
 from nodes.builtin.models.layers.pooling import Pool2d
-from nodes.builtin.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
+from nodes.builtin.models.layers.sequences import Attention, DenseEmbedding, Lstm, PositionEmbedding
 from paramserver.errors import ParamserverError
 
 Floats = npt.NDArray[np.float32]
@@ -70,7 +70,7 @@ def _match_parameters(torch: Any, model: Model, network: Any) -> list[tuple[Any,
                 (module.weight_hh_l0, True),
                 (module.bias_ih_l0, False),
             ]
-        elif isinstance(layer, Embedding | PositionEmbedding):
+        elif isinstance(layer, DenseEmbedding | PositionEmbedding):
             theirs = [(module.weight, False)]
         elif layer.weights:
             theirs = [(module.weight, False), (module.bias, False)]
@@ -83,7 +83,7 @@ def _match_parameters(torch: Any, model: Model, network: Any) -> list[tuple[Any,
     return matches
 
 
-def _build_module(torch: Any, layer: Layer) -> Any:
+def _build_module(torch: Any, layer: BaseLayer) -> Any:
     """Return the PyTorch module that holds a layer's parameters."""
     nn = torch.nn
     match layer:
@@ -94,7 +94,7 @@ def _build_module(torch: Any, layer: Layer) -> Any:
             return nn.Conv2d(layer.inputs[0], layer.filters, *sizes)
         case LayerNorm():
             return nn.LayerNorm(layer.shape[-1], layer.epsilon)
-        case Embedding():
+        case DenseEmbedding():
             return nn.Embedding(layer.vocab_size, layer.units)
         case PositionEmbedding():
             return nn.Embedding(*layer.shape)
@@ -105,7 +105,7 @@ def _build_module(torch: Any, layer: Layer) -> Any:
     return nn.Identity()
 
 
-def _compute(torch: Any, layer: Layer, module: Any, inputs: list[Any]) -> Any:
+def _compute(torch: Any, layer: BaseLayer, module: Any, inputs: list[Any]) -> Any:
     """Return a layer's output before its activation."""
     x, functional = inputs[0], torch.nn.functional
     match layer:
@@ -113,7 +113,7 @@ def _compute(torch: Any, layer: Layer, module: Any, inputs: list[Any]) -> Any:
             return module(x.reshape(len(x), *layer.outputs[:-1], layer.width))
         case Pool2d(kind="max", window=window):
             return functional.max_pool2d(x, window.size, window.stride, window.padding)
-        case Embedding():
+        case DenseEmbedding():
             return module(x.long())
         case PositionEmbedding():
             return x + module.weight

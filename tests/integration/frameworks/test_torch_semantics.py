@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 import paramserver.torch
 from nodes.frameworks.description import Description, Slot, TensorInfo
 from nodes.frameworks.torch.loading import BatchLoader
-from nodes.frameworks.torch.parameters import Parameters
+from nodes.frameworks.torch.parameters import TorchParameters
 from paramserver.errors import UserError
 from tests.harness.scripts import LocalRun, in_process
 from tests.integration.frameworks.torch_models import (
@@ -226,7 +226,7 @@ def test_gradients_overwrite_a_used_buffer_and_accumulate_within_a_backward_pass
         Slot(TensorInfo(names=("shared",), shape=(3,)), 0, 16),
         Slot(TensorInfo(names=("unused",), shape=(2,)), 16, 32),
     ]
-    parameters, out = Parameters([shared, unused], slots), np.full(32, np.nan, np.float32)
+    parameters, out = TorchParameters([shared, unused], slots), np.full(32, np.nan, np.float32)
     x = torch.ones(3, requires_grad=True)
     for _ in range(2):
         x = checkpoint(lambda x: x * shared, x, use_reentrant=True)

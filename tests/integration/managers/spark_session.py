@@ -41,7 +41,7 @@ from nodes.errors import DataError, ModelError
 from paramserver.config.launch import LaunchConfig
 from paramserver.errors import ConfigurationError, NotReady, UserError
 from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import Command, Job, PeerStatus
+from paramserver.peer.launch.launcher import LaunchJob, PeerCommand, PeerStatus
 from paramserver.peer.launch.logs import peer_error
 from paramserver.peer.launch.managers.spark import SparkLauncher
 from paramserver.spark import SparkClassifier, SparkModel, SparkRegressor
@@ -56,7 +56,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::ResourceWarning"),  # PySpark leaves sockets open
 ]
 
-PROBE = Command("tests.harness.managers.spark_probe", ())
+PROBE = PeerCommand("tests.harness.managers.spark_probe", ())
 BOOTSTRAP = BootstrapInfo("00" * 32, "127.0.0.1:1", remote=True)
 
 
@@ -89,10 +89,15 @@ def spark(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 @contextlib.contextmanager
 def launched(
-    spark: Any, commands: Mapping[str, Command], bootstrap: BootstrapInfo = BOOTSTRAP, **config: Any
+    spark: Any,
+    commands: Mapping[str, PeerCommand],
+    bootstrap: BootstrapInfo = BOOTSTRAP,
+    **config: Any,
 ) -> Iterator[SparkLauncher]:
     """Start some commands; afterwards, wait until their jobs are gone."""
-    launcher = SparkLauncher(Job("test", commands, 1, LaunchConfig(on="spark", **config), Path()))
+    launcher = SparkLauncher(
+        LaunchJob("test", commands, 1, LaunchConfig(on="spark", **config), Path())
+    )
     try:
         launcher.connect()
         launcher.start(list(commands), bootstrap)
@@ -135,7 +140,7 @@ def test_peers_are_spread_and_fail_independently(spark: Any) -> None:
 
 
 def test_a_peer_gets_its_gpu_and_the_others_queue(spark: Any) -> None:
-    with launched(spark, dict.fromkeys("abc", Command(PROBE.module, (), gpus=1))) as launcher:
+    with launched(spark, dict.fromkeys("abc", PeerCommand(PROBE.module, (), gpus=1))) as launcher:
         poll_until(launcher, lambda found: sum(s.state == "running" for s in found.values()) == 2)
         states = sorted(launcher.poll().items(), key=lambda item: item[1].state)
         assert states[0][1] == PeerStatus("pending", "tasks are queued or starting")
@@ -143,7 +148,7 @@ def test_a_peer_gets_its_gpu_and_the_others_queue(spark: Any) -> None:
 
 
 def test_another_version_or_none_is_one_line(spark: Any, tmp_path: Path) -> None:
-    peer = {"a": Command("paramserver", ("start", "--name", "a"))}
+    peer = {"a": PeerCommand("paramserver", ("start", "--name", "a"))}
     with launched(spark, peer, BootstrapInfo("00" * 32, "127.0.0.1:1", True, "0.0.1")) as launcher:
         error = exit_error(launcher, "a")
     assert isinstance(error, NotReady)

@@ -14,7 +14,7 @@ from nodes.run.session import record_outcome
 from paramserver.base.wording import redirect_echo
 from paramserver.checkpoint.runs.files import load_latest
 from paramserver.errors import NotReady
-from paramserver.monitor.events.progress import Progress
+from paramserver.monitor.events.progress import ProgressDisplay
 from paramserver.training.result import Result
 from tests.harness.cluster import SECRET, cluster, recipe_of, train
 
@@ -35,7 +35,7 @@ async def resume(directory: Path, address: str, *sets: str) -> Result:
     session = TrainingSession(result, join=address, checkpoint=checkpoint)
     with record_outcome(result), session:
         session.prepare(recipe)
-        await session.run(Progress())
+        await session.run(ProgressDisplay())
     return result
 
 

@@ -25,7 +25,7 @@ from paramserver.errors import NonFinite, Rejected, UserError
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.wire.frames import HEADER_SIZE
 from paramserver.rpc.wire.registry import encode
-from paramserver.shard.vectors.messages import Compute
+from paramserver.shard.vectors.messages import CombineVectors
 from tests.harness.cluster import SECRET, cluster, until
 from tests.system.cluster.test_replication import is_fully_replicated, start_shard
 
@@ -133,7 +133,7 @@ async def test_request_size_is_independent_of_table_size(monkeypatch: pytest.Mon
         pool: ConnectionPool, address: str, message: Any, *rest: Any, **how: Any
     ) -> Any:
         answer = await ask(pool, address, message, *rest, **how)
-        if isinstance(message, Compute):
+        if isinstance(message, CombineVectors):
             sizes.append(sum(HEADER_SIZE + len(encode(one)[1]) for one in (message, answer)))
         return answer
 

@@ -39,7 +39,7 @@ class KerasLoss(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Output:
+class ModelOutput:
     """An output of the imported model: a vector, and its loss."""
 
     tensor: Tensor
@@ -65,7 +65,7 @@ def keras_loss(training: Any, names: Sequence[str], index: int) -> KerasLoss:
     return KerasLoss(str(loss or ""), dict(options), 1.0 if weight is None else float(weight))
 
 
-def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> Output:
+def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> ModelOutput:
     """Choose the loss of a Keras output, and remove a softmax or sigmoid that the loss includes.
 
     Args:
@@ -106,14 +106,14 @@ def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> Out
     if loss == "binary_cross_entropy" and alone and y.shape == (1,):
         # softmax([0, z]) is [1 - sigmoid(z), sigmoid(z)], and the losses are equal too.
         net.notes.append("the sigmoid unit is the probability of the second of two classes")
-        return Output(net.add("pad", y, widths=[[1, 0]]).resized([2]), "cross_entropy")
+        return ModelOutput(net.add("pad", y, widths=[[1, 0]]).resized([2]), "cross_entropy")
     last = net.layers.get(y.name, {})
     needs_logits = loss in ("cross_entropy", "binary_cross_entropy")
     is_dense = last.get("type") == "dense" and not (
         needs_logits and last["activation"] != "identity"
     )
     # An output needs a layer of its own, and a loss on logits accepts no activation.
-    return Output(y if is_dense and alone else net.add("scale", y, factor=1.0), loss)
+    return ModelOutput(y if is_dense and alone else net.add("scale", y, factor=1.0), loss)
 
 
 def train_section(training: Any, notes: list[str]) -> dict[str, Any]:

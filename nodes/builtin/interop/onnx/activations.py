@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from nodes.builtin.interop.onnx.graph import Graph, Tensor
+from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor
 from paramserver_kernels.engine.activations import LEAKY_RELU_SLOPE
 from paramserver_kernels.ops.nonlinearities import GELU_CUBIC, Nonlinearity
 
@@ -17,7 +17,7 @@ OPERATORS = {
 """The activations that are one operator with its default attributes."""
 
 
-def activate(g: Graph, name: str, x: Tensor) -> Tensor:
+def activate(g: OnnxGraph, name: str, x: Tensor) -> Tensor:
     """Apply one of the activations that a layer can fuse."""
     if name == "leaky_relu":
         return g("LeakyRelu", x, alpha=LEAKY_RELU_SLOPE)
@@ -26,13 +26,13 @@ def activate(g: Graph, name: str, x: Tensor) -> Tensor:
     return x if name == "identity" else g(OPERATORS[name], x)
 
 
-def gelu(g: Graph, x: Tensor) -> Tensor:
+def gelu(g: OnnxGraph, x: Tensor) -> Tensor:
     """Apply the exact GELU, which has no operator before opset 20."""
     erf = g("Erf", g("Div", x, np.float32(math.sqrt(2))))
     return g("Mul", g("Mul", x, g("Add", erf, np.float32(1))), np.float32(0.5))
 
 
-def nonlinearity(g: Graph, function: Nonlinearity, x: Tensor) -> Tensor:
+def nonlinearity(g: OnnxGraph, function: Nonlinearity, x: Tensor) -> Tensor:
     """Apply an activation with parameters."""
     alpha, limit = function.alpha, np.float32(function.limit)
     match function.name:

@@ -11,7 +11,7 @@ from onnx import helper
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.tables.model_inputs import load_pipeline
 from nodes.builtin.inference.trained import TrainedModel
-from nodes.builtin.interop.onnx.graph import Graph, Tensor
+from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor
 from nodes.builtin.interop.onnx.layers import add_network
 from nodes.builtin.interop.onnx.preprocessing import add_pipeline, unsupported_steps
 from nodes.errors import ModelError
@@ -37,7 +37,7 @@ def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
         )
     if trained.weights.nbytes > MAX_WEIGHT_BYTES:
         raise ModelError(f"{trained.path}: its weights exceed the 2 GiB of an ONNX file")
-    g, schema, model = Graph(), trained.schema, trained.model
+    g, schema, model = OnnxGraph(), trained.schema, trained.model
     metadata = {"class_names": json.dumps(schema.labels)} if schema.labels else {}
     shape = schema.shape
     if not preprocessing:
@@ -66,7 +66,7 @@ def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
     return result
 
 
-def _add_array_input(g: Graph, schema: Schema) -> Tensor:
+def _add_array_input(g: OnnxGraph, schema: Schema) -> Tensor:
     x, transform = g.input("input", np.float32, schema.shape, "raw values"), schema.transform
     g.scope = "preprocessing"
     if transform.mean is None or transform.factor is None:
@@ -78,14 +78,14 @@ def _add_array_input(g: Graph, schema: Schema) -> Tensor:
     return g("Mul", x, transform.factor.astype(np.float32).reshape(schema.shape))
 
 
-def _add_classes(g: Graph, trained: TrainedModel, outputs: list[Tensor]) -> None:
+def _add_classes(g: OnnxGraph, trained: TrainedModel, outputs: list[Tensor]) -> None:
     (logits,), shape = outputs, trained.model.heads[0].source.shape
     g.output("probabilities", g("Softmax", logits, axis=-1), np.float32, shape)
     best = g("ArgMax", logits, axis=-1, keepdims=0)
     g.output("label", g("Gather", np.array(trained.class_names, object), best), object, shape[:-1])
 
 
-def _add_values(g: Graph, trained: TrainedModel, outputs: list[Tensor]) -> None:
+def _add_values(g: OnnxGraph, trained: TrainedModel, outputs: list[Tensor]) -> None:
     parts = [
         g("Flatten", g("Sigmoid", x) if head.loss == "binary_cross_entropy" else x)
         for head, x in zip(trained.model.heads, outputs, strict=True)

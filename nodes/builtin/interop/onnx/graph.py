@@ -30,7 +30,7 @@ def element_type(dtype: npt.DTypeLike) -> int:
     return int(helper.np_dtype_to_tensor_dtype(np.dtype(dtype)))
 
 
-class Graph:
+class OnnxGraph:
     """An ONNX graph under construction.
 
     Attributes:

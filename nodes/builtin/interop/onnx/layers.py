@@ -10,17 +10,17 @@ from typing import Any
 import numpy as np
 
 from nodes.builtin.interop.onnx import activations, sequences
-from nodes.builtin.interop.onnx.graph import Graph, Tensor, ints
+from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor, ints
 from nodes.builtin.models.graph import INPUT_VERTEX, Source
 from nodes.builtin.models.layers import elementwise, merging, rearranging
 from nodes.builtin.models.layers.convolution import Conv2d, GroupedConv2d
 from nodes.builtin.models.layers.dense import Dense
-from nodes.builtin.models.layers.interface import Layer, Shape
+from nodes.builtin.models.layers.interface import BaseLayer, Shape
 from nodes.builtin.models.layers.normalization import BatchNorm, LayerNorm
 from nodes.builtin.models.layers.pooling import Pool2d
 from nodes.builtin.models.layers.sequences import (
     Attention,
-    Embedding,
+    DenseEmbedding,
     Lstm,
     Mask,
     PositionEmbedding,
@@ -34,7 +34,9 @@ from paramserver_kernels.engine.window import Pair, Window
 from paramserver_kernels.ops.max_norm import max_norm_reference
 
 
-def add_network(g: Graph, model: Model, weights: Floats, x: Tensor, shape: Shape) -> list[Tensor]:
+def add_network(
+    g: OnnxGraph, model: Model, weights: Floats, x: Tensor, shape: Shape
+) -> list[Tensor]:
     """Add a model's layers.
 
     Args:
@@ -69,8 +71,8 @@ def add_network(g: Graph, model: Model, weights: Floats, x: Tensor, shape: Shape
 
 
 def _convert(
-    g: Graph,
-    layer: Layer,
+    g: OnnxGraph,
+    layer: BaseLayer,
     weights: Sequence[Floats],
     inputs: Sequence[Tensor],
     shapes: Sequence[Shape],
@@ -111,7 +113,7 @@ def _convert(
             return g("BatchNormalization", x, gain, bias, mean, variance, epsilon=layer.epsilon)
         case LayerNorm():
             return g("LayerNormalization", x, *weights, axis=-1, epsilon=layer.epsilon)
-        case Embedding():
+        case DenseEmbedding():
             return sequences.embedding(g, layer, weights[0], x)
         case PositionEmbedding():
             return g("Add", x, weights[0])
@@ -155,7 +157,7 @@ def _convert(
             return g("ReduceL2", g("Flatten", g("Sub", *inputs)), axes=[1])
         case rearranging.Permute():
             return g("Transpose", x, perm=[0, *(axis + 1 for axis in layer.axes)])
-        case rearranging.Flip():
+        case rearranging.Reverse():
             order = np.arange(layer.inputs[layer.axis], dtype=np.int64)[::-1]
             return g("Gather", x, order, axis=layer.axis + 1)
         case rearranging.Repeat():

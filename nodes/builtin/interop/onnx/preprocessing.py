@@ -18,7 +18,7 @@ from nodes.builtin.data.pipeline.operations.categories import OneHot
 from nodes.builtin.data.pipeline.operations.dates import DAY, DateParts
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE, SelectSparse, Vector
-from nodes.builtin.interop.onnx.graph import Graph, Operand, Tensor, ints
+from nodes.builtin.interop.onnx.graph import OnnxGraph, Operand, Tensor, ints
 
 MAX_SPARSE_WIDTH = 1 << 20
 """Sparse rows become a dense input with a column per index, up to this many."""
@@ -46,7 +46,7 @@ def unsupported_steps(pipeline: FittedPipeline) -> dict[str, list[str]]:
     return {name: list(steps) for name, steps in found.items()}
 
 
-def add_pipeline(g: Graph, pipeline: FittedPipeline, dense_scale: float) -> Tensor:
+def add_pipeline(g: OnnxGraph, pipeline: FittedPipeline, dense_scale: float) -> Tensor:
     """Add an input per column, and return the features, float32 [batch, pipeline.width].
 
     Args:
@@ -76,7 +76,7 @@ def add_pipeline(g: Graph, pipeline: FittedPipeline, dense_scale: float) -> Tens
     return g.cast(g("Concat", *dense, *sparse, axis=1), np.float32)
 
 
-def _input(g: Graph, source: Input, steps: Sequence[Operation]) -> Tensor:
+def _input(g: OnnxGraph, source: Input, steps: Sequence[Operation]) -> Tensor:
     if source.kind in ("category", "text"):
         return g.input(source.name, object, (), 'a category; "" if missing')
     if source.kind in ("number", "date"):
@@ -90,7 +90,7 @@ def _input(g: Graph, source: Input, steps: Sequence[Operation]) -> Tensor:
     return g.input(source.name, np.float64, (last + 1,), "a sparse row's value at each index")
 
 
-def _apply(g: Graph, operation: Operation, x: Tensor, *, is_string: bool) -> list[Tensor]:
+def _apply(g: OnnxGraph, operation: Operation, x: Tensor, *, is_string: bool) -> list[Tensor]:
     match operation:
         case numbers.Impute():
             missing = g("IsNaN", x)
@@ -129,25 +129,25 @@ def _apply(g: Graph, operation: Operation, x: Tensor, *, is_string: bool) -> lis
     raise AssertionError(f"unsupported_steps lets {type(operation).__name__} pass")
 
 
-def _scale(g: Graph, x: Tensor, center: npt.ArrayLike, factor: npt.ArrayLike) -> Tensor:
+def _scale(g: OnnxGraph, x: Tensor, center: npt.ArrayLike, factor: npt.ArrayLike) -> Tensor:
     return g("Mul", g("Sub", x, np.array(center, np.float64)), np.array(factor, np.float64))
 
 
-def _clip(g: Graph, x: Tensor, low: float, high: float) -> Tensor:
+def _clip(g: OnnxGraph, x: Tensor, low: float, high: float) -> Tensor:
     return g("Clip", x, np.float64(low), np.float64(high))
 
 
-def _unless_missing(g: Graph, x: Tensor, value: Tensor, instead: Operand) -> Tensor:
+def _unless_missing(g: OnnxGraph, x: Tensor, value: Tensor, instead: Operand) -> Tensor:
     """Replace the results for missing values, since ONNX does not define how `Clip` treats NaN."""
     return g("Where", g("IsNaN", x), instead, value)
 
 
-def _ramps(g: Graph, x: Tensor, edges: Sequence[float]) -> Tensor:
+def _ramps(g: OnnxGraph, x: Tensor, edges: Sequence[float]) -> Tensor:
     """Return, for each interval between ``edges``, the fraction of it that lies below ``x``."""
     return _clip(g, g("Div", g("Sub", x, np.array(edges[:-1])), np.diff(edges)), 0, 1)
 
 
-def _one_hot(g: Graph, step: OneHot, x: Tensor, *, is_string: bool) -> Tensor:
+def _one_hot(g: OnnxGraph, step: OneHot, x: Tensor, *, is_string: bool) -> Tensor:
     size = len(step.categories)
     other = size if step.other else -1
     missing = size + step.other if step.missing else -1
@@ -177,7 +177,7 @@ def _spellings(category: str) -> list[str]:
     return [f"{category}.0"] if is_integer and str(int(category)) == category else []
 
 
-def _date_parts(g: Graph, step: DateParts, x: Tensor) -> list[Tensor]:
+def _date_parts(g: OnnxGraph, step: DateParts, x: Tensor) -> list[Tensor]:
     """Compute the calendar with Hinnant's `civil_from_days`, whose years start in March."""
 
     def div(value: Tensor, divisor: int) -> Tensor:

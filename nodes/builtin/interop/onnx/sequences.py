@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from nodes.builtin.interop.onnx.activations import OPERATORS
-from nodes.builtin.interop.onnx.graph import Graph, Tensor, ints
-from nodes.builtin.models.layers.sequences import Attention, Embedding, Lstm, Recurrent
+from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor, ints
+from nodes.builtin.models.layers.sequences import Attention, DenseEmbedding, Lstm, Recurrent
 from nodes.errors import ModelError
 from paramserver.base.arrays import Floats
 from paramserver_kernels.engine.activations import LEAKY_RELU_SLOPE
@@ -20,7 +20,7 @@ MASKED_SCORE = np.float32(-1e30)
 """Finite, so that the softmax of a fully masked row is not NaN."""
 
 
-def embedding(g: Graph, layer: Embedding, table: Floats, ids: Tensor) -> Tensor:
+def embedding(g: OnnxGraph, layer: DenseEmbedding, table: Floats, ids: Tensor) -> Tensor:
     """Look up rows. An invalid id gives NaN, as in training; ONNX would wrap a negative one around."""
     last = np.float32(layer.vocab_size - 1)
     valid = g("Equal", g("Floor", g("Clip", ids, np.float32(0), last)), ids)
@@ -31,7 +31,7 @@ def embedding(g: Graph, layer: Embedding, table: Floats, ids: Tensor) -> Tensor:
 
 
 def recurrent(
-    g: Graph, layer: Lstm | Recurrent, weights: Sequence[Floats], inputs: Sequence[Tensor]
+    g: OnnxGraph, layer: Lstm | Recurrent, weights: Sequence[Floats], inputs: Sequence[Tensor]
 ) -> Tensor:
     """Run a recurrent layer over [batch, steps, features], with an optional mask [batch, steps].
 
@@ -50,7 +50,7 @@ def recurrent(
     return g("GatherND", states, g.reshape(counts, layer.steps, 1), batch_dims=1)
 
 
-def _cell(g: Graph, layer: Lstm | Recurrent, weights: Sequence[Floats], x: Tensor) -> Tensor:
+def _cell(g: OnnxGraph, layer: Lstm | Recurrent, weights: Sequence[Floats], x: Tensor) -> Tensor:
     attributes: dict[str, Any] = {"hidden_size": layer.units}
     if isinstance(layer, Lstm):  # ONNX's gates are in the order input, output, forget, cell
         order = np.arange(4 * layer.units).reshape(4, -1)[[0, 3, 1, 2]].ravel()
@@ -89,7 +89,7 @@ def _activations(cell: CellActivations, *, gated: bool, count: int) -> dict[str,
     return {name: column for name, column in zip(names, columns, strict=True) if column}
 
 
-def attention(g: Graph, layer: Attention, inputs: Sequence[Tensor]) -> Tensor:
+def attention(g: OnnxGraph, layer: Attention, inputs: Sequence[Tensor]) -> Tensor:
     """Attend over [batch, steps, 3 * units]; a step that may attend to none gives zeros."""
     x, *masks = inputs
     steps, width = layer.steps, layer.units // layer.heads

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from nodes.builtin.models.layers.interface import (
+    BaseLayer,
     InputGrads,
-    Layer,
     LayerContext,
     Shape,
     Weight,
@@ -24,7 +24,7 @@ from paramserver_kernels.ops.strided import View, scatter
 
 
 @dataclass(frozen=True)
-class Conv2d(Layer):
+class Conv2d(BaseLayer):
     """A 2-D convolution over inputs [C, H, W], with a fused bias and activation.
 
     Attributes:
@@ -73,7 +73,7 @@ class Conv2d(Layer):
 
 
 @dataclass(frozen=True)
-class GroupedConv2d(Layer):
+class GroupedConv2d(BaseLayer):
     """A 2-D convolution whose channels and filters are split into independent groups.
 
     With one input channel per group, it is a depthwise convolution.

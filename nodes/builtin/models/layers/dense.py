@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 
 from nodes.builtin.models.layers.interface import (
+    BaseLayer,
     InputGrads,
-    Layer,
     LayerContext,
     Shape,
     Weight,
@@ -19,7 +19,7 @@ from paramserver_kernels.ops.max_norm import max_norm, max_norm_gradient
 
 
 @dataclass(frozen=True)
-class Dense(Layer):
+class Dense(BaseLayer):
     """A fully connected layer: `activation(x @ weight + bias)`.
 
     Attributes:

@@ -78,7 +78,7 @@ class LayerContext:
         engine: The engine that holds the arrays and runs the operations.
         inputs: The layer's inputs, float32 [rows, ...].
         out: The layer's output, float32 [rows, *layer.outputs].
-        weights: The layer's weights, in the order of `Layer.weights`.
+        weights: The layer's weights, in the order of `BaseLayer.weights`.
         grad_weights: Receive the weights' gradients; None in the forward pass and if frozen.
         saved: Flat buffer that persists from the forward pass to the backward pass.
         scratch: Flat workspace, valid within one pass.
@@ -101,7 +101,7 @@ class LayerContext:
     rows: Mapping[str, RowArrays]
 
 
-class Layer(ABC):
+class BaseLayer(ABC):
     """A layer that maps input arrays [rows, ...] to one output array [rows, *outputs].
 
     Layers are immutable descriptions. All arrays come in through the `LayerContext`.
@@ -152,7 +152,7 @@ class Layer(ABC):
 
 
 @dataclass(frozen=True)
-class SameShapeLayer(Layer):
+class SameShapeLayer(BaseLayer):
     """A layer whose output has the same shape as its input."""
 
     shape: Shape

@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 
 from nodes.builtin.models.layers.interface import (
+    BaseLayer,
     InputGrads,
-    Layer,
     LayerContext,
     SameShapeLayer,
     Shape,
@@ -48,7 +48,7 @@ class ElementwiseMerge(SameShapeLayer):
 
 
 @dataclass(frozen=True)
-class Concatenate(Layer):
+class Concatenate(BaseLayer):
     """Concatenates inputs along `axis`; all other dimensions must match."""
 
     inputs: tuple[Shape, ...]
@@ -83,7 +83,7 @@ class Concatenate(Layer):
 
 
 @dataclass(frozen=True)
-class Slice(Layer):
+class Slice(BaseLayer):
     """Selects the indices `[start, stop)` along `axis`."""
 
     inputs: Shape
@@ -115,7 +115,7 @@ class Slice(Layer):
 
 
 @dataclass(frozen=True)
-class Transpose(Layer):
+class Transpose(BaseLayer):
     """Swaps the two axes of each example, such as a sequence's time steps and features."""
 
     inputs: Shape
@@ -153,7 +153,7 @@ class UnitNorm(SameShapeLayer):
 
 
 @dataclass(frozen=True)
-class Distance(Layer):
+class Distance(BaseLayer):
     """The Euclidean distance between two inputs with the same shape."""
 
     shape: Shape

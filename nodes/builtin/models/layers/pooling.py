@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from nodes.builtin.models.layers.interface import InputGrads, Layer, LayerContext, Shape
+from nodes.builtin.models.layers.interface import BaseLayer, InputGrads, LayerContext, Shape
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.engine.window import Pair, Window
 from paramserver_kernels.ops.pooling import Pooling, pool, pool_gradient
 
 
 @dataclass(frozen=True)
-class Pool2d(Layer):
+class Pool2d(BaseLayer):
     """Max or average pooling over inputs [C, H, W].
 
     `extra` is further padding at the bottom and on the right.

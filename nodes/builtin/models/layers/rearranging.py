@@ -6,14 +6,14 @@ import math
 from abc import abstractmethod
 from dataclasses import dataclass
 
-from nodes.builtin.models.layers.interface import InputGrads, Layer, LayerContext, Shape
+from nodes.builtin.models.layers.interface import BaseLayer, InputGrads, LayerContext, Shape
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.strided import View, contiguous_strides, gather, scatter
 from paramserver_kernels.ops.vectors import fill
 
 
 @dataclass(frozen=True)
-class _Gather(Layer):
+class _Gather(BaseLayer):
     """A layer whose output is a view of its input that covers every element."""
 
     inputs: Shape
@@ -55,7 +55,7 @@ class Permute(_Gather):
 
 
 @dataclass(frozen=True)
-class Flip(_Gather):
+class Reverse(_Gather):
     """Reverses the order of the elements along `axis`."""
 
     axis: int
@@ -94,7 +94,7 @@ class Repeat(_Gather):
 
 
 @dataclass(frozen=True)
-class Pad(Layer):
+class Pad(BaseLayer):
     """Surrounds the input with zeros; `widths` has (before, after) for each axis."""
 
     inputs: Shape

@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 
 from nodes.builtin.models.layers.interface import (
+    BaseLayer,
     InputGrads,
-    Layer,
     LayerContext,
     SameShapeLayer,
     Shape,
@@ -37,7 +37,7 @@ from paramserver_kernels.ops.vectors import add_row, affine, fill
 
 
 @dataclass(frozen=True)
-class Embedding(Layer):
+class DenseEmbedding(BaseLayer):
     """Looks up rows of `weight` [vocab_size, units] by integer id."""
 
     inputs: Shape
@@ -92,7 +92,7 @@ class PositionEmbedding(SameShapeLayer):
 
 
 @dataclass(frozen=True)
-class Lstm(Layer):
+class Lstm(BaseLayer):
     """An LSTM (Hochreiter and Schmidhuber 1997) over a sequence [steps, features].
 
     An optional second input [steps] is a mask: a time step with mask 0 leaves the state unchanged.
@@ -162,7 +162,7 @@ class Lstm(Layer):
 
 
 @dataclass(frozen=True)
-class Recurrent(Layer):
+class Recurrent(BaseLayer):
     """A simple RNN or a GRU over a sequence [steps, features], with a mask as in `Lstm`.
 
     `paramserver_kernels.ops.recurrent` has the equations.
@@ -223,7 +223,7 @@ class Recurrent(Layer):
 
 
 @dataclass(frozen=True)
-class Mask(Layer):
+class Mask(BaseLayer):
     """Maps [steps] or [steps, features] to [steps]: 0 where all features equal `value`, else 1."""
 
     inputs: Shape
@@ -245,7 +245,7 @@ class Mask(Layer):
 
 
 @dataclass(frozen=True)
-class Attention(Layer):
+class Attention(BaseLayer):
     """Multi-head scaled dot-product attention (Vaswani et al. 2017), without the projections.
 
     The input [steps, 3 * units] is the concatenated query, key and value of each time step. With

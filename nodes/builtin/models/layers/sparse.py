@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from nodes.builtin.models.layers.interface import (
+    BaseLayer,
     InputGrads,
-    Layer,
     LayerContext,
     RowArrays,
     Shape,
@@ -18,7 +18,7 @@ from paramserver_kernels.ops import sparse
 
 
 @dataclass(frozen=True)
-class SparseLayer(Layer):
+class SparseLayer(BaseLayer):
     """A layer without input arrays: it reads `LayerContext.rows`.
 
     Attributes:
@@ -34,7 +34,7 @@ class SparseLayer(Layer):
 
 
 @dataclass(frozen=True)
-class EmbeddingBag(SparseLayer):
+class SparseBag(SparseLayer):
     """The weighted sum of an example's rows; with factors, a factorization machine (Rendle 2010).
 
     Attributes:
@@ -107,7 +107,7 @@ class SparseEmbedding(SparseLayer):
 
 
 @dataclass(frozen=True)
-class Interactions(Layer):
+class Interactions(BaseLayer):
     """The pairwise interactions of a factorization machine, of embeddings [fields, units, rank].
 
     Attributes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from nodes.builtin.models.layers.elementwise import Dropout
-from nodes.builtin.models.layers.interface import InputGrads, Layer, LayerContext, Shape, Weight
+from nodes.builtin.models.layers.interface import BaseLayer, InputGrads, LayerContext, Shape, Weight
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.vectors import fill
 
@@ -13,10 +13,10 @@ _TRAITS = ("activation", "fuses_activation_grad", "needs_output", "uses_batch_st
 
 
 @dataclass(frozen=True)
-class Wrapper(Layer):
+class Wrapper(BaseLayer):
     """A layer with the activation and the other traits of the `layer` that it applies."""
 
-    layer: Layer
+    layer: BaseLayer
 
     def __post_init__(self) -> None:
         for name in _TRAITS:
@@ -64,7 +64,7 @@ def _fold(array: Array) -> Array:
     return array.view(0, (array.shape[0] * array.shape[1], *array.shape[2:]))
 
 
-def time_distributed(layer: Layer, steps: int) -> Layer:
+def time_distributed(layer: BaseLayer, steps: int) -> BaseLayer:
     """Return a layer that applies `layer` to each of `steps` time steps."""
     if isinstance(layer, Dropout):  # its random numbers are keyed by the example's row
         noise = layer.noise_shape and (steps, *layer.noise_shape)
@@ -125,6 +125,6 @@ class WithoutWeights(Wrapper):
         self.layer.backward(self._context(ctx), grad_output, grad_inputs)
 
 
-def unwrap(layer: Layer) -> Layer:
+def unwrap(layer: BaseLayer) -> BaseLayer:
     """Return the layer inside any wrappers."""
     return unwrap(layer.layer) if isinstance(layer, Wrapper) else layer

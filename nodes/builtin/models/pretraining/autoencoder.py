@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodes.builtin.models.pretraining.plan import Stage
+from nodes.builtin.models.pretraining.plan import PretrainingStage
 from nodes.builtin.models.pretraining.step import (
     FIRST_STREAM_ID,
     ReconstructionLoss,
@@ -29,7 +29,7 @@ class Autoencoder:
         rows: The largest minibatch, in examples.
     """
 
-    def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
+    def __init__(self, engine: Engine, stage: PretrainingStage, rows: int) -> None:
         self._engine = engine
         self._stage = stage
         self._reconstruction = ReconstructionLoss(engine, stage, rows)

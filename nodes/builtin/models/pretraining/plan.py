@@ -41,7 +41,7 @@ UNIT_INTERVAL_TYPES: tuple[UnitType, ...] = ("binary", "softmax", "continuous")
 
 
 @dataclass(frozen=True, slots=True)
-class Stage:
+class PretrainingStage:
     """The pretraining of one layer, as an RBM or an autoencoder.
 
     The fields from `method` to `corruption` are this layer's values of the `PretrainConfig` keys.
@@ -116,7 +116,7 @@ class Pretraining:
 
     def __init__(self, config: ModelConfig, pretrain: PretrainConfig, dataset: Dataset) -> None:
         self.model = Model.for_dataset(config, dataset)
-        self.stages: tuple[Stage, ...] = ()
+        self.stages: tuple[PretrainingStage, ...] = ()
         self.frozen_tensors: tuple[TensorSpec, ...] = ()
         self._end_epochs: tuple[int, ...] = ()
         if pretrain.method is None:
@@ -319,7 +319,7 @@ def _build_stages(
     pretrained: Sequence[int],
     pretrain: PretrainConfig,
     dataset: Dataset,
-) -> list[Stage]:
+) -> list[PretrainingStage]:
     """Return one stage per pretrained layer.
 
     Raises:
@@ -350,7 +350,7 @@ def _build_stages(
         if vertex.sources[0].vertex == INPUT_VERTEX and visible in UNIT_INTERVAL_TYPES:
             _check_range(visible, dataset)
         stages.append(
-            Stage(
+            PretrainingStage(
                 vertex=vertex_index,
                 activation=vertex.layer.activation,
                 method=method,

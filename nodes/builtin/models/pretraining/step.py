@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from nodes.builtin.models.pretraining.plan import Stage
+from nodes.builtin.models.pretraining.plan import PretrainingStage
 from nodes.builtin.models.pretraining.units import mean
 from paramserver.base.spans import Span
 from paramserver.training.task import MicrobatchInfo
@@ -16,7 +16,7 @@ FIRST_STREAM_ID = 1 << 20
 """The first random stream id of pretraining. A model's layers use lower ids."""
 
 
-def chain_rows(stage: Stage, share: MicrobatchInfo) -> Span:
+def chain_rows(stage: PretrainingStage, share: MicrobatchInfo) -> Span:
     """Return the rows of the RBM's Gibbs chains that this microbatch advances.
 
     Empty unless persistent contrastive divergence (Tieleman 2008) is enabled.
@@ -52,7 +52,7 @@ class StepContext:
 class ReconstructionLoss:
     """The loss between a layer's input and its reconstruction."""
 
-    def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
+    def __init__(self, engine: Engine, stage: PretrainingStage, rows: int) -> None:
         self._engine = engine
         self._inputs = stage.inputs
         self._units = stage.visible
@@ -74,7 +74,7 @@ class ReconstructionLoss:
         losses.mean_squared_error(engine, preactivation, x, grad, stats, self._work, weight=scale)
 
 
-def copy_decoder_gradient(engine: Engine, stage: Stage, gradient: Array) -> None:
+def copy_decoder_gradient(engine: Engine, stage: PretrainingStage, gradient: Array) -> None:
     """In an unrolled autoencoder, give the decoder the transposed gradient of its encoder's weight."""
     if stage.decoder_weight is None:
         return

@@ -39,7 +39,7 @@ OnProgress = Callable[[int], None]
 """Called with the number of bytes that were just transferred, by one thread at a time."""
 
 
-class Part(FrozenModel):
+class PartEntry(FrozenModel):
     """The size and the hash of a part, which starts where the previous one ends."""
 
     bytes: PositiveInt
@@ -48,7 +48,7 @@ class Part(FrozenModel):
 
 class _Manifest(FrozenModel):
     format: Literal["paramserver-parts/1"] = "paramserver-parts/1"
-    files: dict[Name, list[Part]]
+    files: dict[Name, list[PartEntry]]
 
 
 def local_name(folder: str) -> str:
@@ -66,7 +66,7 @@ def upload(
     bucket: Bucket,
     url: ObjectUrl,
     files: Mapping[str, BinaryIO],
-    done: dict[tuple[str, int], Part],
+    done: dict[tuple[str, int], PartEntry],
     on_progress: OnProgress,
     transfers: int,
 ) -> None:
@@ -88,7 +88,7 @@ def upload(
     def send(part: tuple[str, int]) -> None:
         content = os.pread(files[part[0]].fileno(), PART_BYTES, part[1])
         bucket.write(_part_key(url, *part), content)
-        done[part] = Part(bytes=len(content), blake3=content_hash(content))
+        done[part] = PartEntry(bytes=len(content), blake3=content_hash(content))
         with reporting:
             on_progress(len(content))
 
@@ -122,7 +122,7 @@ def download(
         raise BadCheckpoint(f"checkpoint {url} has no {only}")
     reporting = threading.Lock()
 
-    def receive(job: tuple[str, int, Part]) -> None:
+    def receive(job: tuple[str, int, PartEntry]) -> None:
         name, offset, part = job
         key, digest = _part_key(url, name, offset), blake3()
         with (directory / name).open("r+b") as file, contextlib.suppress(FileNotFoundError):

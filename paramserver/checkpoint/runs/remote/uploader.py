@@ -23,7 +23,7 @@ from blake3 import blake3
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, list_checkpoints
 from paramserver.checkpoint.runs.remote import parts
 from paramserver.checkpoint.runs.remote.index import RunLock
-from paramserver.checkpoint.runs.remote.parts import MAX_TRANSFERS, OnProgress, Part
+from paramserver.checkpoint.runs.remote.parts import MAX_TRANSFERS, OnProgress, PartEntry
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.errors import LockLost, ParamserverError, TryAgain
 
@@ -84,7 +84,7 @@ class Uploader:
         self._stored: dict[str, tuple[int, ...]] = {}
         self._committed: str | None = None
         self._pending: str | None = None
-        self._parts: dict[tuple[str, int], Part] = {}
+        self._parts: dict[tuple[str, int], PartEntry] = {}
         self._sent = 0  # bytes, without repetitions, so that futile retries are not progress
         self._reached: dict[str, int] = {}
 

@@ -7,7 +7,7 @@ import time
 from typing import TypeVar
 
 from paramserver.base.clock import Clock
-from paramserver.cluster.coordination.store.link import Link
+from paramserver.cluster.coordination.store.link import StoreLink
 from paramserver.cluster.coordination.store.service import StoreService
 from paramserver.cluster.coordination.store.session import SessionStore
 from paramserver.cluster.coordination.store.tree import TICK, Tree
@@ -18,7 +18,7 @@ A = TypeVar("A")
 
 
 class LocalLink:
-    """A `Link` to a service in this process."""
+    """A `StoreLink` to a service in this process."""
 
     def __init__(self, service: StoreService) -> None:
         self._service = service
@@ -52,7 +52,7 @@ class TreeHost:
             await asyncio.sleep(TICK)
             self.tree.tick(self._clock())
 
-    async def dial(self, seconds: float) -> Link:
+    async def dial(self, seconds: float) -> StoreLink:
         """Return an in-process link to the service."""
         return LocalLink(self.service)
 

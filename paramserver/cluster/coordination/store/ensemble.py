@@ -13,9 +13,9 @@ from paramserver.base.clock import Clock
 from paramserver.base.files import regular_file_size
 from paramserver.base.hosts import connect_to
 from paramserver.cluster.coordination.store.interface import CoordinationStore
-from paramserver.cluster.coordination.store.link import Link
+from paramserver.cluster.coordination.store.link import StoreLink
 from paramserver.cluster.coordination.store.session import SessionStore
-from paramserver.cluster.coordination.store.zookeeper import Credentials, ZooKeeperLink
+from paramserver.cluster.coordination.store.zookeeper import ZooKeeperCredentials, ZooKeeperLink
 from paramserver.cluster.coordination.store.zookeeper_connection import SessionRecord
 from paramserver.config.address import EnsembleAddress, parse_address
 from paramserver.config.secrets import read_private_file
@@ -33,7 +33,7 @@ class EnsembleDialer:
         address: EnsembleAddress,
         *,
         session_timeout: float,
-        credentials: Credentials | None = None,
+        credentials: ZooKeeperCredentials | None = None,
         tls: ssl.SSLContext | None = None,
         create_chroot: bool = True,
         clock: Clock = time.monotonic,
@@ -47,7 +47,7 @@ class EnsembleDialer:
         self.record = SessionRecord()
         self._next = random.randrange(len(address.hosts))  # spreads a cluster over the servers
 
-    async def dial(self, seconds: float) -> Link:
+    async def dial(self, seconds: float) -> StoreLink:
         """Connect to the next reachable server, trying each once within ``seconds`` in total.
 
         Raises:
@@ -152,13 +152,13 @@ async def open_zookeeper(
     return store
 
 
-def _credentials(path: Path) -> Credentials:
+def _credentials(path: Path) -> ZooKeeperCredentials:
     key = "cluster.zookeeper.auth_file"
     secret = read_private_file(path, key)
     user, colon, password = secret.partition(b":")
     if not (user and colon and password):
         raise ConfigurationError(f"{key}: {path}: must contain user:password")
-    return Credentials("digest", secret)
+    return ZooKeeperCredentials("digest", secret)
 
 
 def _tls(config: ZooKeeperConfig) -> ssl.SSLContext:

@@ -10,7 +10,7 @@ from paramserver.rpc.wire.registry import RequestMessage
 A = TypeVar("A")
 
 
-class Link(Protocol):
+class StoreLink(Protocol):
     """One connection to the store's server."""
 
     async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
@@ -26,7 +26,7 @@ class Link(Protocol):
         """Close the connection but not the session."""
 
 
-Dial = Callable[[float], Awaitable[Link]]
+Dial = Callable[[float], Awaitable[StoreLink]]
 """Opens a link within the given number of seconds.
 
 Raises:

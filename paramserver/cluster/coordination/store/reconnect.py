@@ -27,7 +27,7 @@ from paramserver.base.timing import (
 from paramserver.base.waiting import root_cause
 from paramserver.base.wording import echo
 from paramserver.cluster.coordination.store.interface import SessionState, StoreSession, WatchKind
-from paramserver.cluster.coordination.store.link import Dial, Link
+from paramserver.cluster.coordination.store.link import Dial, StoreLink
 from paramserver.cluster.coordination.store.messages import (
     AwaitEvents,
     Caller,
@@ -81,7 +81,7 @@ class SessionKeeper:
         self._dial = dial
         self._fire = fire
         self._on_attached = attached
-        self._link: Link | None = None
+        self._link: StoreLink | None = None
         self._broken: asyncio.Future[None] | None = None
         self._caller = Caller(0, 0)
         self._last_event = 0
@@ -127,7 +127,7 @@ class SessionKeeper:
                 await asyncio.sleep(delay)
         self.start(link)
 
-    def start(self, link: Link | None) -> None:
+    def start(self, link: StoreLink | None) -> None:
         """Start the background task that maintains the session, using ``link`` first if given."""
         self._task = asyncio.create_task(self._run(link), name=f"session at {self.host}")
         self._task.add_done_callback(self._on_task_done)
@@ -153,7 +153,7 @@ class SessionKeeper:
     def _closed(self) -> bool:
         return self.session.state is SessionState.CLOSED
 
-    async def _run(self, link: Link | None) -> None:
+    async def _run(self, link: StoreLink | None) -> None:
         """Serve each link until it fails, then reconnect, until the session is closed."""
         attempt = 0
         while not self._closed():
@@ -192,7 +192,7 @@ class SessionKeeper:
 
     # Connecting
 
-    async def _attach(self, seconds: float) -> Link:
+    async def _attach(self, seconds: float) -> StoreLink:
         """Connect, open or resume the session, and move it to CONNECTED."""
         session = self.session
         deadline = session.clock() + seconds
@@ -231,7 +231,7 @@ class SessionKeeper:
 
     # While connected
 
-    async def _serve(self, link: Link) -> None:
+    async def _serve(self, link: StoreLink) -> None:
         """Send keepalives and poll for watch events until the link fails."""
         try:
             async with asyncio.TaskGroup() as group:
@@ -243,7 +243,7 @@ class SessionKeeper:
         except BaseExceptionGroup as several:
             raise root_cause(several) from several
 
-    async def _send_keepalives(self, link: Link) -> None:
+    async def _send_keepalives(self, link: StoreLink) -> None:
         session = self.session
         while True:
             sent = session.clock()
@@ -256,7 +256,7 @@ class SessionKeeper:
             )
             await asyncio.sleep(max(sent + delay - session.clock(), 0))
 
-    async def _poll_events(self, link: Link) -> None:
+    async def _poll_events(self, link: StoreLink) -> None:
         while True:
             wait = self.session.timeout
             reply = await link.request(
@@ -332,7 +332,7 @@ class SessionKeeper:
 
     # Disconnecting
 
-    def _suspend(self, link: Link | None) -> None:
+    def _suspend(self, link: StoreLink | None) -> None:
         """Stop using ``link`` and suspend the session."""
         if link is None or link is not self._link:
             return
@@ -340,7 +340,7 @@ class SessionKeeper:
         if self.session.state is SessionState.CONNECTED:
             self.session.move(SessionState.SUSPENDED)
 
-    def _fail_link(self, link: Link, error: RequestFailed | StoreError) -> None:
+    def _fail_link(self, link: StoreLink, error: RequestFailed | StoreError) -> None:
         """Abandon ``link`` after a request on it failed with ``error``."""
         if link is not self._link:
             return

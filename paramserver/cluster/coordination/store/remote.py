@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from paramserver.base.clock import Clock
 from paramserver.cluster.coordination.store.interface import CoordinationStore
-from paramserver.cluster.coordination.store.link import Dial, Link
+from paramserver.cluster.coordination.store.link import Dial, StoreLink
 from paramserver.cluster.coordination.store.session import SessionStore
 from paramserver.errors import Unreachable
 from paramserver.rpc.network import Channel, Network
@@ -17,7 +17,7 @@ A = TypeVar("A")
 
 
 class RemoteLink:
-    """A `Link` over one channel."""
+    """A `StoreLink` over one channel."""
 
     def __init__(self, channel: Channel, address: str) -> None:
         self._channel = channel
@@ -37,7 +37,7 @@ class RemoteLink:
 def dial(address: str, network: Network) -> Dial:
     """Return a `Dial` function for the peer that hosts the store at ``address``."""
 
-    async def connect_once(seconds: float) -> Link:
+    async def connect_once(seconds: float) -> StoreLink:
         return RemoteLink(await network.connect(address, seconds), address)
 
     return connect_once

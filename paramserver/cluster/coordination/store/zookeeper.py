@@ -70,7 +70,7 @@ CREATED, DELETED, CHANGED, CHILDREN = 1, 2, 3, 4
 
 
 @dataclass(frozen=True, slots=True)
-class Credentials:
+class ZooKeeperCredentials:
     """ZooKeeper credentials: an authentication scheme, such as "digest", and its secret."""
 
     scheme: str
@@ -94,7 +94,7 @@ class Credentials:
 
 
 class ZooKeeperLink:
-    """A `Link` over one ZooKeeper connection.
+    """A `StoreLink` over one ZooKeeper connection.
 
     Args:
         reader: The connection's input stream.
@@ -113,7 +113,7 @@ class ZooKeeperLink:
         host: str,
         chroot: str,
         record: SessionRecord,
-        credentials: Credentials | None,
+        credentials: ZooKeeperCredentials | None,
         *,
         create_chroot: bool = True,
     ) -> None:
@@ -227,7 +227,7 @@ class ZooKeeperLink:
             session=response.session_id, attachment=0, timeout=response.timeout / 1000
         )
 
-    async def _authenticate(self, credentials: Credentials) -> None:
+    async def _authenticate(self, credentials: ZooKeeperCredentials) -> None:
         request = protocol.AuthRequest(type=0, scheme=credentials.scheme, auth=credentials.secret)
         try:
             await self._connection.call(request, "/")
@@ -334,7 +334,7 @@ class ZooKeeperLink:
         response = protocol.Create2Response.deserialize(payload)
         return Written(self._own(response.path), _stat(response.stat))
 
-    async def _check_acl(self, path: str, credentials: Credentials) -> None:
+    async def _check_acl(self, path: str, credentials: ZooKeeperCredentials) -> None:
         """Raise `AuthenticationFailed` if clients without ``credentials`` can modify the znode."""
         request = protocol.GetACLRequest(path=self._full(path))
         response = protocol.GetACLResponse.deserialize(await self._connection.call(request, path))

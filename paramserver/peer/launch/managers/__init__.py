@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 
 from paramserver.base.extras import import_optional
-from paramserver.peer.launch.launcher import Job, Launcher
+from paramserver.peer.launch.launcher import Launcher, LaunchJob
 
 MANAGERS = {
     "local": ("LocalLauncher", None),
@@ -17,7 +17,7 @@ MANAGERS = {
 """The class in each cluster manager's module, and the package that it needs."""
 
 
-def create_launcher(job: Job) -> Launcher:
+def create_launcher(job: LaunchJob) -> Launcher:
     """Return the launcher that ``job.config.on`` names.
 
     Raises:

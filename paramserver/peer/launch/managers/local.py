@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from paramserver.errors import NotReady
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.children import POLL_INTERVAL, STOP_TIMEOUT, Child, stop_children
-from paramserver.peer.launch.launcher import Job, PeerStatus
+from paramserver.peer.launch.launcher import LaunchJob, PeerStatus
 
 LOOPBACK = "127.0.0.1"
 
@@ -17,7 +17,7 @@ class LocalLauncher:
 
     poll_interval = POLL_INTERVAL
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: LaunchJob) -> None:
         self._job = job
         self._children: dict[str, Child] = {}
         self._started: set[str] = set()

@@ -15,7 +15,7 @@ from paramserver.scheduler.messages import (
     SyncState,
     TrainRange,
 )
-from paramserver.scheduler.progress import Progress
+from paramserver.scheduler.progress import SavedProgress
 from paramserver.scheduler.run import Run
 from tests.harness.runs import (
     A,
@@ -97,7 +97,7 @@ def test_step_limit_cuts_the_last_epoch_short() -> None:
             work.assignment, work.stop, work.stop - work.start, {"loss": 6.0}, 3.0, 0.25
         )
         apply_event(run, report(A, ranges=[done]), 0.0)
-        Progress.from_dict(run.progress(0.0), run.spec)
+        SavedProgress.from_dict(run.progress(0.0), run.spec)
         work = cast(TrainRange, request_work(run, A, 0.0))
     totals = run.statistics
     assert (run.status, totals.steps, totals.examples, totals.epochs_done) == ("done", 5, 72, 2)

@@ -9,7 +9,7 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.commands.instructions import Respond
 from paramserver.scheduler.messages import Ack, Leave, StopRun, TrainRange
-from paramserver.scheduler.progress import Progress
+from paramserver.scheduler.progress import SavedProgress
 from paramserver.scheduler.run import Run
 from tests.harness.runs import A, B, apply_event, report, request_work, results_for, spec, start_run
 
@@ -50,7 +50,7 @@ def test_reservation_of_a_worker_that_leaves_goes_to_another() -> None:
 
 def test_checkpoint_counts_a_reservation_as_unfinished() -> None:
     run, _, second = started()
-    queue = Progress.from_dict(run.progress(0.0), run.spec).queue
+    queue = SavedProgress.from_dict(run.progress(0.0), run.spec).queue
     assert sum(len(span) for _, span in queue.requeued) == second.stop
 
 

@@ -18,7 +18,7 @@ from paramserver.scheduler.commands.events import (
     RequestExpired,
     Tick,
 )
-from paramserver.scheduler.commands.history import Command
+from paramserver.scheduler.commands.history import LogEntry
 from paramserver.scheduler.commands.instructions import (
     Assign,
     EvictWorker,
@@ -86,7 +86,7 @@ class Cluster(RuleBasedStateMachine):
         # The shards of a BSP run: the microbatches that they hold by step, and their step.
         self.pushed: defaultdict[int, set[int]] = defaultdict(set)
         self.committed = 0
-        self.history: list[tuple[Command, list[Instruction]]] = []
+        self.history: list[tuple[LogEntry, list[Instruction]]] = []
 
     @initialize(
         consistency=st.sampled_from(["bsp", "ssp", "asp"]),
@@ -113,7 +113,7 @@ class Cluster(RuleBasedStateMachine):
         step = self.run.step.number
         instructions = handle(self.run, event, self.now)
         assert step <= self.run.step.number <= self.committed, "only committed steps are closed"
-        self.history.append((Command(self.run.commands, self.now, event), instructions))
+        self.history.append((LogEntry(self.run.commands, self.now, event), instructions))
         for one in instructions:
             if isinstance(one, Assign | PermitPull | EvictWorker):
                 member = self.members.get(one.worker.name)
@@ -348,7 +348,7 @@ class Cluster(RuleBasedStateMachine):
         """
         again = Run(self.spec, 0.0)
         for command, instructions in self.history:
-            number, at, event = Command.decode(command.encode())
+            number, at, event = LogEntry.decode(command.encode())
             if number % 7 == 0:
                 before, again = again, loads(Run, dumps(again), self.spec)
                 assert again == before

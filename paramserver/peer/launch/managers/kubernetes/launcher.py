@@ -25,7 +25,7 @@ from paramserver.base.hosts import local_address
 from paramserver.base.wording import pluralize
 from paramserver.errors import ConfigurationError, NotReady, ParamserverError, UserError
 from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import MAX_LOG_BYTES, Job, PeerStatus
+from paramserver.peer.launch.launcher import MAX_LOG_BYTES, LaunchJob, PeerStatus
 from paramserver.peer.launch.managers.kubernetes.manifests import (
     CONTAINER,
     RUN_LABEL,
@@ -71,7 +71,7 @@ class KubernetesLauncher:
 
     poll_interval = 1.0
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: LaunchJob) -> None:
         self._job = job
         name = re.sub(r"[^a-z0-9]+", "-", job.name.lower())[:30].strip("-")
         self._run = f"{name or 'run'}-{secrets.token_hex(3)}"

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import Job
+from paramserver.peer.launch.launcher import LaunchJob
 
 Manifest = dict[str, Any]
 
@@ -36,7 +36,7 @@ def group_peers(names: Sequence[str]) -> list[list[str]]:
 
 
 def job_manifest(
-    job: Job, peers: Sequence[str], name: str, run: str, template: Manifest, deadline: int
+    job: LaunchJob, peers: Sequence[str], name: str, run: str, template: Manifest, deadline: int
 ) -> Manifest:
     """Return an Indexed Job that starts each of ``peers`` once.
 
@@ -70,7 +70,7 @@ def job_manifest(
     }
 
 
-def _pod_spec(job: Job, peers: Sequence[str], secret: str, run: str) -> Manifest:
+def _pod_spec(job: LaunchJob, peers: Sequence[str], secret: str, run: str) -> Manifest:
     apart = {
         "topologyKey": "kubernetes.io/hostname",
         "labelSelector": {"matchLabels": {RUN_LABEL: run}},
@@ -110,7 +110,7 @@ def _pod_spec(job: Job, peers: Sequence[str], secret: str, run: str) -> Manifest
     }
 
 
-def _container(job: Job, peers: Sequence[str]) -> Manifest:
+def _container(job: LaunchJob, peers: Sequence[str]) -> Manifest:
     command = job.commands[peers[0]]
     words = command.with_options("--bootstrap", f"{SECRETS}/bootstrap")
     arguments = [word.replace("$", "$$") for word in words]
@@ -141,7 +141,7 @@ def _container(job: Job, peers: Sequence[str]) -> Manifest:
     }
 
 
-def peer_requests(job: Job, peer: str) -> dict[str, int]:
+def peer_requests(job: LaunchJob, peer: str) -> dict[str, int]:
     """Return the cores, bytes and GPUs that a peer requests, by the resource's name."""
     amounts = {
         "cpu": job.cpus,

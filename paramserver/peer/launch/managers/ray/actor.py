@@ -37,10 +37,12 @@ def define_actor() -> Any:
             blocked = signal.pthread_sigmask(signal.SIG_SETMASK, ())
             try:
                 from paramserver.peer.launch.children import Child, gpu_environment
-                from paramserver.peer.launch.launcher import Command
+                from paramserver.peer.launch.launcher import PeerCommand
 
                 os.environ.update(gpu_environment(ray.get_gpu_ids()))
-                self._child = Child(Command.decode(command), Path(f"/dev/fd/{self._log.fileno()}"))
+                self._child = Child(
+                    PeerCommand.decode(command), Path(f"/dev/fd/{self._log.fileno()}")
+                )
                 self._child.send_bootstrap(bootstrap)
             except Exception as error:
                 os.pwrite(self._log.fileno(), f"{type(error).__name__}: {error}\n".encode(), 0)

@@ -14,7 +14,7 @@ from typing import Any
 
 from paramserver.base.wording import echo
 from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError
-from paramserver.peer.launch.managers.ray.placement import Node
+from paramserver.peer.launch.managers.ray.placement import RayNode
 
 REQUEST_TIMEOUT = 10.0
 """Seconds within which Ray's head node should respond."""
@@ -184,7 +184,7 @@ def draining_nodes() -> set[str]:
     return set(_request(lambda client: client.get_draining_nodes(REQUEST_TIMEOUT)))
 
 
-def read_state() -> tuple[list[Node], int]:
+def read_state() -> tuple[list[RayNode], int]:
     """Return the nodes that accept work, and the number that the autoscaler is starting."""
     from ray.core.generated import autoscaler_pb2 as messages
 
@@ -192,7 +192,7 @@ def read_state() -> tuple[list[Node], int]:
         _request(lambda client: client.get_cluster_status(REQUEST_TIMEOUT))
     )
     nodes = [
-        Node(
+        RayNode(
             node.node_id.hex(),
             dict(node.total_resources),
             dict(node.available_resources),

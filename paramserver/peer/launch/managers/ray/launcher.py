@@ -10,7 +10,7 @@ from typing import Any
 from paramserver.base.wording import pluralize
 from paramserver.errors import NotReady, TryAgain
 from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import MAX_LOG_BYTES, Job, PeerStatus
+from paramserver.peer.launch.launcher import MAX_LOG_BYTES, LaunchJob, PeerStatus
 from paramserver.peer.launch.managers.ray import cluster
 from paramserver.peer.launch.managers.ray.actor import define_actor
 from paramserver.peer.launch.managers.ray.placement import (
@@ -53,7 +53,7 @@ class RayLauncher:
 
     poll_interval = 0.5
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: LaunchJob) -> None:
         self._job = job
         self._peers: dict[str, _Peer] = {}
         self._actor_class: Any = None

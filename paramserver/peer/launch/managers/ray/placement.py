@@ -20,7 +20,7 @@ MAX_NODES = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class RayNode:
     """A live node that accepts work.
 
     Attributes:
@@ -49,7 +49,7 @@ def count_slots(resources: Resources, need: Resources) -> int:
 
 
 def choose_nodes(
-    nodes: Sequence[Node], needs: Mapping[str, Resources], used: Collection[str]
+    nodes: Sequence[RayNode], needs: Mapping[str, Resources], used: Collection[str]
 ) -> dict[str, str]:
     """Return a node's ID for each peer that fits now, with as few peers per node as possible.
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from paramserver.base.package_names import safe_path
 from paramserver.errors import NotReady
-from paramserver.peer.launch.launcher import Job
+from paramserver.peer.launch.launcher import LaunchJob
 
 COMMAND_TIMEOUT = 120.0
 """Seconds to wait for a command. Slurm's own timeouts are shorter by default."""
@@ -76,7 +76,7 @@ def call(words: Sequence[str], script: str = "", pass_fds: Sequence[int] = ()) -
     raise Refused("; ".join(dict.fromkeys(lines)) or f"{words[0]} failed")
 
 
-def peer_script(job: Job, name: str, *bootstrap: str) -> str:
+def peer_script(job: LaunchJob, name: str, *bootstrap: str) -> str:
     """Return the Bash script that runs the setup lines, and then becomes a peer.
 
     Args:

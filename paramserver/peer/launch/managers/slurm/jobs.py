@@ -15,14 +15,19 @@ from paramserver.errors import NotReady
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.children import read_tail
 from paramserver.peer.launch.guardian import Guardian
-from paramserver.peer.launch.launcher import Job, PeerStatus
+from paramserver.peer.launch.launcher import LaunchJob, PeerStatus
 from paramserver.peer.launch.managers.slurm.commands import (
     Refused,
     call,
     peer_script,
     without_slurm_messages,
 )
-from paramserver.peer.launch.managers.slurm.nodes import Node, check_capacity, list_nodes, megabytes
+from paramserver.peer.launch.managers.slurm.nodes import (
+    SlurmNode,
+    check_capacity,
+    list_nodes,
+    megabytes,
+)
 
 MIN_QUERY_INTERVAL, MAX_QUERY_INTERVAL = 1.0, 30.0
 """Seconds between calls of ``squeue``: just after a change, and once nothing changes."""
@@ -101,19 +106,19 @@ class BatchJobs:
         cancel_script: Shell code that cancels all jobs.
     """
 
-    def __init__(self, job: Job, name: str, directory: Path) -> None:
+    def __init__(self, job: LaunchJob, name: str, directory: Path) -> None:
         self._job, self._name, self._directory = job, name, directory
         self._mine = [f"--user={os.getuid()}", f"--name={name}"]
         self.cancel_script = (
             f"for delay in 5 15 0; do {shlex.join(['scancel', '--quiet', *self._mine])} && exit; "
             "sleep $delay; done; exit 1"
         )
-        self._nodes: list[Node] = []
+        self._nodes: list[SlurmNode] = []
         self._submissions: dict[str, _Submission] = {}
         self._changed_at = self._query_at = 0.0
         self._failure: NotReady | None = None
 
-    def connect(self) -> list[Node]:
+    def connect(self) -> list[SlurmNode]:
         """Let Slurm validate a worker's job, and return the nodes of its partition."""
         worker = list(self._job.commands)[-1]
         try:

@@ -11,7 +11,7 @@ from pathlib import Path
 from paramserver.errors import NotReady, UserError
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.guardian import Guardian
-from paramserver.peer.launch.launcher import Job, PeerStatus
+from paramserver.peer.launch.launcher import LaunchJob, PeerStatus
 from paramserver.peer.launch.managers.slurm.commands import COMMAND_TIMEOUT, environment
 from paramserver.peer.launch.managers.slurm.jobs import BatchJobs
 from paramserver.peer.launch.managers.slurm.nodes import driver_address
@@ -28,7 +28,7 @@ class SlurmLauncher:
 
     poll_interval = 0.5  # `BatchJobs` asks the controller far less often
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: LaunchJob) -> None:
         config = job.config.slurm
         self._job = job
         self._name = f"paramserver-{job.name}-{secrets.token_hex(4)}"

@@ -12,7 +12,7 @@ from paramserver.base.hosts import local_address
 from paramserver.base.wording import pluralize
 from paramserver.config.address import is_loopback
 from paramserver.errors import NotReady
-from paramserver.peer.launch.launcher import Job
+from paramserver.peer.launch.launcher import LaunchJob
 from paramserver.peer.launch.managers.slurm.commands import call
 
 MAX_LOOKUPS = 3
@@ -20,7 +20,7 @@ MAX_LOOKUPS = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class SlurmNode:
     """A node, or the part of it that an allocation has.
 
     Attributes:
@@ -37,7 +37,7 @@ class Node:
     megabytes: int
     gpus: int
 
-    def slots(self, job: Job, *, gpu: bool = False) -> int:
+    def slots(self, job: LaunchJob, *, gpu: bool = False) -> int:
         """Return how many of the job's peers fit; with ``gpu``, each also needs a GPU."""
         limits = [self.cpus // job.cpus, *([self.gpus] if gpu else [])]
         if (needed := megabytes(job)) is not None and self.megabytes > 1:
@@ -45,7 +45,7 @@ class Node:
         return min(limits)
 
 
-def megabytes(job: Job) -> int | None:
+def megabytes(job: LaunchJob) -> int | None:
     """Return the memory to reserve per peer in Slurm's unit, if any."""
     size = job.config.memory
     return -(-size >> 20) if size is not None else None
@@ -58,15 +58,15 @@ def count_gpus(gres: str) -> int:
     return sum(int(count) if count.isdecimal() else 1 for count in counts)
 
 
-def list_nodes(*selection: str) -> list[Node]:
+def list_nodes(*selection: str) -> list[SlurmNode]:
     """Return the nodes that some options of ``sinfo`` select, including those that are down."""
     output, _ = call(["sinfo", "--noheader", "--Node", "--format=%N|%o|%c|%m|%G", *selection])
     rows = re.findall(r"(?m)^(.+)\|(.*)\|(\d+)\|(\d+)\|(.*)$", output)
-    nodes = [Node(n, a, int(cpus), int(size), count_gpus(g)) for n, a, cpus, size, g in rows]
+    nodes = [SlurmNode(n, a, int(cpus), int(size), count_gpus(g)) for n, a, cpus, size, g in rows]
     return list(dict.fromkeys(nodes))  # a node is listed once per partition
 
 
-def check_capacity(job: Job, nodes: Sequence[Node], where: str) -> None:
+def check_capacity(job: LaunchJob, nodes: Sequence[SlurmNode], where: str) -> None:
     """Raise `NotReady` if ``nodes``, described by ``where``, can never run enough peers at once."""
     room = sum(node.slots(job) for node in nodes)
     shards = sum(not command.gpus for command in job.commands.values())
@@ -82,7 +82,7 @@ def check_capacity(job: Job, nodes: Sequence[Node], where: str) -> None:
         )
 
 
-def driver_address(nodes: Sequence[Node]) -> str:
+def driver_address(nodes: Sequence[SlurmNode]) -> str:
     """Return this machine's address on the network of the nodes.
 
     A login node's own name often belongs to its public interface, which they cannot reach.

@@ -15,7 +15,7 @@ from paramserver.errors import NotReady, UserError
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.children import STOP_TIMEOUT, read_tail
 from paramserver.peer.launch.guardian import Guardian
-from paramserver.peer.launch.launcher import Job, PeerStatus
+from paramserver.peer.launch.launcher import LaunchJob, PeerStatus
 from paramserver.peer.launch.managers.slurm.commands import (
     STARTED,
     Refused,
@@ -25,7 +25,7 @@ from paramserver.peer.launch.managers.slurm.commands import (
     without_slurm_messages,
 )
 from paramserver.peer.launch.managers.slurm.nodes import (
-    Node,
+    SlurmNode,
     check_capacity,
     count_gpus,
     list_nodes,
@@ -82,14 +82,14 @@ class JobSteps:
     # On NFS, the directory "$1" cannot be removed while srun has a file in it open.
     cancel_script = 'kill -TERM 0; [ ! -e "$1" ] || { sleep 3; rm -rf -- "$1"; }'
 
-    def __init__(self, job: Job, allocation: str) -> None:
+    def __init__(self, job: LaunchJob, allocation: str) -> None:
         self._job, self._allocation = job, allocation
-        self._nodes: list[Node] = []
+        self._nodes: list[SlurmNode] = []
         self._steps: dict[str, _Step] = {}
         step = os.environ.get("SLURM_STEP_ID", "")
         self._inside_step = step.isdecimal() and int(step) < FIRST_SPECIAL_STEP
 
-    def connect(self) -> list[Node]:
+    def connect(self) -> list[SlurmNode]:
         """Check that the allocation is active and large enough, and return its nodes."""
         tasks = os.environ.get("SLURM_STEP_NUM_TASKS", "1")
         if self._inside_step and tasks != "1":
@@ -111,7 +111,7 @@ class JobSteps:
                 "allocation, or unset the variable to submit jobs"
             )
         self._nodes = [
-            Node(node.name, node.address, *share)
+            SlurmNode(node.name, node.address, *share)
             for hosts, *share in parse_allocation(details)
             for node in list_nodes("--all", f"--nodes={hosts}")
         ]

@@ -16,10 +16,10 @@ from paramserver.base.wording import echo, pluralize
 from paramserver.errors import NotReady, UserError
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.children import KILL_TIMEOUT, POLL_INTERVAL, STOP_TIMEOUT
-from paramserver.peer.launch.launcher import Job, PeerStatus
+from paramserver.peer.launch.launcher import LaunchJob, PeerStatus
 from paramserver.peer.launch.managers.local import LOOPBACK
 from paramserver.peer.launch.managers.spark import slots
-from paramserver.peer.launch.managers.spark.reports import Report, ReportServer
+from paramserver.peer.launch.managers.spark.reports import ReportServer, TaskReport
 from paramserver.peer.launch.managers.spark.session import (
     InterruptShield,
     check_running,
@@ -37,7 +37,7 @@ class _Request:
     """One peer's job: its `JavaFutureAction`, its task's report, and the preferred executor."""
 
     future: Any
-    report: Report
+    report: TaskReport
     executor: slots.Executor | None
 
 
@@ -46,7 +46,7 @@ class SparkLauncher:
 
     poll_interval = 0.25
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: LaunchJob) -> None:
         self._job = job
         self._context: Any = None
         self._settings: slots.Settings = {}

@@ -43,7 +43,7 @@ def send(connection: socket.socket, *message: str | int) -> None:
 
 
 @dataclass(eq=False)
-class Report:
+class TaskReport:
     """What one task has reported.
 
     Attributes:
@@ -65,7 +65,7 @@ class Report:
 @dataclass(eq=False)
 class _Connection:
     socket: socket.socket
-    report: Report | None = None
+    report: TaskReport | None = None
     partial: bytes = b""
 
 
@@ -87,12 +87,12 @@ class ReportServer:
         self._listener = socket.create_server((host, 0), family=family, backlog=1024)
         self._listener.setblocking(False)
         self.port: int = self._listener.getsockname()[1]
-        self._reports: dict[str, Report] = {}
+        self._reports: dict[str, TaskReport] = {}
         self._connections: list[_Connection] = []
 
-    def expect(self) -> Report:
+    def expect(self) -> TaskReport:
         """Return the report of a task that is about to be submitted."""
-        report = Report()
+        report = TaskReport()
         self._reports[report.token] = report
         return report
 
@@ -144,9 +144,9 @@ class ReportServer:
                 connection.report = expected
                 expected.status = PeerStatus("running", host=host)
                 connection.socket.send(b"\n")
-            case Report() as report, ["output", str(text)]:
+            case TaskReport() as report, ["output", str(text)]:
                 report.output = (report.output + text)[-MAX_LOG_BYTES:]
-            case Report() as report, ["exit", int(code)]:
+            case TaskReport() as report, ["exit", int(code)]:
                 report.end(code, "")
             case _:
                 raise ValueError("unexpected message")

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.children import POLL_INTERVAL, Child, gpu_environment, stop_children
-from paramserver.peer.launch.launcher import Command
+from paramserver.peer.launch.launcher import PeerCommand
 from paramserver.peer.launch.managers.spark.reports import OUTPUT_BYTES, keep_alive, send
 
 LAUNCHER_TIMEOUT = 60.0
@@ -23,7 +23,7 @@ LAUNCHER_TIMEOUT = 60.0
 
 
 def encode_request(
-    command: Command, bootstrap: BootstrapInfo, host: str, port: int, token: str
+    command: PeerCommand, bootstrap: BootstrapInfo, host: str, port: int, token: str
 ) -> bytes:
     """Encode the argument of `run_peer`. The launcher listens on ``host`` and ``port``."""
     return json.dumps([command.encode(), bootstrap.encode().decode(), host, port, token]).encode()
@@ -46,7 +46,7 @@ def run_peer(request: bytes, gpus: Collection[str]) -> None:
         OSError: The launcher is unreachable, or the process cannot be created.
     """
     text, bootstrap, host, port, token = json.loads(request)
-    command = Command.decode(text)
+    command = PeerCommand.decode(text)
     command = replace(command, environment={**command.environment, **gpu_environment(gpus)})
     try:
         connection = socket.create_connection((host, port), LAUNCHER_TIMEOUT)

@@ -10,7 +10,7 @@ import pytest
 
 from nodes.builtin.data import load_dataset
 from nodes.builtin.planning.choice import Planner
-from nodes.builtin.planning.report import WIDTH, Report
+from nodes.builtin.planning.report import WIDTH, PlanReport
 from nodes.builtin.planning.variants import find_variants
 from nodes.builtin.recipe.loading import load_recipe
 from paramserver.config.spec.table import CodecName
@@ -26,12 +26,14 @@ WIDE = "model.layers=[{units=4096},{units=10}] cluster.min_slice_bytes=4096"
 BATCH_NORM = 'model.layers=[{units=64},{type="batch_norm"},{units=10}]'
 
 
-def report(sets: str, mbit: float, cluster: Cluster = PEERS, *, standing: bool = False) -> Report:
+def report(
+    sets: str, mbit: float, cluster: Cluster = PEERS, *, standing: bool = False
+) -> PlanReport:
     recipe = load_recipe("digits", sets=sets.split(), environ={}).config
     variants = find_variants(recipe, load_dataset(recipe.data))
     planner = Planner(variants, cluster, Link.nominal(mbit * 1e6, 0.001), TIMINGS, standing)
     arguments = ["digits", *(word for text in sets.split() for word in ("--set", text))]
-    return Report(planner, planner.plan(), "a device", "given", arguments, ["--join", "a:1"])
+    return PlanReport(planner, planner.plan(), "a device", "given", arguments, ["--join", "a:1"])
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.search.attempt import place
 from nodes.builtin.search.variants import (
-    Variants,
+    TrialRecipes,
     check_keys,
     document_of,
     resumed_recipe,
@@ -60,7 +60,7 @@ def test_which_keys_are_comparable_depends_on_the_metric_and_the_targets() -> No
 
 
 def test_a_trial_fixes_its_microbatches_and_shares_the_data() -> None:
-    variants = Variants(iris(), workers=4)
+    variants = TrialRecipes(iris(), workers=4)
     recipe, dataset = variants.build({"model.layers.0.units": 5})
     assert (recipe.model.layers[0].units, recipe.train.microbatches) == (5, 4)
     assert dataset is variants.dataset
@@ -71,7 +71,7 @@ def test_a_trial_fixes_its_microbatches_and_shares_the_data() -> None:
 
 def test_a_cosine_schedule_follows_the_length_of_the_trial() -> None:
     cosine = 'train.learning_rate={kind="cosine",start=0.1,end=0.0,steps=240}'
-    variants = Variants(iris(cosine), workers=1)
+    variants = TrialRecipes(iris(cosine), workers=1)
 
     def steps(point: dict[str, Any]) -> int:
         return variants.build(point)[0].train.learning_rate.steps
@@ -89,7 +89,7 @@ def test_other_features_are_compared_only_on_the_same_rows(tmp_path: Path) -> No
     def build(missing: str) -> None:
         data = {"path": str(tmp_path / "rows.csv"), "validation": 0.2, "missing": missing}
         recipe = load_recipe({"data": data, "model": {"layers": [{}]}}).config
-        Variants(recipe, workers=1).build({"data.drop": "hours"})
+        TrialRecipes(recipe, workers=1).build({"data.drop": "hours"})
 
     build("impute")
     with pytest.raises(InvalidPoint, match="with data.drop=hours: the validation rows"):

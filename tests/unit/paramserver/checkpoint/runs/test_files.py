@@ -30,7 +30,7 @@ from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import BadCheckpoint, NotReady
-from paramserver.scheduler.progress import Progress
+from paramserver.scheduler.progress import SavedProgress
 from paramserver.scheduler.run import Run
 from tests.harness.process import ROOT
 
@@ -233,9 +233,9 @@ def test_inconsistent_assignments_are_rejected(change: dict[str, Any]) -> None:
     state = Run(spec, 0.0).progress(0.0)
     state["queue"]["requeued"] = [[0, {"start": 10, "stop": 20}]]
     state["queue"]["epochs"] = {"0": {"assigned": 20, "sums": {"examples": 10}}}
-    Progress.from_dict(state, spec)
+    SavedProgress.from_dict(state, spec)
     with pytest.raises(BadCheckpoint, match="Value error"):
-        Progress.from_dict({**state, "queue": {**state["queue"], **change}}, spec)
+        SavedProgress.from_dict({**state, "queue": {**state["queue"], **change}}, spec)
 
 
 def assert_rejected(directory: Path, manifest: dict[str, Any]) -> str:

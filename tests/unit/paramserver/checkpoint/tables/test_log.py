@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.checkpoint.storage.directory import Directory, LocalDirectory
 from paramserver.checkpoint.tables.files import Manifest, decode_slice, encode_slice
-from paramserver.checkpoint.tables.log import Position, TableLog, list_tables
+from paramserver.checkpoint.tables.log import LogPosition, TableLog, list_tables
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import Fenced, NotReady, Rejected
 from paramserver.shard.pinning import SliceSnapshot
@@ -20,7 +20,7 @@ def storage(tmp_path: Path) -> Directory:
     return LocalDirectory(tmp_path)
 
 
-def prepare(log: TableLog, segment: int, value: int) -> tuple[Position, Manifest]:
+def prepare(log: TableLog, segment: int, value: int) -> tuple[LogPosition, Manifest]:
     """Write the slice of a checkpoint, and return what commits it."""
     position = log.open(segment).next
     snapshot = SliceSnapshot(value, 0, {"weights": np.full(4, value, np.float32)})

@@ -9,7 +9,7 @@ import pytest
 from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.cluster.coordination.store.embedded import EmbeddedStore, TreeHost
 from paramserver.cluster.coordination.store.interface import CoordinationStore, SessionState
-from paramserver.cluster.coordination.store.link import Link
+from paramserver.cluster.coordination.store.link import StoreLink
 from paramserver.cluster.coordination.store.messages import (
     AwaitEvents,
     Caller,
@@ -155,7 +155,7 @@ async def test_open_times_out() -> None:
 
 @in_virtual_time
 async def test_open_reports_the_error_of_a_full_length_attempt() -> None:
-    async def dial(seconds: float) -> Link:
+    async def dial(seconds: float) -> StoreLink:
         if seconds < 0.9:
             await asyncio.sleep(seconds)
             raise Unreachable(f"no connection within {seconds:.1f} s")
@@ -206,7 +206,7 @@ async def test_backoff_grows_no_further_than_two_seconds() -> None:
     dials = []
     dial = faults.inner
 
-    async def counted(seconds: float) -> Link:
+    async def counted(seconds: float) -> StoreLink:
         dials.append(clock())
         raise Unreachable("away")
 

@@ -21,7 +21,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.cluster.coordination.store.ensemble import open_zookeeper
 from paramserver.cluster.coordination.store.interface import CoordinationStore, SessionState
-from paramserver.cluster.coordination.store.zookeeper import Credentials
+from paramserver.cluster.coordination.store.zookeeper import ZooKeeperCredentials
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import (
     AuthenticationFailed,
@@ -191,7 +191,7 @@ CERTIFICATE = make_acl("x509", "CN=peer", all=True)
     ],
 )
 def test_only_the_credentials_guard_a_node(acl: list[Any], guarded: bool) -> None:
-    assert Credentials("digest", b"lab:a password").guards(acl) == guarded
+    assert ZooKeeperCredentials("digest", b"lab:a password").guards(acl) == guarded
 
 
 async def test_credentials_survive_reconnects(tmp_path: Path, auth_file: Path) -> None:

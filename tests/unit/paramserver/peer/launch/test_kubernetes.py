@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.config.launch import LaunchConfig
 from paramserver.errors import UserError
-from paramserver.peer.launch.launcher import Command, Job, PeerStatus
+from paramserver.peer.launch.launcher import LaunchJob, PeerCommand, PeerStatus
 from paramserver.peer.launch.managers.kubernetes import KubernetesLauncher
 from paramserver.peer.launch.managers.kubernetes.manifests import (
     RUN_LABEL,
@@ -24,11 +24,13 @@ from paramserver.peer.launch.managers.kubernetes.statuses import (
 from tests.harness.process import ROOT
 
 
-def job(**launch: object) -> Job:
+def job(**launch: object) -> LaunchJob:
     names = ("peer-0", "peer-1")
-    commands = {name: Command("paramserver", ("--name", name, "$(X)"), gpus=1) for name in names}
+    commands = {
+        name: PeerCommand("paramserver", ("--name", name, "$(X)"), gpus=1) for name in names
+    }
     config = LaunchConfig.model_validate({"kubernetes": {"image": "mine"}, **launch})
-    return Job("run", commands, 2, config, Path())
+    return LaunchJob("run", commands, 2, config, Path())
 
 
 def pod_of(peers: list[str], template: dict[str, Any]) -> Any:

@@ -4,7 +4,7 @@ import pytest
 
 from paramserver.errors import NotReady
 from paramserver.peer.launch.managers.ray.placement import (
-    Node,
+    RayNode,
     Resources,
     check_capacity,
     choose_nodes,
@@ -16,8 +16,8 @@ CPU = {"CPU": 2.0}
 GPU = {"CPU": 2.0, "GPU": 1.0}
 
 
-def idle(**nodes: Resources) -> list[Node]:
-    return [Node(name, resources, resources) for name, resources in nodes.items()]
+def idle(**nodes: Resources) -> list[RayNode]:
+    return [RayNode(name, resources, resources) for name, resources in nodes.items()]
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,10 @@ import pytest
 from paramserver.config.launch import LaunchConfig
 from paramserver.config.loading import load
 from paramserver.errors import ConfigurationError, NotReady
-from paramserver.peer.launch.launcher import Command, Job, PeerStatus
+from paramserver.peer.launch.launcher import LaunchJob, PeerCommand, PeerStatus
 from paramserver.peer.launch.managers.slurm.commands import call, environment
 from paramserver.peer.launch.managers.slurm.jobs import parse_queue, query_interval
-from paramserver.peer.launch.managers.slurm.nodes import Node, check_capacity, count_gpus
+from paramserver.peer.launch.managers.slurm.nodes import SlurmNode, check_capacity, count_gpus
 from paramserver.peer.launch.managers.slurm.steps import parse_allocation
 
 
@@ -53,11 +53,16 @@ def test_allocation_and_gpus_are_parsed() -> None:
     [(LaunchConfig(cpus=3), 3), (LaunchConfig(memory="3G"), 6), (LaunchConfig(gpus=1), 2)],
 )
 def test_capacity_counts_whole_peers_per_node(config: LaunchConfig, room: int) -> None:
-    nodes = [Node("a", "a", 8, 8192, 2), Node("b", "b", 4, 1, 0)]  # b's memory is not managed
-    commands = {f"peer-{index}": Command("paramserver", (), gpus=config.gpus) for index in range(9)}
-    check_capacity(Job("run", commands, room, config, Path()), nodes, "it")
+    nodes = [
+        SlurmNode("a", "a", 8, 8192, 2),
+        SlurmNode("b", "b", 4, 1, 0),
+    ]  # b's memory is not managed
+    commands = {
+        f"peer-{index}": PeerCommand("paramserver", (), gpus=config.gpus) for index in range(9)
+    }
+    check_capacity(LaunchJob("run", commands, room, config, Path()), nodes, "it")
     with pytest.raises(NotReady, match=f"^it has room for {room} peers with "):
-        check_capacity(Job("run", commands, room + 1, config, Path()), nodes, "it")
+        check_capacity(LaunchJob("run", commands, room + 1, config, Path()), nodes, "it")
 
 
 def test_enclosing_job_is_hidden_from_commands(monkeypatch: pytest.MonkeyPatch) -> None:

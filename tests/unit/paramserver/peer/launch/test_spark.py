@@ -15,8 +15,8 @@ from paramserver.errors import NotReady, UserError
 from paramserver.peer.launch.launcher import MAX_LOG_BYTES, PeerStatus
 from paramserver.peer.launch.managers.spark.reports import (
     MAX_LINE_BYTES,
-    Report,
     ReportServer,
+    TaskReport,
     send,
 )
 from paramserver.peer.launch.managers.spark.slots import (
@@ -122,7 +122,7 @@ def answer(server: ReportServer, task: socket.socket) -> bytes:
     return received[0]
 
 
-def connect(server: ReportServer, report: Report) -> socket.socket:
+def connect(server: ReportServer, report: TaskReport) -> socket.socket:
     task = socket.create_connection(("127.0.0.1", server.port))
     send(task, "hello", report.token, "node")
     return task

@@ -9,7 +9,7 @@ import pytest
 from paramserver.config.launch import LaunchConfig
 from paramserver.errors import NotReady, TryAgain, UserError
 from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import Command, Job, PeerStatus
+from paramserver.peer.launch.launcher import LaunchJob, PeerCommand, PeerStatus
 from paramserver.peer.launch.supervisor import MAX_CRASHES, MIN_UPTIME, NOTICE_INTERVAL, Supervisor
 
 RUNNING, QUEUED = PeerStatus("running"), PeerStatus("pending", "Resources")
@@ -31,9 +31,9 @@ class ScriptedLauncher:
         self.output = ""
         self.stopped = False
         self.reports: list[str] = []
-        commands = dict.fromkeys(self.statuses, Command("paramserver", ()))
+        commands = dict.fromkeys(self.statuses, PeerCommand("paramserver", ()))
         config = LaunchConfig.model_validate({"on": on, "queue_timeout": 100.0})
-        job = Job("run", commands, min_peers, config, directory)
+        job = LaunchJob("run", commands, min_peers, config, directory)
         bootstrap = BootstrapInfo("00", "host:1", remote=on != "local")
         self.supervisor = Supervisor(self, job, commands, bootstrap, self.reports.append, 60.0)
 
@@ -214,8 +214,8 @@ def test_replacement_that_slowly_fails_to_join_is_given_up(tmp_path: Path) -> No
 def test_spare_worker_does_not_stand_in_for_a_queued_shard(tmp_path: Path) -> None:
     launcher = ScriptedLauncher(tmp_path, "slurm")
     launcher.statuses |= {"shard-0": RUNNING, "shard-1": QUEUED}
-    commands = dict.fromkeys(launcher.statuses, Command("paramserver", ()))
-    job = Job("run", commands, 3, LaunchConfig(on="slurm"), tmp_path)
+    commands = dict.fromkeys(launcher.statuses, PeerCommand("paramserver", ()))
+    job = LaunchJob("run", commands, 3, LaunchConfig(on="slurm"), tmp_path)
     supervisor = Supervisor(launcher, job, ("peer-0", "peer-1"), BootstrapInfo("00", "host:1"))
     supervisor.poll(0)
     assert supervisor.waits_for == "slurm to start 1 peer (Resources)"

@@ -32,7 +32,7 @@ from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.replication.slice_replica import SliceReplica
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
-from paramserver.shard.vectors.messages import Compute, LinearCombination, Summand
+from paramserver.shard.vectors.messages import CombineVectors, LinearCombination, Summand
 from paramserver.shard.vectors.operations import ComputeWork
 from tests.harness.shard import SIZE, A, FakeShard, running_applier
 
@@ -326,7 +326,7 @@ def compute(
     peer: Peer, request: int, *combinations: tuple[int, dict[int, float]], drop: int = 0
 ) -> None:
     """Create solver vectors on a primary, and optionally drop one."""
-    message = Compute(
+    message = CombineVectors(
         table="t",
         owner=1,
         request=request,

@@ -11,7 +11,7 @@ from paramserver.base.arrays import Floats
 from paramserver.errors import BadMessage, NonFinite, NotReady, OutOfMemory, Rejected, StaleSequence
 from paramserver.shard import memory as shard_memory
 from paramserver.shard.messages import SliceRef
-from paramserver.shard.vectors.messages import Compute, DotPair, LinearCombination, Summand
+from paramserver.shard.vectors.messages import CombineVectors, DotPair, LinearCombination, Summand
 from paramserver.shard.vectors.operations import ComputeWork
 from paramserver.shard.vectors.store import MAX_VECTORS
 from tests.harness.shard import SIZE, FakeShard, LimitedAllocator
@@ -28,7 +28,7 @@ def compute_work(
     put: int | None = None,
     owner: int = 5,
 ) -> ComputeWork:
-    message = Compute(
+    message = CombineVectors(
         table="t",
         owner=owner,
         request=request,

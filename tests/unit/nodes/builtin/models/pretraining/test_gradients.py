@@ -13,7 +13,7 @@ from nodes.builtin.data import load_dataset
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.models import ModelConfig
 from nodes.builtin.models.pretraining.config import PretrainConfig
-from nodes.builtin.models.pretraining.plan import Pretraining, Stage
+from nodes.builtin.models.pretraining.plan import Pretraining, PretrainingStage
 from nodes.builtin.models.pretraining.step import FIRST_STREAM_ID
 from nodes.builtin.worker.learner import Learner
 from nodes.builtin.worker.options import BatchPosition
@@ -136,7 +136,7 @@ def test_sparsity_penalty_gradient(rng: np.random.Generator) -> None:
     )
     h0 = sigmoid(plain.v @ plain.w + plain.b)
     factor = 0.5 * (h0.mean(axis=0) - 0.1)
-    stage: Stage = plain.stage
+    stage: PretrainingStage = plain.stage
     sparse.assert_gradient(
         plain.grad(stage.weight) + np.outer(plain.v.sum(axis=0), factor),
         plain.grad(stage.bias) + ROWS * factor,
