@@ -19,8 +19,8 @@ from paramserver.errors import UserError
 from paramserver.monitor.status.summary import describe_sparse_table, is_only_rows
 
 if TYPE_CHECKING:
-    from paramserver.cluster.health import ShardRows
     from paramserver.cluster.map import ClusterMap, Member
+    from paramserver.cluster.messages import ShardRows
     from paramserver.cluster.row_usage import SparseTableDocument
 
 

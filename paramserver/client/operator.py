@@ -14,8 +14,7 @@ from paramserver.client.connect import Client
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
 from paramserver.cluster.coordination.connecting import connect_observer
 from paramserver.cluster.coordination.coordinator import MemberInfo
-from paramserver.cluster.health import GetHealth, GetHealthReply
-from paramserver.cluster.messages import DrainPeer, DrainStatus
+from paramserver.cluster.messages import DrainPeer, DrainStatus, GetHealth, GetHealthReply
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.rpc.tcp.network import TcpNetwork

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypedDict
 
-from paramserver.cluster.health import PrimaryRows, ShardRows
 from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.messages import PrimaryRows, ShardRows
 
 MAX_COUNTS = 4096
 """The most pairs of a shard and a sparse table in the leader's report, which must stay small."""

@@ -39,7 +39,8 @@ from paramserver.config.sections import PeerConfig
 from paramserver.config.spec.run import WorkerScope
 from paramserver.errors import NotReady
 from paramserver.monitor.doctor.dial_back import DialBackService
-from paramserver.monitor.doctor.measurement import measurement_handlers
+from paramserver.monitor.doctor.measurement import send_bytes
+from paramserver.monitor.doctor.messages import BytesRequest
 from paramserver.monitor.health.monitor import HealthMonitor
 from paramserver.monitor.status.server import StatusServer, StatusServerFactory
 from paramserver.monitor.status.snapshot import StatusBuilder
@@ -146,7 +147,7 @@ class Peer:
         )
         self.handlers = self.requests.handlers
         self.requests.add(DialBackService(self._network).handlers)
-        self.requests.add(measurement_handlers(config.cluster.replicas))
+        self.requests.add({BytesRequest: partial(send_bytes, replicas=config.cluster.replicas)})
         self.store = SliceStore(
             RowMemory(me.name, config.cluster.shard_memory or default_shard_memory())
         )

@@ -8,7 +8,6 @@ from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION
 from paramserver.checkpoint.tables.restorer import Restorer
 from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.health import PeerHealth
 from paramserver.cluster.leader.durable import RESTORE_PENDING
 from paramserver.cluster.leader.service import Leader
 from paramserver.cluster.map_view import MapView
@@ -18,6 +17,7 @@ from paramserver.cluster.messages import (
     DropTable,
     GetMap,
     GetMapReply,
+    PeerHealth,
     Probe,
     ProbeReply,
     TablesChanged,

@@ -24,9 +24,9 @@ from paramserver.checkpoint.tables.calls import StorageCalls
 from paramserver.checkpoint.tables.files import Manifest
 from paramserver.checkpoint.tables.log import TableLog
 from paramserver.checkpoint.tables.primaries import Primaries
-from paramserver.cluster.health import Problem
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
+from paramserver.cluster.messages import Problem
 from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles

@@ -22,7 +22,6 @@ from paramserver.checkpoint.messages import (
     ReportCheckpoints,
 )
 from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.health import Problem
 from paramserver.cluster.leader.durable import (
     absent_chains,
     restore_tables,
@@ -34,7 +33,7 @@ from paramserver.cluster.leader.recovery_timer import MAX_POLL_GAP
 from paramserver.cluster.leader.service import Leader
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import MapView
-from paramserver.cluster.messages import StoredTable
+from paramserver.cluster.messages import Problem, StoredTable
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import NotReady, ParamserverError, StorageFailed
 from paramserver.rpc.pool import ConnectionPool

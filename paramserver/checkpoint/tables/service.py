@@ -15,8 +15,8 @@ from paramserver.checkpoint.tables.loader import SliceLoader
 from paramserver.checkpoint.tables.writer import SliceWriter
 from paramserver.client.checkpoints import request_checkpoint
 from paramserver.client.routing import Router
-from paramserver.cluster.health import Problem
 from paramserver.cluster.map_view import LocalMap, MapView
+from paramserver.cluster.messages import Problem
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import ParamserverError
 from paramserver.rpc.pool import ConnectionPool

@@ -40,7 +40,7 @@ async def run_checks(device: str | None, output: Callable[[str], None]) -> int:
     await asyncio.to_thread(check_names, findings)
     findings.heading("Ports")
     await check_ports(findings)
-    findings.heading("Loopback network (ratio: higher is better)")
+    findings.heading("Loopback network")
     await check_network(findings)
     findings.heading("Devices")
     await check_devices(findings, device)

@@ -12,12 +12,13 @@ from paramserver.base.timing import DIAL_BACK_TIMEOUT, PROBE_TIMEOUT
 from paramserver.base.wording import escape_controls, pluralize
 from paramserver.cluster.coordination.connecting import connect_observer
 from paramserver.cluster.coordination.members import MemberInfo
-from paramserver.cluster.health import DialBack, DialBackReply, GetHealth
 from paramserver.cluster.joining import announced_address
+from paramserver.cluster.messages import GetHealth
 from paramserver.config.address import is_loopback, split_address
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
 from paramserver.monitor.doctor.findings import Findings
+from paramserver.monitor.doctor.messages import DialBack, DialBackReply
 from paramserver.rpc.network import Listener, Network
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.receive_budget import ReceiveBudget

@@ -14,9 +14,9 @@ from typing import Literal
 
 from paramserver.base.hosts import resolve_host
 from paramserver.base.timing import DIAL_BACK_TIMEOUT
-from paramserver.cluster.health import DialBack, DialBackReply
 from paramserver.config.address import join_address
 from paramserver.errors import NotReady, ParamserverError
+from paramserver.monitor.doctor.messages import DialBack, DialBackReply
 from paramserver.rpc.network import Network
 from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.rpc.wire.handshake import Identity

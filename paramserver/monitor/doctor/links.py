@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import statistics
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from paramserver.base.identity import new_identity
@@ -14,19 +12,15 @@ from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.config.address import split_address
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import NotReady, ParamserverError
-from paramserver.monitor.doctor.messages import MAX_REPLY_BYTES, BytesRequest, GetReplicas
+from paramserver.monitor.doctor.measurement import measure_link
+from paramserver.monitor.doctor.messages import BytesRequest
 from paramserver.monitor.planning.timings import Link
 from paramserver.monitor.planning.traffic import Cluster
-from paramserver.rpc.network import Channel
 from paramserver.rpc.tcp.network import TcpNetwork
 from paramserver.rpc.wire.handshake import Identity
 
 MAX_PEERS = 3
 """The most peers to measure. They take turns, because they share this machine's link."""
-TRIPS = 5
-FIRST_BYTES = 32 << 10
-TRANSFER_SECONDS, TRANSFER_TRIPS = 0.15, 4
-"""Transfers grow until one takes this many seconds and round trips, which ends TCP's slow start."""
 
 
 class MeasuredCluster(NamedTuple):
@@ -70,8 +64,8 @@ async def measure_cluster(
             channel = await network.connect(member.address, config.timeout)
             async with contextlib.AsyncExitStack() as stack:
                 stack.push_async_callback(channel.close)
-                replicas = (await channel.request(GetReplicas(), timeout=config.timeout)).replicas
-                links[member.name] = await _measure(channel, config.timeout)
+                replicas = (await channel.request(BytesRequest(0), timeout=config.timeout)).replicas
+                links[member.name] = await measure_link(channel, config.timeout)
         except ParamserverError as error:
             if member in shards:  # a worker may be behind NAT
                 raise NotReady(f"cannot measure the link to shard {member.name}: {error}") from None
@@ -85,28 +79,3 @@ def _host(member: MemberInfo) -> str:
 
 def _one_per_host(members: Sequence[MemberInfo]) -> list[MemberInfo]:
     return list({_host(member): member for member in members}.values())[:MAX_PEERS]
-
-
-async def _measure(channel: Channel, timeout: float) -> Link:
-    """Return the round trip, and the rate of the slower direction."""
-    memory = memoryview(bytearray(MAX_REPLY_BYTES))
-
-    async def seconds(sent: int, received: int) -> float:
-        start = time.perf_counter()
-        await channel.request(
-            BytesRequest(received), [memory[:sent]], into=[memory[:received]], timeout=timeout
-        )
-        return time.perf_counter() - start
-
-    trip = statistics.median([await seconds(0, 0) for _ in range(TRIPS)])
-    down = await measure_rate(lambda size: seconds(0, size), trip)
-    return Link(min(down, await measure_rate(lambda size: seconds(size, 0), trip)), trip)
-
-
-async def measure_rate(transfer: Callable[[int], Awaitable[float]], trip: float) -> float:
-    """Return the bytes per second of ``transfer``, which returns its seconds for a size in bytes."""
-    size, enough = FIRST_BYTES, max(TRANSFER_SECONDS, TRANSFER_TRIPS * trip)
-    while (seconds := await transfer(size)) < enough and size < MAX_REPLY_BYTES:
-        size = min(size * (4 if seconds < enough / 2 else 2), MAX_REPLY_BYTES)
-    seconds = min(seconds, await transfer(size))
-    return size / max(seconds - trip, seconds / 10)

@@ -1,18 +1,26 @@
-"""The peer's end of a measurement of its link."""
+"""Measures a link's round trip and rate: both ends of the exchange of `BytesRequest` messages.
+
+``paramserver plan --join`` measures the links to a cluster's peers in this way, and
+``paramserver doctor`` the link to another process on its own machine.
+"""
 
 from __future__ import annotations
 
+import statistics
+import time
+from collections.abc import Awaitable, Callable
 from functools import cache
 
 from paramserver.errors import BadMessage
-from paramserver.monitor.doctor.messages import (
-    MAX_REPLY_BYTES,
-    BytesReply,
-    BytesRequest,
-    GetReplicas,
-    GetReplicasReply,
-)
-from paramserver.rpc.requests import Handler, Request, Response
+from paramserver.monitor.doctor.messages import MAX_REPLY_BYTES, BytesReply, BytesRequest
+from paramserver.monitor.planning.timings import Link
+from paramserver.rpc.network import Channel
+from paramserver.rpc.requests import Request, Response
+
+TRIPS = 5
+FIRST_BYTES = 32 << 10
+TRANSFER_SECONDS, TRANSFER_TRIPS = 0.15, 4
+"""Transfers grow until one takes this many seconds and round trips, which ends TCP's slow start."""
 
 
 @cache
@@ -21,14 +29,38 @@ def _zeros() -> memoryview:
     return memoryview(bytes(MAX_REPLY_BYTES))
 
 
-def send_bytes(request: Request[object]) -> Response:
-    """Reply to a `BytesRequest` with that many bytes."""
+def send_bytes(request: Request[object], replicas: int = 1) -> Response:
+    """Reply to a `BytesRequest` with that many bytes, and with this peer's ``cluster.replicas``."""
     message = request.message
     if not isinstance(message, BytesRequest) or message.size > MAX_REPLY_BYTES:
         raise BadMessage(f"expected a BytesRequest for at most {MAX_REPLY_BYTES} bytes")
-    return Response(BytesReply(), [_zeros()[: message.size]])
+    return Response(BytesReply(replicas), [_zeros()[: message.size]])
 
 
-def measurement_handlers(replicas: int) -> dict[type, Handler]:
-    """Return the handlers of a peer whose ``cluster.replicas`` is ``replicas``."""
-    return {BytesRequest: send_bytes, GetReplicas: lambda _: Response(GetReplicasReply(replicas))}
+async def measure_link(channel: Channel, timeout: float) -> Link:
+    """Return an idle channel's round trip, and the rate of its slower direction.
+
+    Raises:
+        RequestFailed: A request made no progress for ``timeout`` seconds.
+    """
+    memory = memoryview(bytearray(MAX_REPLY_BYTES))
+
+    async def seconds(sent: int, received: int) -> float:
+        start = time.perf_counter()
+        await channel.request(
+            BytesRequest(received), [memory[:sent]], into=[memory[:received]], timeout=timeout
+        )
+        return time.perf_counter() - start
+
+    trip = statistics.median([await seconds(0, 0) for _ in range(TRIPS)])
+    down = await measure_rate(lambda size: seconds(0, size), trip)
+    return Link(min(down, await measure_rate(lambda size: seconds(size, 0), trip)), trip)
+
+
+async def measure_rate(transfer: Callable[[int], Awaitable[float]], trip: float) -> float:
+    """Return the bytes per second of ``transfer``, which returns its seconds for a size in bytes."""
+    size, enough = FIRST_BYTES, max(TRANSFER_SECONDS, TRANSFER_TRIPS * trip)
+    while (seconds := await transfer(size)) < enough and size < MAX_REPLY_BYTES:
+        size = min(size * (4 if seconds < enough / 2 else 2), MAX_REPLY_BYTES)
+    seconds = min(seconds, await transfer(size))
+    return size / max(seconds - trip, seconds / 10)

@@ -1,8 +1,8 @@
-"""Messages with which ``paramserver doctor`` and ``plan`` measure a link. Kinds 160 to 163."""
+"""Messages with which ``paramserver doctor`` and ``plan`` test a link. Kinds 160 to 163."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -13,7 +13,13 @@ MAX_REPLY_BYTES = 16 << 20
 
 @message(161)
 class BytesReply:
-    """Reply to `BytesRequest`; the body carries the payload."""
+    """Reply to `BytesRequest`; the body carries the payload.
+
+    Attributes:
+        replicas: The peer's ``cluster.replicas``, on which the traffic over its link depends.
+    """
+
+    replicas: Annotated[int, Field(gt=0)] = 1
 
 
 @message(160)
@@ -24,12 +30,27 @@ class BytesRequest(RequestMessage[BytesReply]):
 
 
 @message(163)
-class GetReplicasReply:
-    """Reply to `GetReplicas`."""
+class DialBackReply:
+    """Reply to `DialBack`.
 
-    replicas: Annotated[int, Field(gt=0)]
+    Attributes:
+        address: The address that the peer dialed.
+        connected: True if the requester itself accepted the connection.
+        resolves: What the request's ``host`` resolves to on the peer: the "same" IP address as in
+            ``address``, only "other" ones, or "nothing".
+    """
+
+    address: str
+    connected: bool
+    resolves: Literal["same", "other", "nothing"]
 
 
 @message(162)
-class GetReplicas(RequestMessage[GetReplicasReply]):
-    """Ask a peer for its ``cluster.replicas``."""
+class DialBack(RequestMessage[DialBackReply]):
+    """Ask a peer to connect to ``port`` at the IP address that this request comes from.
+
+    ``host`` is the name that the requester would advertise. It is looked up, but never dialed.
+    """
+
+    port: Annotated[int, Field(gt=0, lt=1 << 16)]
+    host: Annotated[str, Field(max_length=255)]

@@ -11,7 +11,9 @@ from pydantic import BaseModel, Field
 from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import PROBLEM_GRACE, SLOW_LINK_GRACE
 from paramserver.base.wording import format_bytes, pluralize
-from paramserver.cluster.health import (
+from paramserver.cluster.leader.view import LeaderView, is_registered
+from paramserver.cluster.map import Chain, Member
+from paramserver.cluster.messages import (
     PROBLEM_KINDS,
     PeerHealth,
     Problem,
@@ -19,8 +21,6 @@ from paramserver.cluster.health import (
     RunCheckpoint,
     ShardRows,
 )
-from paramserver.cluster.leader.view import LeaderView, is_registered
-from paramserver.cluster.map import Chain, Member
 from paramserver.config.address import is_loopback
 from paramserver.monitor.health.slow_link import find_slow_host
 

@@ -24,7 +24,9 @@ from paramserver.base.timing import (
 )
 from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.failure_detector import FailureDetector
-from paramserver.cluster.health import (
+from paramserver.cluster.leader.service import Leader
+from paramserver.cluster.map_view import MapView
+from paramserver.cluster.messages import (
     GetHealth,
     GetHealthReply,
     PeerHealth,
@@ -34,8 +36,6 @@ from paramserver.cluster.health import (
     RunCheckpoint,
     ShardRows,
 )
-from paramserver.cluster.leader.service import Leader
-from paramserver.cluster.map_view import MapView
 from paramserver.cluster.row_usage import have_same_slices, limit_reports
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, ParamserverError

@@ -26,7 +26,7 @@ any other key being missing or null.
   ``frames`` and ``bytes`` that it has sent to other processes. On a shard, ``replication`` has the
   `paramserver.shard.replication.replicator.ReplicationCounters`.
 - ``health``: ``state`` as at ``/readyz``; ``problems``, the most serious first, each a
-  `paramserver.cluster.health.Problem`; and ``checkpoints`` by active run: the ``age`` in seconds
+  `paramserver.cluster.messages.Problem`; and ``checkpoints`` by active run: the ``age`` in seconds
   of its last one or, unless one was ``saved``, of its attempt.
 - ``coordinator``: ``kind state leader`` (a peer's name) ``term is_leader``, and ``faults``, the
   errors of invalid documents in the coordinator, by path.

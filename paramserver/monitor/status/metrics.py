@@ -17,7 +17,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from paramserver.cluster.health import PROBLEM_KINDS
+from paramserver.cluster.messages import PROBLEM_KINDS
 from paramserver.config.spec.run import Phase
 
 STALENESS_BOUNDS = (0, 1, 2, 4, 8, 16, 32, 63, 127)

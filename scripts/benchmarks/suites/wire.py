@@ -15,7 +15,6 @@ from paramserver.client.connect import Client
 from paramserver.client.table import PartialSum, PulledTable, TableClient
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import ConnectionLost
-from paramserver.monitor.doctor.payloads import receive
 from paramserver.rpc.tcp.tls.credentials import load_credentials
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
@@ -35,6 +34,17 @@ QUICK_BYTES_PER_ROUND = 4 << 20
 HEADER = struct.Struct("<?Q")
 """Request header of the raw socket baseline: whether it is a pull, and the size in bytes."""
 ACK = b"."
+
+
+def receive(source: socket.socket, view: memoryview) -> bool:
+    """Fill ``view`` from a blocking socket; return False on EOF."""
+    filled = 0
+    while filled < len(view):
+        count = source.recv_into(view[filled:])
+        if not count:
+            return False
+        filled += count
+    return True
 
 
 def cases(quick: bool) -> list[Case]:

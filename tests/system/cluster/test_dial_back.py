@@ -7,10 +7,10 @@ import socket
 
 import pytest
 
-from paramserver.cluster.health import DialBack, DialBackReply
 from paramserver.errors import NotReady
 from paramserver.monitor.doctor import dial_back
 from paramserver.monitor.doctor.cluster import check_cluster
+from paramserver.monitor.doctor.messages import DialBack, DialBackReply
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.tcp.network import TcpNetwork
 from paramserver.rpc.wire.handshake import Identity

@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from paramserver.cluster.health import PROBLEM_KINDS
+from paramserver.cluster.messages import PROBLEM_KINDS
 from paramserver.monitor.status.metrics import scrape
 from paramserver.peer.peer import Peer
 from tests.harness.cluster import cluster, until

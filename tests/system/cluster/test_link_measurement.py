@@ -8,7 +8,8 @@ import pytest
 
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import BadMessage, NotReady
-from paramserver.monitor.doctor.links import measure_cluster, measure_rate
+from paramserver.monitor.doctor.links import measure_cluster
+from paramserver.monitor.doctor.measurement import measure_rate
 from paramserver.monitor.doctor.messages import MAX_REPLY_BYTES, BytesRequest
 from paramserver.monitor.planning.traffic import Cluster
 from paramserver.rpc.tcp.network import TcpNetwork

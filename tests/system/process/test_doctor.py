@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -180,13 +181,9 @@ async def test_probe_that_does_not_exit_is_killed(
 
 async def test_network_benchmark_returns_timings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    monkeypatch.setattr(network, "ROUNDS", 1)
-    ours, raw = await network.measure_network()
-    for times in (ours, raw):
-        assert len(times.trips) == network.TRIPS
-        assert len(times.replies) == network.REPLIES
-        assert times.latency > 0
-        assert times.goodput > 0
+    lines: list[str] = []
+    await network.check_network(Findings(lines.append))
+    assert re.match(r" +ok +[\d.]+ µs per round trip, [\d.]+ GB/s", lines[0]), lines
 
 
 @pytest.mark.parametrize("text", ["import sys\nsys.exit('no socket')\n", "input()\n"])

@@ -8,8 +8,8 @@ import pytest
 
 from nodes.cli.status import _lines
 from paramserver.cli import tables as command
-from paramserver.cluster.health import PeerHealth, PrimaryRows, ShardRows
 from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.messages import PeerHealth, PrimaryRows, ShardRows
 from paramserver.cluster.row_usage import MAX_COUNTS, describe_rows, limit_reports
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
 from paramserver.config.spec.table import TableSpec

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from paramserver.base.identity import ChainOwner
 from paramserver.base.timing import PROBLEM_GRACE
-from paramserver.cluster.health import PeerHealth, Problem
 from paramserver.cluster.leader.failover import repair_chains
 from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.messages import PeerHealth, Problem
 from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.health.assessment import (
     MAX_PROBLEMS_PER_KIND,
