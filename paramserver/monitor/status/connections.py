@@ -1,17 +1,18 @@
-"""The status server's HTTP connections: served by aiohttp, with connection limits and timeouts."""
+"""HTTP connections with limits and timeouts, for the status server and the prediction service.
+
+aiohttp parses the requests and writes the responses. Its own runners neither bound the number of
+connections nor disconnect a client that stops reading, so this module adds both.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import math
-import socket
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, cast
 
 from aiohttp import HttpVersion11, web
-
-from paramserver.monitor.status.routes import StatusRoutes, error_response
 
 log = logging.getLogger(__name__)
 
@@ -20,8 +21,6 @@ REQUEST_TIMEOUT = 15.0
 SEND_TIMEOUT = 3.0
 """Seconds in which a client must read `MIN_SEND_BYTES` of a pending response."""
 MIN_SEND_BYTES = 32 * 1024
-SHUTDOWN_GRACE = 0.3
-"""Seconds for in-flight responses to finish at shutdown, and as many again once cancelled."""
 OPTIONS: dict[str, Any] = {
     "access_log": None,
     "auto_decompress": False,
@@ -34,65 +33,63 @@ OPTIONS: dict[str, Any] = {
 }
 
 
-class HttpConnections:
-    """Serves at most `limit` connections; `evict_oldest` makes room for a new one.
+TEXT = "text/plain; charset=utf-8"
+HEADERS = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+        "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "Server": "paramserver",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+}
+"""Headers added to every response."""
 
-    The other arguments are those of `StatusRoutes`.
+
+class HttpServer(web.Server):
+    """The protocol factory of a server with at most ``limit`` connections.
+
+    A new connection is always accepted: the longest-idle one, or else the oldest, makes room for it.
+
+    Args:
+        respond: Returns the response to a request. It is cancelled if the client disconnects.
+        limit: The maximum number of connections, of which half may stream.
     """
 
     def __init__(
-        self,
-        status: Callable[[], dict[str, object]],
-        ready: Callable[[], tuple[str, str]],
-        names: Collection[str],
-        limit: int,
-        token: str | None,
+        self, respond: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], limit: int
     ) -> None:
-        self._routes = StatusRoutes(status, ready, names, token)
-        self._limit = limit
-        # Cancel handlers on disconnect, so that no documents are built for closed streams.
-        self._server = web.Server(
-            self._handle, request_factory=_build_request, handler_cancellation=True
-        )
+        super().__init__(self._handle, request_factory=_build_request, handler_cancellation=True)
+        self._respond = respond
+        self.limit = limit
 
-    def __len__(self) -> int:
-        return len(self._open_connections())
+    def __call__(self) -> HttpConnection:
+        """Make room for a new connection, and return its protocol."""
+        if len(self.connections) >= self.limit:
+            _evict_oldest(self.clients, self.limit)
+        return HttpConnection(self)
 
     @property
-    def subscribers(self) -> int:
-        """Number of connections that are streaming events."""
-        return sum(client.streaming for client in self._open_connections())
+    def clients(self) -> list[HttpConnection]:
+        """The open connections."""
+        return [one for one in cast("list[HttpConnection]", self.connections) if not one.closed]
 
-    async def accept(self, connection: socket.socket) -> None:
-        """Start serving an accepted socket."""
-        evict_oldest(self._open_connections(), self._limit)
-        loop = asyncio.get_running_loop()
-        await loop.connect_accepted_socket(lambda: HttpConnection(self._server, loop), connection)
-
-    async def close(self) -> None:
-        """Finish or abort all in-flight responses within 1 s."""
-        connections = self._open_connections()
-        self._routes.events.close()
-        self._server.pre_shutdown()
-        await self._server.shutdown(SHUTDOWN_GRACE)
-        for client in connections:
+    async def close(self, grace: float) -> None:
+        """Give responses ``grace`` seconds to finish and as many to be cancelled, then disconnect."""
+        clients = self.clients
+        self.pre_shutdown()
+        await self.shutdown(grace)
+        for client in clients:
             client.abort()
-
-    def _open_connections(self) -> list[HttpConnection]:
-        clients = cast("list[HttpConnection]", self._server.connections)
-        return [client for client in clients if not client.closed]
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         client = cast(HttpConnection, request.protocol)
         client.idle = False
-        response = self._routes.respond(request)
-        if not isinstance(response, web.Response):  # an event stream
-            subscribers = [other for other in self._open_connections() if other.streaming]
-            evict_oldest(subscribers, max(self._limit // 2, 1))
-            client.streaming = True
+        response = await self._respond(request)
         await response.prepare(request)
-        if client.streaming:
-            await self._routes.events.stream_to(lambda event: client.send(response, event))
         await response.write_eof()
         client.idle, client.idle_since = True, asyncio.get_running_loop().time()
         return response
@@ -108,8 +105,10 @@ class HttpConnection(web.RequestHandler):
         closed: True once the connection was lost or aborted.
     """
 
-    def __init__(self, server: web.Server, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, server: HttpServer) -> None:
+        loop = asyncio.get_running_loop()
         super().__init__(server, loop=loop, **OPTIONS)
+        self._server = server
         self.idle_since = loop.time()
         self.idle = True
         self.streaming = False
@@ -122,6 +121,12 @@ class HttpConnection(web.RequestHandler):
         """Close the connection immediately, discarding unsent data."""
         self.closed = True
         self._socket_transport.abort()
+
+    def start_streaming(self) -> None:
+        """Mark this connection as an event stream, and end the oldest one if there are too many."""
+        streams = [client for client in self._server.clients if client.streaming]
+        _evict_oldest(streams, max(self._server.limit // 2, 1))
+        self.streaming = True
 
     async def send(self, response: web.StreamResponse, data: bytes) -> None:
         """Write part of a response and wait until the write buffer has drained."""
@@ -190,6 +195,19 @@ class HttpConnection(web.RequestHandler):
         log.debug(*args, **kw)
 
 
+def error_response(status: int, text: str, **extra_headers: str) -> web.Response:
+    """Return a one-line plain-text error response with the given HTTP status."""
+    return build_response(f"{text}\n".encode(), status=status, **extra_headers)
+
+
+def build_response(
+    body: bytes, content_type: str = TEXT, *, status: int = 200, **extra_headers: str
+) -> web.Response:
+    """Return a response with the security headers."""
+    headers = HEADERS | {"Content-Type": content_type} | extra_headers
+    return web.Response(status=status, body=body, headers=headers)
+
+
 def _build_request(
     message: Any, payload: Any, protocol: Any, writer: Any, task: Any
 ) -> web.BaseRequest:
@@ -199,7 +217,7 @@ def _build_request(
     return web.BaseRequest(message, payload, protocol, writer, task, asyncio.get_running_loop())
 
 
-def evict_oldest(clients: Iterable[HttpConnection], limit: int) -> None:
+def _evict_oldest(clients: Iterable[HttpConnection], limit: int) -> None:
     """Abort connections until fewer than `limit` remain: idle ones first, then the oldest."""
     connections = sorted(clients, key=lambda client: (not client.idle, client.idle_since))
     for client in connections[: max(len(connections) + 1 - limit, 0)]:

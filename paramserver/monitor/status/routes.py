@@ -6,11 +6,17 @@ import hmac
 from collections.abc import Callable, Collection
 from functools import cache
 from importlib import resources
-from typing import Any
+from typing import Any, cast
 
 from aiohttp import web
 
 from paramserver.base.json_documents import encode_json
+from paramserver.monitor.status.connections import (
+    HEADERS,
+    HttpConnection,
+    build_response,
+    error_response,
+)
 from paramserver.monitor.status.host_check import is_allowed_host
 from paramserver.monitor.status.metrics import scrape
 from paramserver.monitor.status.sse import StatusBroadcaster
@@ -18,20 +24,6 @@ from paramserver.monitor.status.summary import summarize
 
 METHODS = ("GET", "HEAD")
 PROBES = ("/livez", "/readyz")
-TEXT = "text/plain; charset=utf-8"
-HEADERS = {
-    "Cache-Control": "no-store",
-    "Content-Security-Policy": (
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
-        "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-    ),
-    "Cross-Origin-Resource-Policy": "same-origin",
-    "Referrer-Policy": "no-referrer",
-    "Server": "paramserver",
-    "X-Content-Type-Options": "nosniff",
-    "X-Frame-Options": "DENY",
-}
-"""Headers added to every response."""
 STATIC_FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
     **{
@@ -66,8 +58,8 @@ class StatusRoutes:
         self._token = token
         self.events = StatusBroadcaster(self._document)
 
-    def respond(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Return the response to `request`; a bare `web.StreamResponse` starts an event stream."""
+    async def respond(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Return the response to `request`, or send it if it is an event stream."""
         hosts = request.headers.getall("Host", [])
         if len(hosts) != 1 or not is_allowed_host(hosts[0], self._names):
             return error_response(
@@ -87,21 +79,29 @@ class StatusRoutes:
             return error_response(401, text, **{"WWW-Authenticate": "Bearer"})
         match request.path:
             case "/status":
-                return _response(self._document(), "application/json")
+                return build_response(self._document(), "application/json")
             case "/events":
-                extra_headers = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
-                return web.StreamResponse(headers=HEADERS | extra_headers)
+                return await self._stream_events(request)
             case "/metrics":
                 accept = ",".join(request.headers.getall("Accept", []))
-                return _response(*scrape(self._status, self._ready, accept))
+                return build_response(*scrape(self._status, self._ready, accept))
             case "/livez":
-                return _response(b"ok\n")
+                return build_response(b"ok\n")
             case "/readyz":
                 return self._readiness(details=authorized)
             case path if path in STATIC_FILES:
                 name, content_type = STATIC_FILES[path]
-                return _response(_static_file(name), content_type)
+                return build_response(_static_file(name), content_type)
         return error_response(404, "not found: the status page is at /")
+
+    async def _stream_events(self, request: web.BaseRequest) -> web.StreamResponse:
+        extra_headers = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
+        response = web.StreamResponse(headers=HEADERS | extra_headers)
+        client = cast(HttpConnection, request.protocol)
+        client.start_streaming()
+        await response.prepare(request)
+        await self.events.stream_to(lambda event: client.send(response, event))
+        return response
 
     def _is_authorized(self, request: web.BaseRequest) -> bool:
         """Check the bearer token (RFC 6750). A browser's EventSource can send it only in the URL."""
@@ -129,19 +129,9 @@ class StatusRoutes:
         lines += [f"also: {problem['message']}" for problem in problems[1:]]
         lines += summarize(document)
         text = "".join(f"{' '.join(line.split())}\n" for line in lines)
-        return _response(text.encode(errors="replace"), status=503 if state == "not ready" else 200)
-
-
-def error_response(status: int, text: str, **extra_headers: str) -> web.Response:
-    """Return a one-line plain-text error response with the given HTTP status."""
-    return _response(f"{text}\n".encode(), status=status, **extra_headers)
-
-
-def _response(
-    body: bytes, content_type: str = TEXT, *, status: int = 200, **extra_headers: str
-) -> web.Response:
-    headers = HEADERS | {"Content-Type": content_type} | extra_headers
-    return web.Response(status=status, body=body, headers=headers)
+        return build_response(
+            text.encode(errors="replace"), status=503 if state == "not ready" else 200
+        )
 
 
 @cache

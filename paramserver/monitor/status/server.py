@@ -1,26 +1,28 @@
 """The listening socket and lifecycle of a peer's HTTP status server.
 
-`paramserver.monitor.status.connections` is imported on the first connection: aiohttp is a peer's
+The modules that need aiohttp are imported on the first connection: aiohttp is a peer's
 slowest import, and most peers never receive a status request.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
+import importlib
 import ipaddress
 import logging
 import resource
 import socket
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Protocol
 
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.config.address import join_address
 from paramserver.errors import AddressInUse, NotReady
 
 if TYPE_CHECKING:
-    from paramserver.monitor.status.connections import HttpConnections
+    from paramserver.monitor.status.connections import HttpServer
 
 log = logging.getLogger(__name__)
 
@@ -32,8 +34,8 @@ SEND_BUFFER = 32 * 1024
 """Kernel send buffer per connection in bytes; small, so that a stalled client is noticed early."""
 ACCEPT_RETRY_INTERVAL = 1.0
 """Seconds to wait after failing to accept a connection."""
-ACCEPT_GRACE = 0.3
-"""Seconds that `StatusServer.close` waits for a connection that is being accepted."""
+SHUTDOWN_GRACE = 0.3
+"""Seconds for in-flight responses to finish at shutdown, and as many again once cancelled."""
 
 
 class StatusEndpoint(Protocol):
@@ -79,21 +81,17 @@ class StatusServer:
     ) -> None:
         self._status = status
         self._ready = ready
-        self._names: tuple[str, ...] = ()
-        self._token: str | None = None
-        self._limit = MAX_CONNECTIONS
-        self._socket: socket.socket | None = None
-        self._accept_task: asyncio.Task[None] | None = None
-        self._connections: HttpConnections | None = None
+        self._limit = connection_limit(MAX_CONNECTIONS, MAX_FD_FRACTION)
+        self._cleanup = contextlib.AsyncExitStack()
+        self._accepting: asyncio.Task[None] | None = None
+        self._http: HttpServer | None = None
         self.address: str | None = None
 
     def __repr__(self) -> str:
-        count, subscribers = (
-            (len(self._connections), self._connections.subscribers) if self._connections else (0, 0)
-        )
+        clients = self._http.clients if self._http is not None else []
         return (
-            f"<StatusServer at {self.address}, {count} of {self._limit} connections, "
-            f"{subscribers} subscribers>"
+            f"<StatusServer at {self.address}, {len(clients)} of {self._limit} connections, "
+            f"{sum(client.streaming for client in clients)} subscribers>"
         )
 
     async def start(
@@ -116,108 +114,87 @@ class StatusServer:
             AddressInUse: Another process is listening on the port.
             NotReady: `host` is not an address of this machine, or the port is not permitted.
         """
-        self._socket = await _bind(host, port)
+        fix = "set status.port to another port or to 0, or set status.host to a local address"
+        listener = await listen(host, port, "the status page", fix)
+        self._cleanup.callback(listener.close)
+        # Accepted connections inherit the buffer size.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
         name = advertise or socket.gethostname()
-        self._names, self._token = (host, name), token
-        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if files != resource.RLIM_INFINITY:
-            self._limit = min(MAX_CONNECTIONS, max(int(files * MAX_FD_FRACTION), 1))
-        bound, bound_port = self._socket.getsockname()[:2]
+        bound, bound_port = listener.getsockname()[:2]
         wildcard = ipaddress.ip_address(bound).is_unspecified
         self.address = join_address(name if wildcard else bound, bound_port)
-        self._watch_socket(self._socket)
+        self._accepting = asyncio.create_task(self._accept(listener, (host, name), token))
         return self.address
 
-    def _watch_socket(self, listener: socket.socket) -> None:
+    async def _accept(
+        self, listener: socket.socket, names: Sequence[str], token: str | None
+    ) -> None:
+        """Accept connections one at a time, so that a burst cannot exceed the limit."""
         loop = asyncio.get_running_loop()
+        while True:
+            await _until_readable(listener)
+            try:
+                http = self._http = self._http or await self._open_http(names, token)
+                await loop.connect_accepted_socket(http, listener.accept()[0])
+            except (BlockingIOError, ConnectionError):
+                pass  # the client has already disconnected
+            except (OSError, ImportError) as error:  # too many open files, a broken installation
+                text = "cannot serve the status page, retrying in %g s: %s"
+                log.error(text, ACCEPT_RETRY_INTERVAL, error)
+                await asyncio.sleep(ACCEPT_RETRY_INTERVAL)
 
-        def on_readable() -> None:
-            loop.remove_reader(listener)
-            self._accept_task = loop.create_task(self._accept(listener))
+    async def _open_http(self, names: Sequence[str], token: str | None) -> HttpServer:
+        await asyncio.to_thread(importlib.import_module, "paramserver.monitor.status.routes")
+        from paramserver.monitor.status.connections import HttpServer
+        from paramserver.monitor.status.routes import StatusRoutes
 
-        self._accept_task = None
-        loop.add_reader(listener, on_readable)
-
-    async def _accept(self, listener: socket.socket) -> None:
-        """Accept all pending connections, then watch the socket again."""
-        try:
-            if self._connections is None:
-                connections_class = await asyncio.to_thread(_import_connections)
-                self._connections = connections_class(
-                    self._status, self._ready, self._names, self._limit, self._token
-                )
-            while True:
-                connection, _ = listener.accept()
-                connection.setblocking(False)
-                await self._connections.accept(connection)
-        except (BlockingIOError, ConnectionError):
-            pass  # no connection is pending, or the client has already disconnected
-        except (OSError, ImportError) as error:  # too many open files, a broken installation
-            log.error(
-                "cannot serve the status page, retrying in %g s: %s",
-                ACCEPT_RETRY_INTERVAL,
-                error,
-            )
-            await asyncio.sleep(ACCEPT_RETRY_INTERVAL)
-        self._watch_socket(listener)
+        routes = StatusRoutes(self._status, self._ready, names, token)
+        http = HttpServer(routes.respond, self._limit)
+        self._cleanup.push_async_callback(http.close, SHUTDOWN_GRACE)
+        self._cleanup.callback(routes.events.close)
+        return http
 
     async def close(self) -> None:
         """Stop listening, and finish or abort all in-flight responses within 1 s."""
-        listener, self._socket, self.address = self._socket, None, None
-        if listener is None:
-            return
-        try:
-            if self._accept_task is not None:
-                await asyncio.wait({self._accept_task}, timeout=ACCEPT_GRACE)
-            if self._accept_task is not None:
-                await cancel_and_wait(self._accept_task)
-            asyncio.get_running_loop().remove_reader(listener)
-            if self._connections is not None:
-                await self._connections.close()
-        finally:
-            listener.close()
+        self.address = None
+        async with self._cleanup:
+            if self._accepting is not None:
+                await cancel_and_wait(self._accepting)
 
 
-def _import_connections() -> type[HttpConnections]:
-    from paramserver.monitor.status.connections import HttpConnections
+def connection_limit(most: int, fraction: float) -> int:
+    """Return ``most``, or this ``fraction`` of the file descriptor limit if that is less."""
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return most if files == resource.RLIM_INFINITY else min(most, max(int(files * fraction), 1))
 
-    return HttpConnections
 
+async def listen(host: str, port: int, what: str, fix: str) -> socket.socket:
+    """Return a non-blocking socket that listens on the first address of ``host``.
 
-async def _bind(host: str, port: int) -> socket.socket:
-    """Return a socket that listens on the first address of ``host``."""
-    address = join_address(host, port)
+    Raises:
+        NotReady: The address cannot be bound, or is in use (`AddressInUse`). The message says that
+            ``what`` cannot be served, and ends with ``fix``.
+    """
     try:
-        addresses = await asyncio.get_running_loop().getaddrinfo(
+        found = await asyncio.get_running_loop().getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
-        return _listen(addresses[0])
+        family, *_, bound = found[0]
+        # A server on "::" also accepts IPv4 clients.
+        both = bound[0] == "::" and socket.has_dualstack_ipv6()
+        listener = socket.create_server(bound, family=family, dualstack_ipv6=both)
     except OSError as error:
-        if error.errno == errno.EADDRINUSE:
-            raise AddressInUse(
-                f"cannot serve the status page at {address}: the address is in use; "
-                "set status.port to another port, or to 0 for any free one",
-                address=address,
-            ) from error
-        raise NotReady(
-            f"cannot serve the status page at {address}: {error.strerror or error}; set status.host "
-            "to an address of this machine and status.port to a port you may use, or to 0",
-            address=address,
-        ) from error
-
-
-def _listen(address_info: tuple[Any, ...]) -> socket.socket:
-    family, kind, protocol, _, address = address_info
-    listener = socket.socket(family, kind, protocol)
-    try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        # Accepted connections inherit the buffer size.
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
-        listener.setblocking(False)
-        listener.bind(address)
-        # With SO_REUSEADDR, some port conflicts are reported by listen() and not by bind().
-        listener.listen()
-    except BaseException:
-        listener.close()
-        raise
+        kind = AddressInUse if error.errno == errno.EADDRINUSE else NotReady
+        address, reason = join_address(host, port), str(error.strerror or error).split(" (while")[0]
+        raise kind(f"cannot serve {what} at {address}: {reason}; {fix}", address=address) from error
+    listener.setblocking(False)
     return listener
+
+
+async def _until_readable(listener: socket.socket) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(listener, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(listener)

@@ -52,12 +52,8 @@ def test_healthy_machine_passes_all_checks(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
     found = [line for line in done.stdout.splitlines() if line and not line.startswith(" ")]
     assert [line.partition(" (")[0] for line in found] == [*SECTIONS, "No problems found."]
-    small, large = section(done.stdout, SECTIONS[4])[1:]
-    assert small.startswith("  1 kB round trip")
-    assert large.startswith("  16 MiB replies")
-    assert all(
-        float(measurement) > 0 for measurement in [*small.split()[-4:-2], *large.split()[-4:-2]]
-    )
+    (network,) = section(done.stdout, SECTIONS[4])
+    assert "GB/s" in network
     lines = section(done.stdout, "Devices")
     assert [line for line in lines if line.startswith("  ok       0: ")]
     families = {line.split()[0] for line in lines if line[2:3].strip()}

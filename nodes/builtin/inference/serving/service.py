@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import json
-import resource
-import socket
 import time
 from collections.abc import AsyncIterator
 from functools import lru_cache
-from typing import Any, cast
+from typing import Any
 
 from aiohttp import web
 from prometheus_client import (
@@ -27,9 +24,10 @@ from nodes.builtin.inference.serving.batching import Batcher
 from nodes.builtin.inference.serving.predictor import Predictor
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.config.address import is_loopback, join_address
-from paramserver.errors import AddressInUse, NotReady, UserError
-from paramserver.monitor.status.connections import HttpConnection, evict_oldest
+from paramserver.errors import UserError
+from paramserver.monitor.status.connections import HttpServer
 from paramserver.monitor.status.host_check import is_allowed_host
+from paramserver.monitor.status.server import connection_limit, listen
 
 MAX_BODY_BYTES = 16 << 20
 MAX_PENDING_BYTES = 64 << 20
@@ -83,35 +81,22 @@ class PredictionService:
         Raises:
             NotReady: The address cannot be bound.
         """
-        loop, server = (
-            asyncio.get_running_loop(),
-            web.Server(self._handle, handler_cancellation=True),
-        )
+        server = HttpServer(self._handle, connection_limit(MAX_CONNECTIONS, 1 / 2))
         # Only a service on loopback gains from it; behind a proxy the names are unknown.
         self._check_host = is_loopback(host)
-        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        limit = MAX_CONNECTIONS if files < 0 else min(MAX_CONNECTIONS, files // 2)
-
-        def accept() -> HttpConnection:
-            if len(clients := cast("list[HttpConnection]", server.connections)) >= limit:
-                evict_oldest((client for client in clients if not client.closed), limit)
-            return HttpConnection(server, loop)
-
-        listener = await loop.create_server(accept, sock=_bind(host, port))
+        sock = await listen(host, port, "predictions", "give --listen another address")
+        listener = await asyncio.get_running_loop().create_server(server, sock=sock)
         batching = asyncio.create_task(self._batcher.run())
         try:
             yield join_address(*listener.sockets[0].getsockname()[:2])
         finally:
             listener.close()
-            server.pre_shutdown()
             try:
-                await server.shutdown(SHUTDOWN_GRACE)
+                await server.close(SHUTDOWN_GRACE)
             finally:
                 await cancel_and_wait(batching)
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        client = cast(HttpConnection, request.protocol)
-        client.idle = False
         try:
             return await self._route(request)
         except _Refusal as refusal:
@@ -120,8 +105,6 @@ class PredictionService:
             return web.json_response(
                 {"error": str(refusal)}, status=refusal.status, headers=headers
             )
-        finally:
-            client.idle, client.idle_since = True, asyncio.get_running_loop().time()
 
     async def _route(self, request: web.BaseRequest) -> web.StreamResponse:
         if self._check_host and not _is_local_name(request.headers.get("Host", "")):
@@ -194,13 +177,3 @@ def _parse(body: bytearray) -> dict[str, Any] | list[Any]:
     if not isinstance(document, dict | list):
         raise _Refusal(400, "expected one row as a JSON object, or an array of rows")
     return document
-
-
-def _bind(host: str, port: int) -> socket.socket:
-    try:
-        family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        return socket.create_server(cast("tuple[str, int]", address), family=family)
-    except OSError as error:
-        kind = AddressInUse if error.errno == errno.EADDRINUSE else NotReady
-        reason = str(error.strerror).partition(" (while")[0]
-        raise kind(f"--listen {join_address(host, port)}: {reason}: use another address") from error

@@ -338,8 +338,8 @@ async def test_new_connection_evicts_idle_ones_but_not_streams(server: StatusSer
 
 async def test_connection_limit_follows_the_fd_limit() -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    server = StatusServer(dict, lambda: ("ok", "ok"))
     resource.setrlimit(resource.RLIMIT_NOFILE, (240, limits[1]))
+    server = StatusServer(dict, lambda: ("ok", "ok"))
     try:
         await server.start("127.0.0.1", 0)
         assert "0 of 30 connections" in repr(server)

@@ -157,7 +157,7 @@ async def test_stalled_bodies_are_bounded_and_time_out(
         assert (await post(client, ROW))[0] == 200
         writer.close()
         with pytest.raises(
-            AddressInUse, match=r"^--listen 127\.0\.0\.1:\d+: Address already in use:"
+            AddressInUse, match=r"at 127\.0\.0\.1:\d+: Address already in use; give --listen"
         ):
             async with service.PredictionService(Predictor(pumps)).listening(*address):
                 pass
