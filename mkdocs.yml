@@ -20,7 +20,7 @@ nav:
       - how-to/jax.md
       - how-to/recipes.md
       - how-to/data.md
-      - how-to/table-files.md
+      - how-to/tabular-files.md
       - how-to/analyze.md
       - how-to/pipelines.md
       - how-to/sparse-features.md

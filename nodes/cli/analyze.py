@@ -14,7 +14,7 @@ import typer
 from nodes.builtin.data import load_dataset
 from nodes.builtin.data.analysis.dataset import analyze_dataset
 from nodes.builtin.data.analysis.text import ASCII_BLOCKS, BLOCKS, format_analysis
-from nodes.builtin.data.config import TABLE_SOURCES, parse_column
+from nodes.builtin.data.config import TABULAR_FORMATS, parse_column
 from nodes.builtin.data.remote.mirror import local_sources
 from nodes.builtin.data.sources import resolve_paths
 from nodes.builtin.recipe.loading import is_data_path, load_recipe
@@ -35,12 +35,12 @@ def analyze(
     """Show column types, missing values, distributions, class balance, IDs and label leaks."""
     flags = {"data.label": parse_column(label) if label is not None else None}
     config = load_recipe(data, sets=set_ or (), flags=flags, data_only=True).config.data
-    if config.kind in TABLE_SOURCES:
-        from nodes.builtin.data.analysis.table import analyze_table  # slow to import
+    if config.kind in TABULAR_FORMATS:
+        from nodes.builtin.data.analysis.tabular import analyze_tabular  # slow to import
 
         with local_sources(resolve_paths(config)) as local:
             choose = is_data_path(parse_path(data)) and "sparse" not in config.model_fields_set
-            analysis = analyze_table(local, choose_sparse=choose)
+            analysis = analyze_tabular(local, choose_sparse=choose)
         analysis.data = str(config.path).removeprefix(f"{Path.cwd()}/")
     else:
         analysis = analyze_dataset(load_dataset(config))

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from nodes.builtin.data import load_dataset
-from nodes.builtin.models.file import read_table_schema
+from nodes.builtin.models.file import read_tabular_schema
 from nodes.builtin.planning.choice import Planner
 from nodes.builtin.planning.measure import measure_step
 from nodes.builtin.planning.report import PlanReport
@@ -90,7 +90,7 @@ def plan(
     }
     config = load_recipe(recipe, sets=set_ or (), flags=flags).config
     weights = config.model.weights
-    dataset = load_dataset(config.data, read_table_schema(weights) if weights else None)
+    dataset = load_dataset(config.data, read_tabular_schema(weights) if weights else None)
     variants = find_variants(config, dataset)
 
     cluster = replace(counted or _configured(config), replicas=config.cluster.replicas)

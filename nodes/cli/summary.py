@@ -11,7 +11,7 @@ import typer
 from nodes.builtin.data import Schema, load_dataset
 from nodes.builtin.inference.trained import load
 from nodes.builtin.models import Model
-from nodes.builtin.models.file import MODEL_FILE, read_table_schema
+from nodes.builtin.models.file import MODEL_FILE, read_tabular_schema
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.summary import summarize
 from nodes.builtin.recipe.loading import load_recipe
@@ -38,10 +38,10 @@ def summary(
     if json_:
         print(json.dumps(rows), flush=True)
         return
-    if schema.table is not None:
-        from nodes.builtin.data.tables.model_inputs import load_pipeline  # slow to import
+    if schema.tabular is not None:
+        from nodes.builtin.data.tabular.model_inputs import load_pipeline  # slow to import
 
-        print("\n".join(load_pipeline(schema.table).describe()), end="\n\n")
+        print("\n".join(load_pipeline(schema.tabular).describe()), end="\n\n")
     table = [HEADER]
     for row in rows:
         inputs = ", ".join(f"{name} {_shape(shape)}" for name, shape in row.inputs)
@@ -76,7 +76,7 @@ def _load_model(
     with suppress_echo():
         recipe = load_recipe(model, sets=sets or (), flags=flags).config
         weights = recipe.model.weights
-        dataset = load_dataset(recipe.data, read_table_schema(weights) if weights else None)
+        dataset = load_dataset(recipe.data, read_tabular_schema(weights) if weights else None)
         return Pretraining(recipe.model, recipe.pretrain, dataset).model, dataset.schema, {}
 
 

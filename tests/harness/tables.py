@@ -11,7 +11,7 @@ import numpy as np
 
 import nodes
 from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
-from nodes.builtin.data.tables.model_inputs import load_pipeline
+from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.inference.inputs import InputOptions, open_inputs
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models import Model, ModelConfig
@@ -33,8 +33,8 @@ def load_text(path: Path, content: str | bytes, base: Schema | None = None, **ke
 
 def feature_names(schema: Schema) -> list[str]:
     """Return the names of the features of a table."""
-    assert schema.table is not None
-    return load_pipeline(schema.table).feature_names()
+    assert schema.tabular is not None
+    return load_pipeline(schema.tabular).feature_names()
 
 
 def read_inputs(

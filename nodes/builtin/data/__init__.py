@@ -1,4 +1,19 @@
-"""Dataset loading, validation, preprocessing and shuffling."""
+"""Reads a user's data, preprocesses it, and serves it to training and to trained models.
+
+Start with `sources`, which opens data of every format, and with `dataset.Dataset`, which is what
+training reads. `config` has the recipe's `data` section, and `schema` has what a model remembers about
+its training data.
+
+    readers/      parse files and data frames; they know nothing about features or models
+    tabular/      choose the columns and the label of tabular data, and feed its rows to the pipeline
+    pipeline/     infer column types, fit the preprocessing steps, and apply them
+    images/       decode, resize and augment images and videos
+    text/         encode the characters of a text for a language model
+    preparation/  split and shuffle the examples, and write them to the cache
+    blocks/       store the prepared examples, and read them in the order of an epoch
+    remote/       mirror data from object stores
+    analysis/     implement `paramserver analyze`
+"""
 
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset

@@ -11,14 +11,14 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, Strict, model_validator
 
 from nodes.builtin.data.label_encoding import label_key
+from nodes.builtin.data.paths import is_pattern, pattern_root, sample_parts
 from nodes.builtin.data.pipeline.config import Direction, Size, StepConfig
-from nodes.builtin.data.table_paths import is_pattern, pattern_root, sample_parts
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
 from paramserver.config.fields import parse_text
 from paramserver.config.sections import FilePath, Fraction, Section, field_error
 from paramserver.config.spec.run import MAX_EXAMPLES
 
-Source = Literal[
+SourceFormat = Literal[
     "digits", "iris", "mnist", "csv", "jsonl", "parquet", "npz", "images", "libsvm", "text"
 ]
 Task = Literal["classification", "regression"]
@@ -27,7 +27,7 @@ MissingPolicy = Literal["impute", "error", "drop"]
 Standardize = bool | Literal["min_max"]
 ShiftSplits = Literal["train", "all"]
 
-SUFFIXES: dict[str, Source] = {
+SUFFIXES: dict[str, SourceFormat] = {
     **dict.fromkeys((".csv", ".tsv", ".tab", ".txt", ".data"), "csv"),
     **dict.fromkeys((".jsonl", ".ndjson", ".json"), "jsonl"),
     **dict.fromkeys((".parquet", ".pq"), "parquet"),
@@ -35,7 +35,7 @@ SUFFIXES: dict[str, Source] = {
     **dict.fromkeys((".libsvm", ".svmlight", ".svm"), "libsvm"),
     "": "images",
 }
-TABLE_SOURCES = ("csv", "jsonl", "parquet", "libsvm")
+TABULAR_FORMATS = ("csv", "jsonl", "parquet", "libsvm")
 FILE_SOURCES = frozenset((*SUFFIXES.values(), "text"))
 """The sources that read the user's own files, as opposed to built-in datasets."""
 TEXT_VALIDATION_FRACTION = 0.1
@@ -100,21 +100,21 @@ def _delimiter(value: object) -> object:
     return value
 
 
-def infer_source(path: Path) -> Source | None:
+def infer_source(path: Path) -> SourceFormat | None:
     """Return the `data.source` implied by a path's suffix, or None if the suffix is unknown.
 
     Text formats may be compressed: rows.csv.gz is CSV. A folder or a glob pattern that holds only
     tables of one format has that format.
     """
     source = _source_by_suffix(path)
-    if source not in TABLE_SOURCES:
+    if source not in TABULAR_FORMATS:
         sources = {_source_by_suffix(part) for part in sample_parts(path)}
-        if len(sources) == 1 and sources <= set(TABLE_SOURCES):
+        if len(sources) == 1 and sources <= set(TABULAR_FORMATS):
             return sources.pop()
     return source
 
 
-def _source_by_suffix(path: Path) -> Source | None:
+def _source_by_suffix(path: Path) -> SourceFormat | None:
     if path.suffix.lower() in COMPRESSED_SUFFIXES:
         source = SUFFIXES.get(Path(path.stem).suffix.lower())
         return source if source in ("csv", "jsonl", "libsvm") else None
@@ -256,7 +256,7 @@ class DataConfig(Section):
     )
     """The keys with which features and targets reach the model unchanged."""
 
-    source: Source | None = None
+    source: SourceFormat | None = None
     path: Location | None = None
     root: FilePath | None = None
     sql: Annotated[str, Field(min_length=1)] | None = None
@@ -297,9 +297,9 @@ class DataConfig(Section):
             return self  # `load_recipe` sets the source, and validates again
         if self.path is not None and self.kind != _source_by_suffix(self.path):
             self._set_default("source", self.kind)  # peers cannot look into the folder
-        if self.sql is not None and self.kind not in TABLE_SOURCES:
+        if self.sql is not None and self.kind not in TABULAR_FORMATS:
             raise field_error("sql", f"applies only to tables, not {self.kind}")
-        if self.sparse and self.kind not in TABLE_SOURCES:
+        if self.sparse and self.kind not in TABULAR_FORMATS:
             raise field_error("sparse", f"applies only to tables, not {self.kind}")
         if self.kind == "text":
             self._set_default("test", 0.0)
@@ -338,7 +338,7 @@ class DataConfig(Section):
                 "files: prepare them as it was trained, and save them as x and y in an .npz file",
             )
         if (names := self.class_names) is not None:
-            if self.task == "regression" or self.kind not in (*TABLE_SOURCES, "npz"):
+            if self.task == "regression" or self.kind not in (*TABULAR_FORMATS, "npz"):
                 raise field_error("class_names", "applies only to classes in tables and .npz files")
             if len({label_key(name) for name in names} - {""}) != (self.classes or len(names)):
                 raise field_error("class_names", "must have one distinct name for each class")
@@ -373,7 +373,7 @@ class DataConfig(Section):
         return self.source is None and isinstance(self.path, ObjectUrl) and not self.path.suffix
 
     @property
-    def kind(self) -> Source:
+    def kind(self) -> SourceFormat:
         """The effective source: `source` if set, otherwise inferred from the suffix of `path`."""
         if self.source is not None:
             return self.source

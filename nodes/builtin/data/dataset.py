@@ -17,10 +17,9 @@ from nodes.builtin.data.blocks.order import EpochOrder
 from nodes.builtin.data.blocks.split import Split
 from nodes.builtin.data.blocks.store import BlockStore, Fetch
 from nodes.builtin.data.config import Task
-from nodes.builtin.data.encoded import IdBatch
+from nodes.builtin.data.encoded import Features, IdBatch, Labels
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.transforms.scaling import Transform
-from nodes.builtin.data.types import Features, Labels
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import pluralize
 

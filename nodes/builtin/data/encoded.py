@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -225,3 +225,29 @@ def take(array: npt.NDArray[Any], rows: Rows) -> npt.NDArray[Any]:
     if isinstance(rows, slice) or not array.flags.c_contiguous:
         return array[rows]
     return array.take(rows, axis=0)
+
+
+Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8]
+
+Labels = npt.NDArray[np.int32] | npt.NDArray[np.float32]
+
+
+class RawFeatures(Protocol):
+    """Unpreprocessed features [rows, features]: an array, or a lazy array-like object.
+
+    ``x[rows]`` selects rows, and ``numpy.asarray(x)`` materializes the array.
+    """
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape (rows, features)."""
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The element type."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, rows: Any, /) -> Any: ...
+
+    def __array__(self) -> npt.NDArray[Any]: ...

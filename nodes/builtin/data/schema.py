@@ -15,7 +15,7 @@ ColumnType = Literal["number", "text", "date", "other"]
 
 
 @dataclass(frozen=True)
-class TableColumn:
+class TabularColumn:
     """A column that a model's pipeline reads, and how it was parsed in training.
 
     Attributes:
@@ -30,7 +30,7 @@ class TableColumn:
 
 
 @dataclass(frozen=True)
-class TableSchema:
+class TabularSchema:
     """The table that a model was trained on, and how its rows become features.
 
     Attributes:
@@ -46,7 +46,7 @@ class TableSchema:
     """
 
     pipeline: str = field(repr=False)
-    columns: tuple[TableColumn, ...]
+    columns: tuple[TabularColumn, ...]
     names: tuple[str, ...]
     label: str
     named: bool = True
@@ -89,7 +89,7 @@ class Schema:
         outputs: The number of classes or regression targets.
         class_names: The class names; empty if the classes are integers from 0.
         transform: The preprocessing of arrays and pixels.
-        table: The columns and their preprocessing, if the data was a table.
+        tabular: The columns and their preprocessing, if the data was a table.
         target: The standardization of the regression targets, or None if they are unscaled.
         positions: The number of labels per example: 1, or the sequence length for text.
         text_labels: True if the labels were an array of strings, so that "1" is predicted as a
@@ -103,7 +103,7 @@ class Schema:
     outputs: int
     class_names: tuple[str, ...] = ()
     transform: Transform = field(default_factory=Transform)
-    table: TableSchema | None = None
+    tabular: TabularSchema | None = None
     target: TargetScale | None = None
     positions: int = 1
     text_labels: bool = field(default=False, compare=False)
@@ -118,8 +118,8 @@ class Schema:
     @property
     def image_spans(self) -> tuple[tuple[int, tuple[int, ...]], ...]:
         """The first feature and the shape of each image in an example."""
-        if self.table is not None:
-            return self.table.images
+        if self.tabular is not None:
+            return self.tabular.images
         return ((0, self.shape),) if len(self.shape) in (2, 3) else ()
 
     @property

@@ -12,17 +12,17 @@ from pathlib import Path
 
 import numpy as np
 
-from nodes.builtin.data.assemble import Examples, assemble
-from nodes.builtin.data.config import SOURCE_KEYS, TABLE_SOURCES, DataConfig
+from nodes.builtin.data.config import SOURCE_KEYS, TABULAR_FORMATS, DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.images.load import load_images
-from nodes.builtin.data.prepared import identify_files, load_prepared
+from nodes.builtin.data.paths import exists, pattern_root
+from nodes.builtin.data.preparation.assemble import Examples, assemble
+from nodes.builtin.data.preparation.caching import identify_files, load_prepared
 from nodes.builtin.data.readers.idx import find_images_file, find_labels_file
 from nodes.builtin.data.readers.mnist import find_mnist, load_mnist
 from nodes.builtin.data.readers.npz import load_npz
 from nodes.builtin.data.remote.mirror import Mirror, local_sources
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.table_paths import exists, pattern_root
 from nodes.builtin.data.text.reader import load_text
 from nodes.builtin.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
@@ -51,8 +51,8 @@ def load_dataset(
     """
     config = resolve_paths(config)
     inherited: object = None
-    if base is not None and base.table is not None and config.kind in TABLE_SOURCES:
-        inherited = [asdict(base.table), base.labels]
+    if base is not None and base.tabular is not None and config.kind in TABULAR_FORMATS:
+        inherited = [asdict(base.tabular), base.labels]
     base, directories = base if inherited else None, set[str]()
     return load_prepared(
         config,
@@ -67,11 +67,11 @@ def _prepare(
     config: DataConfig, base: Schema | None, directories: set[str], choose_sparse: bool
 ) -> Dataset:
     with local_sources(config) as local:
-        if local.kind not in TABLE_SOURCES:
+        if local.kind not in TABULAR_FORMATS:
             return _LOADERS[local.kind](local)
-        from nodes.builtin.data.tables.training import prepare_table  # slow to import
+        from nodes.builtin.data.tabular.training import prepare_tabular  # slow to import
 
-        return prepare_table(local, base, directories, choose_sparse=choose_sparse)
+        return prepare_tabular(local, base, directories, choose_sparse=choose_sparse)
 
 
 def _identify(config: DataConfig) -> object:
@@ -79,10 +79,10 @@ def _identify(config: DataConfig) -> object:
     urls = {key: url for key in SOURCE_KEYS if isinstance(url := getattr(config, key), ObjectUrl)}
     if urls:
         return _identify_with_urls(config, urls)
-    if config.kind in TABLE_SOURCES:
-        from nodes.builtin.data.tables.training import identify_tables  # slow to import
+    if config.kind in TABULAR_FORMATS:
+        from nodes.builtin.data.tabular.training import identify_tabular  # slow to import
 
-        return identify_tables(config)
+        return identify_tabular(config)
     path = config.path
     if config.kind == "mnist":
         path = find_mnist(config)

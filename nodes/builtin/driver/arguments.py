@@ -53,9 +53,9 @@ def sort_sources(
     Raises:
         UserError: There is neither, the data is given twice, or a type is wrong.
     """
-    is_table = is_stream(recipe) or (is_frame(recipe) and not isinstance(recipe, Mapping))
+    is_tabular = is_stream(recipe) or (is_frame(recipe) and not isinstance(recipe, Mapping))
     batched = is_batched(recipe) and not isinstance(recipe, Recipe)
-    if is_table or batched or isinstance(recipe, Dataset | list | tuple):
+    if is_tabular or batched or isinstance(recipe, Dataset | list | tuple):
         if data is not None:
             raise UserError(f"{caller}: data was passed both positionally and as data=")
         recipe, data = None, cast(InMemoryData, recipe)
@@ -144,12 +144,12 @@ def open_recipe(
         pairs, data = peek(cast(Iterable[object], data))
     parts = data if isinstance(data, list | tuple) else ()
     has_frames = len(parts) in (2, 4) and (is_frame(parts[0]) or is_sparse_matrix(parts[0]))
-    is_table = (is_stream(data) and not pairs) or is_frame(data) or has_frames
-    names = FRAME_FILES if is_table else (ARRAYS_FILE,)
+    is_tabular = (is_stream(data) and not pairs) or is_frame(data) or has_frames
+    names = FRAME_FILES if is_tabular else (ARRAYS_FILE,)
     paths = [(directory / name).absolute() for name in names]
     try:
-        if is_table:
-            from nodes.builtin.data.tables.in_memory import write_frames  # slow to import
+        if is_tabular:
+            from nodes.builtin.data.tabular.in_memory import write_frames  # slow to import
 
             keys = write_frames(data, paths)
         elif pairs:
@@ -165,7 +165,7 @@ def open_recipe(
         replaced_keys: list[str] = []  # these files of the recipe must not be read
         if isinstance(data, Dataset):
             schema, replaced_keys = data.schema, ["test_path", "validation_path"]
-        elif len(parts) > 2 and not is_table:
+        elif len(parts) > 2 and not is_tabular:
             replaced_keys = ["test_path"]
         own = loaded.data.model_copy(update=dict.fromkeys(replaced_keys))
         yield loaded.model_copy(update={"data": own}), schema

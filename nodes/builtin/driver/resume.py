@@ -17,7 +17,7 @@ from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.data.config import PATH_KEYS, SOURCE_KEYS
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.task import RecipeTask
-from nodes.builtin.models.file import read_model, read_table_schema
+from nodes.builtin.models.file import read_model, read_tabular_schema
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import (
     ENV_ALIASES,
@@ -110,12 +110,12 @@ def _schema(checkpoint: Checkpoint) -> Schema:
     return Manifest.from_bytes((checkpoint.directory / MODEL_INFO_FILE).read_bytes()).data_schema
 
 
-def table_schema(checkpoint: Checkpoint) -> Schema | None:
+def tabular_schema(checkpoint: Checkpoint) -> Schema | None:
     """Return the schema of a checkpoint's model if that is trained on a table, otherwise None."""
     if checkpoint.stored is None:
-        return read_table_schema(checkpoint.directory / MODEL_FILE)
+        return read_tabular_schema(checkpoint.directory / MODEL_FILE)
     schema = _schema(checkpoint)
-    return schema if schema.table is not None else None
+    return schema if schema.tabular is not None else None
 
 
 def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, object]) -> Recipe:

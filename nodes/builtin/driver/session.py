@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.data.remote.shared_cache import SharedCache
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.driver.resume import changes, manager_note, resume_plan, table_schema
+from nodes.builtin.driver.resume import changes, manager_note, resume_plan, tabular_schema
 from nodes.builtin.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.builtin.driver.task import RecipeTask
-from nodes.builtin.models.file import read_table_schema
+from nodes.builtin.models.file import read_tabular_schema
 from nodes.builtin.models.warm_start import matching_rows, warm_start
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import RECIPE_HEADER, recipe_file
@@ -143,8 +143,13 @@ class TrainingSession(Session[RecipeTask]):
         )
         start, base = recipe.model.weights, None
         if start is not None:  # when resuming, the original file may be gone
-            base = read_table_schema(start) if checkpoint is None else table_schema(checkpoint)
-        if checkpoint is not None and base is not None and base.table and not base.table.inherited:
+            base = read_tabular_schema(start) if checkpoint is None else tabular_schema(checkpoint)
+        if (
+            checkpoint is not None
+            and base is not None
+            and base.tabular
+            and not base.tabular.inherited
+        ):
             base = None
         if dataset is None:
             dataset = load_dataset(recipe.data, base)

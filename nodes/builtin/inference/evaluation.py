@@ -161,8 +161,8 @@ def _load_recipe_dataset(
             f"{trained.path}: was trained on the result of a query, which is never run implicitly: "
             f"pass DATA, or --sql {shlex.quote(' '.join(config.sql.split()))}"
         )
-    table = trained.schema.table
-    base = trained.schema if table is not None and table.inherited else None
+    tabular = trained.schema.tabular
+    base = trained.schema if tabular is not None and tabular.inherited else None
     dataset = load_dataset(config.model_copy(update={"sql": sql}), base)
     schema = dataset.schema
     if _in_run_directory(config.path, trained.path) and schema.features == trained.schema.features:

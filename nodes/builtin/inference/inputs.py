@@ -12,14 +12,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.encoded import Encoded, IdBatch, KnownIds
+from nodes.builtin.data.encoded import Encoded, IdBatch, KnownIds, Labels, RawFeatures
 from nodes.builtin.data.images.load import list_inputs, list_labeled, read_for_model
 from nodes.builtin.data.readers.arrays import infer_objects, is_frame, write_arrays
 from nodes.builtin.data.readers.npz import match_channel_order
 from nodes.builtin.data.readers.rows import infer_format, read_features, read_labeled
 from nodes.builtin.data.remote.mirror import local_path
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.types import Labels, RawFeatures
 from nodes.builtin.models.forward import MAX_BATCH_ROWS
 from nodes.errors import DataError
 from nodes.run.locations import ARRAYS_FILE
@@ -112,8 +111,8 @@ def _open_local(
         raise DataError(
             f"data: expected a file, a data frame or arrays (x, y), not {type(data).__name__}"
         )
-    if _is_table(data, schema, options, labeled=labeled):
-        with _open_table(data, schema, options, labeled=labeled) as batches:
+    if _is_tabular(data, schema, options, labeled=labeled):
+        with _open_tabular(data, schema, options, labeled=labeled) as batches:
             yield batches
         return
     if options.sql is not None:
@@ -130,19 +129,19 @@ def _open_local(
     yield InputBatches(len(x), _array_batches(x, y, schema))
 
 
-def _is_table(data: Any, schema: Schema, options: InputOptions, *, labeled: bool) -> bool:
-    if schema.table is not None:
+def _is_tabular(data: Any, schema: Schema, options: InputOptions, *, labeled: bool) -> bool:
+    if schema.tabular is not None:
         return True
     if isinstance(data, Path):
-        return infer_format(data, schema) == "table"
+        return infer_format(data, schema) == "tabular"
     return is_frame(data) and (labeled or options.sql is not None)
 
 
 @contextlib.contextmanager
-def _open_table(
+def _open_tabular(
     data: Any, schema: Schema, options: InputOptions, *, labeled: bool
 ) -> Iterator[InputBatches]:
-    from nodes.builtin.data.tables.opening import open_for_model  # slow to import
+    from nodes.builtin.data.tabular.opening import open_for_model  # slow to import
 
     # A program that predicts on frames with further columns need not hear of them in each call.
     with contextlib.ExitStack() as stack:

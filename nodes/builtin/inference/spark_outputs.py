@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from nodes.builtin.data.label_encoding import MAX_INFERRED_CLASSES
 from nodes.builtin.data.readers.tabular.spark import convert_batch
-from nodes.builtin.data.tables.model_inputs import load_pipeline
+from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.errors import DataError, ModelError
 from paramserver.base.arrays import Doubles
@@ -26,9 +26,9 @@ class SparkOutputs:
     """
 
     def __init__(self, model: TrainedModel) -> None:
-        if model.schema.table is None or not model.schema.table.named:
+        if model.schema.tabular is None or not model.schema.tabular.named:
             raise ModelError(f"{model.path}: Spark needs a model of a table with column names")
-        self._model, self._table = model, model.schema.table
+        self._model, self._tabular = model, model.schema.tabular
 
     @cached_property
     def classes(self) -> list[float] | list[bool] | list[str]:
@@ -61,7 +61,7 @@ class SparkOutputs:
             DataError: One is missing.
         """
         found = []
-        for name in (column.name for column in self._table.columns):
+        for name in (column.name for column in self._tabular.columns):
             owners = [name] if name in available else []
             owners = owners or [one for one in available if name.startswith(f"{one}.")]
             if not owners:
@@ -71,7 +71,7 @@ class SparkOutputs:
 
     def predict(self, batch: pa.RecordBatch, vectors: Sequence[str]) -> Iterator[pa.StructArray]:
         """Yield the fields of `types` for consecutive rows; ``vectors`` names the ML vectors."""
-        kinds = {source.name: source.kind for source in load_pipeline(self._table).inputs}
+        kinds = {source.name: source.kind for source in load_pipeline(self._tabular).inputs}
         for part in convert_batch(batch, {name: kinds[name] == "sparse" for name in vectors}):
             for outputs in self._model.iter_outputs(part):
                 yield pa.StructArray.from_arrays(self._columns(outputs), list(self.types))

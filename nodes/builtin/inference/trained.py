@@ -13,13 +13,12 @@ import numpy as np
 import numpy.typing as npt
 from pydantic import ValidationError
 
-from nodes.builtin.data.assemble import fits_float32
-from nodes.builtin.data.config import TABLE_SOURCES, DataConfig, infer_source, parse_column
-from nodes.builtin.data.encoded import IdBatch
+from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig, infer_source, parse_column
+from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.data.label_encoding import label_key
+from nodes.builtin.data.preparation.assemble import fits_float32
 from nodes.builtin.data.readers.arrays import DataFrame
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.types import Labels
 from nodes.builtin.inference.inputs import InputBatches, InputOptions, open_inputs
 from nodes.builtin.models.file import MODEL_FILE, SavedModel, map_rows, read_model
 from nodes.builtin.models.forward import Forward, HostForward
@@ -327,7 +326,9 @@ class TrainedModel:
         stored = recipe if isinstance(recipe, dict) else {}
         keys = {key: stored[key] for key in READING_KEYS if key in stored}
         source = stored.get("source")  # only table formats need the source
-        keys |= {"source": source, "path": "."} if source in TABLE_SOURCES else {"source": "digits"}
+        keys |= (
+            {"source": source, "path": "."} if source in TABULAR_FORMATS else {"source": "digits"}
+        )
         try:
             return DataConfig.model_validate(keys)
         except ValidationError as error:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.data.types import Features
+from nodes.builtin.data.encoded import Features
 from nodes.builtin.models.backward_plan import BackwardPlan
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, DISTANCE_LOSSES, ModelConfig
 from nodes.builtin.models.graph import INPUT_VERTEX, Head, Vertex, feature_indices

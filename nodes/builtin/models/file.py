@@ -26,15 +26,15 @@ In a classification, apply softmax to get probabilities.
 
 Metadata (all values are strings):
 
-    format      paramserver-model/9
+    format      paramserver-model/10
     model       JSON with these keys:
         task         classification or regression
         shape        shape of one example; its product is the number of features
         outputs      number of classes or targets
         class_names  empty if the classes are integers from 0
         scale        factor for raw features that are not standardized
-        table        null, or the training table's columns and their fitted pipeline: see
-                     nodes.builtin.data.schema.TableSchema
+        tabular      null, or the training table's columns and their fitted pipeline: see
+                     nodes.builtin.data.schema.TabularSchema
         positions    targets per example: 1, or the sequence length
         extras       name, shape and state flag of the tensors that belong to no layer
         network      the recipe's model section, with defaults resolved
@@ -66,7 +66,7 @@ from safetensors import SafetensorError, safe_open
 from nodes.builtin.data import Schema, Transform
 from nodes.builtin.data.config import Task
 from nodes.builtin.data.images.format import ImageFormat
-from nodes.builtin.data.schema import IdSchema, TableSchema
+from nodes.builtin.data.schema import IdSchema, TabularSchema
 from nodes.builtin.data.transforms.target import TargetScale
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, ModelConfig
 from nodes.builtin.models.layers.interface import Weight
@@ -79,7 +79,7 @@ from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import PositiveInt, Section, field_error
 from paramserver.errors import BadCheckpoint
 
-FORMAT = "paramserver-model/9"
+FORMAT = "paramserver-model/10"
 MEAN, FACTOR = "input.mean", "input.factor"
 
 DATA_KEY = "data"
@@ -128,7 +128,7 @@ class _ModelInfo(Section):
     outputs: PositiveInt
     class_names: tuple[str, ...]
     scale: float
-    table: TableSchema | None
+    tabular: TabularSchema | None
     positions: PositiveInt
     extras: tuple[_ExtraTensor, ...]
     network: ModelConfig
@@ -191,7 +191,7 @@ def write_model(
         outputs=schema.outputs,
         class_names=schema.class_names,
         scale=transform.scale,
-        table=schema.table,
+        tabular=schema.tabular,
         positions=schema.positions,
         extras=tuple(_ExtraTensor(name=e.name, shape=e.shape, state=e.state) for e in model.extras),
         network=network,
@@ -274,14 +274,14 @@ def _parse(path: Path, file: Any) -> SavedModel:
         raise ModelError(f"{path}: corrupt: metadata {key}: {first['msg']}") from None
     schema = Schema(
         *(info.task, info.shape, info.outputs, info.class_names),
-        table=info.table,
+        tabular=info.tabular,
         positions=info.positions,
         text_labels=info.text_labels,
         image=info.image,
         ids=info.ids,
     )
-    if schema.table is not None:
-        _check_pipeline(path, schema.table, schema)
+    if schema.tabular is not None:
+        _check_pipeline(path, schema.tabular, schema)
     extras = [Weight(e.name, e.shape, state=e.state) for e in info.extras]
     try:
         model = Model(
@@ -319,11 +319,11 @@ def _parse(path: Path, file: Any) -> SavedModel:
     return SavedModel(model, schema, weights, metadata.get("recipe", ""), metadata.get(DATA_KEY))
 
 
-def _check_pipeline(path: Path, table: TableSchema, schema: Schema) -> None:
-    from nodes.builtin.data.tables.model_inputs import load_pipeline  # slow to import
+def _check_pipeline(path: Path, tabular: TabularSchema, schema: Schema) -> None:
+    from nodes.builtin.data.tabular.model_inputs import load_pipeline  # slow to import
 
     try:
-        pipeline = load_pipeline(table)
+        pipeline = load_pipeline(tabular)
     except DataError as error:
         raise ModelError(f"{path}: corrupt: {error}") from None
     width, shape = pipeline.width, schema.shape
@@ -333,7 +333,7 @@ def _check_pipeline(path: Path, table: TableSchema, schema: Schema) -> None:
         raise ModelError(f"{path}: corrupt: its pipeline makes {width} features, not {list(shape)}")
 
 
-def read_table_schema(path: Path) -> Schema | None:
+def read_tabular_schema(path: Path) -> Schema | None:
     """Return the schema of a model that was trained on a table; None for any other file.
 
     Raises:
@@ -343,10 +343,10 @@ def read_table_schema(path: Path) -> Schema | None:
         regular_file_size(path)
         with safe_open(path, "numpy") as file:
             metadata = file.metadata() or {}
-        is_table = metadata["format"] == FORMAT and json.loads(metadata["model"])["table"]
+        is_tabular = metadata["format"] == FORMAT and json.loads(metadata["model"])["tabular"]
     except (OSError, SafetensorError, ValueError, LookupError, TypeError, RecursionError):
         return None
-    return read_model(path).schema if is_table else None
+    return read_model(path).schema if is_tabular else None
 
 
 def read_recipe(path: Path) -> dict[str, Any]:

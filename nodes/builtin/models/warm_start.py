@@ -12,7 +12,7 @@ from safetensors import SafetensorError, safe_open
 
 from nodes.builtin.data import Schema, Transform
 from nodes.builtin.data.error_messages import join_first
-from nodes.builtin.models.file import FACTOR, MEAN, MODEL_FILE, read_table_schema
+from nodes.builtin.models.file import FACTOR, MEAN, MODEL_FILE, read_tabular_schema
 from nodes.builtin.models.graph import INPUT_VERTEX, feature_indices
 from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.merging import Slice
@@ -171,12 +171,12 @@ def _match_features(
     Raises:
         ModelError: The features differ, and another kind of layer reads them by position.
     """
-    base = read_table_schema(path) if schema.table is not None else None
-    if base is None or base.table is None or schema.table is None:
+    base = read_tabular_schema(path) if schema.tabular is not None else None
+    if base is None or base.tabular is None or schema.tabular is None:
         return {}
-    from nodes.builtin.data.tables.model_inputs import load_pipeline  # slow to import
+    from nodes.builtin.data.tabular.model_inputs import load_pipeline  # slow to import
 
-    old, new = (load_pipeline(table).feature_names() for table in (base.table, schema.table))
+    old, new = (load_pipeline(one).feature_names() for one in (base.tabular, schema.tabular))
     if old == new:
         return {}
     index = {name: row for row, name in enumerate(old)}
@@ -199,12 +199,12 @@ def _match_features(
 def _moved_fields(model: Model, path: Path, schema: Schema) -> list[str]:
     """Return the quoted columns whose embedding stands where the file's model had another's."""
     by_position = any(isinstance(unwrap(one.layer), SparseEmbedding) for one in model.vertices)
-    base = read_table_schema(path) if by_position and schema.table is not None else None
-    if base is None or base.table is None or schema.table is None:
+    base = read_tabular_schema(path) if by_position and schema.tabular is not None else None
+    if base is None or base.tabular is None or schema.tabular is None:
         return []
-    from nodes.builtin.data.tables.model_inputs import load_pipeline  # slow to import
+    from nodes.builtin.data.tabular.model_inputs import load_pipeline  # slow to import
 
-    old, new = (load_pipeline(table).id_columns for table in (base.table, schema.table))
+    old, new = (load_pipeline(one).id_columns for one in (base.tabular, schema.tabular))
     return [repr(name) for name, before in zip(new, old, strict=False) if name != before]
 
 

@@ -16,17 +16,17 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data import Dataset, Schema, load_dataset
-from nodes.builtin.data.config import TABLE_SOURCES, DataConfig
+from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.label_encoding import label_key
 from nodes.builtin.data.readers.npz import read_y
 from nodes.builtin.data.remote.mirror import local_sources
 from nodes.builtin.data.sources import resolve_paths
-from nodes.builtin.models.file import read_model, read_table_schema
+from nodes.builtin.models.file import read_model, read_tabular_schema
 from nodes.builtin.recipe import sparse_defaults
 from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.recipe.dense_defaults import PATIENCE, DataSize, default_model, default_training
 from nodes.builtin.recipe.image_defaults import image_recipe, infer_directory_recipe
-from nodes.builtin.recipe.table_defaults import PATIENCE, DataSize, default_model, default_training
 from nodes.errors import DataError, EmptySplit, ModelError
 from paramserver.base.wording import echo, mute_notes, pluralize, suppress_echo
 
@@ -60,7 +60,7 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
         return document | {"model": _inherited_model(recipe.model.weights) or document["model"]}
     data = infer_task(config, given)
     validates = not solves and not {"data.validation", "data.validation_path"} & set(given)
-    base = read_table_schema(recipe.model.weights) if recipe.model.weights is not None else None
+    base = read_tabular_schema(recipe.model.weights) if recipe.model.weights is not None else None
     if base is not None and base.ids is not None and not own_model and "data.sparse" not in given:
         data["sparse"] = True
     choose = not own_model and _may_be_sparse(recipe, given)
@@ -79,10 +79,10 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
         )
         with mute_notes():
             dataset = load(config.model_copy(update=data), choose_sparse=False)
-    if dataset.schema.table is not None and dataset.schema.image_spans:
+    if dataset.schema.tabular is not None and dataset.schema.image_spans:
         document = image_recipe(dataset, given)
         return document | {"data": data | document["data"]}
-    if config.kind in TABLE_SOURCES and not (base or {"data.task", "data.classes"} & set(given)):
+    if config.kind in TABULAR_FORMATS and not (base or {"data.task", "data.classes"} & set(given)):
         _check_inferred_classes(config, dataset)
     inherited = _inherited_model(recipe.model.weights)
     if base is not None and inherited is not None and not own_model:
@@ -112,7 +112,7 @@ def _may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
     """Return True if the data may decide: no key but the mode implies either kind of model."""
     data = recipe.data
     return (
-        data.kind in TABLE_SOURCES
+        data.kind in TABULAR_FORMATS
         and not any(key == "data.sparse" or key.startswith("model.") for key in given)
         and not (recipe.train.solver or recipe.pretrain.method)
         and not (data.reconstruct or data.rescale_pixels or data.example_shape)
@@ -120,10 +120,10 @@ def _may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
 
 
 def _announce_sparse(config: DataConfig, schema: Schema) -> None:
-    from nodes.builtin.data.tables.model_inputs import load_pipeline  # slow to import
+    from nodes.builtin.data.tabular.model_inputs import load_pipeline  # slow to import
 
-    assert schema.table is not None
-    pipeline = load_pipeline(schema.table)
+    assert schema.tabular is not None
+    pipeline = load_pipeline(schema.tabular)
     sources = dict.fromkeys(column.source for column in pipeline.id_columns.values())
     only_rows = [source.kind for source in pipeline.inputs] == ["sparse"]
     ids = "index" if only_rows else f"id or token in {join_first([*map(repr, sources)])}"
@@ -141,9 +141,9 @@ def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
     """
     if config.kind == "text":
         raise DataError(f"{config.path}: plain text needs a language model: {_text_hint(config)}")
-    if config.kind in TABLE_SOURCES:
+    if config.kind in TABULAR_FORMATS:
         with _explain_plain_text(config), local_sources(resolve_paths(config)) as local:
-            return _infer_table_keys(local, given)
+            return _infer_label_keys(local, given)
     if config.kind == "npz" and not {"data.task", "data.classes"} & set(given):
         with local_sources(resolve_paths(config)) as local:
             return _infer_npz_task(local)
@@ -214,13 +214,13 @@ def _text_hint(config: DataConfig) -> str:
     return f"`{command}` trains such a model"
 
 
-def _infer_table_keys(config: DataConfig, given: Collection[str]) -> dict[str, object]:
+def _infer_label_keys(config: DataConfig, given: Collection[str]) -> dict[str, object]:
     """Return `data.label` and `data.task` for a table, and print the choices.
 
     Raises:
         DataError: The label column is mostly numeric but has text values. The message names a line.
     """
-    from nodes.builtin.data.tables.task_inference import summarize_label  # slow to import
+    from nodes.builtin.data.tabular.task_inference import summarize_label  # slow to import
 
     task, infer = config.task, not {"data.task", "data.classes"} & set(given)
     with suppress_echo():

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from nodes.builtin.data.config import PATH_KEYS, TABLE_SOURCES, DataConfig
+from nodes.builtin.data.config import PATH_KEYS, TABULAR_FORMATS, DataConfig
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.pretraining.config import PretrainConfig
@@ -335,8 +335,8 @@ class Recipe(Section):
         if self.model.reads_ids:
             self._check_sparse()
             data = self.data
-            is_table = not data.needs_listing and data.kind in TABLE_SOURCES
-            if is_table and "sparse" not in data.model_fields_set:
+            is_tabular = not data.needs_listing and data.kind in TABULAR_FORMATS
+            if is_tabular and "sparse" not in data.model_fields_set:
                 self.__dict__["data"] = data.model_copy(update={"sparse": True})
         if self.train.solver is not None:
             for key, required in (("consistency", "bsp"), ("mode", "gradient")):

@@ -106,7 +106,7 @@ def _normalization(dataset: Dataset) -> list[Layer]:
 
     A bright background would otherwise dominate every gradient.
     """
-    if dataset.schema.image is not None or dataset.schema.table is not None:
+    if dataset.schema.image is not None or dataset.schema.tabular is not None:
         return []
     rows = np.linspace(0, dataset.examples - 1, SAMPLE_IMAGES).astype(np.int64)
     x, y = dataset.buffers(len(rows))

@@ -13,13 +13,13 @@ from typing import Any
 
 from nodes.builtin.data.config import (
     PATH_KEYS,
-    TABLE_SOURCES,
+    TABULAR_FORMATS,
     UNSUPPORTED_SUFFIXES,
     DataConfig,
     dataset_name,
     infer_source,
 )
-from nodes.builtin.data.table_paths import exists, is_pattern, pattern_root
+from nodes.builtin.data.paths import exists, is_pattern, pattern_root
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.file import read_recipe
 from nodes.builtin.recipe.config import Recipe
@@ -302,7 +302,7 @@ def is_data_path(path: Path) -> bool:
     if path.is_dir():
         return str(path) not in bundled_recipes()
     if is_pattern(path):
-        return infer_source(path) in TABLE_SOURCES
+        return infer_source(path) in TABULAR_FORMATS
     suffix = path.suffix.lower()
     if suffix == ".json":
         return path.is_file() and _has_json_rows(path)

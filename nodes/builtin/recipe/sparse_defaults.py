@@ -10,7 +10,7 @@ import numpy as np
 
 from nodes.builtin.data import Dataset
 from nodes.builtin.recipe.config import TrainConfig
-from nodes.builtin.recipe.table_defaults import (
+from nodes.builtin.recipe.dense_defaults import (
     LARGE_ROWS,
     MAX_EXAMPLES,
     MAX_TINY_EPOCHS,

@@ -10,8 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.data.encoded import IdBatch
-from nodes.builtin.data.types import Labels
+from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.inference.metric_state import (
     MetricState,
     compute_state,

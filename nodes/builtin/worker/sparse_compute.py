@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
-from nodes.builtin.data.encoded import IdBatch
-from nodes.builtin.data.types import Labels
+from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.models.row_buffers import SparseInput
 from nodes.builtin.worker.compute import Examples, ModelCompute
 from paramserver.base.arrays import Floats

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.builtin.data import writer
+from nodes.builtin.data.preparation import writer
 from nodes.builtin.data.remote.shared_cache import SharedCache
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.worker.compute import ModelCompute

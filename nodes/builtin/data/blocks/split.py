@@ -13,8 +13,7 @@ import numpy.typing as npt
 from nodes.builtin.data.blocks.block import Block
 from nodes.builtin.data.blocks.manifest import SplitName
 from nodes.builtin.data.blocks.store import BlockStore
-from nodes.builtin.data.encoded import IdBatch
-from nodes.builtin.data.types import Features, Labels
+from nodes.builtin.data.encoded import Features, IdBatch, Labels
 from paramserver.base.arrays import Floats
 
 READ_AHEAD = 2

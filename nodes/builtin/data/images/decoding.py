@@ -27,7 +27,7 @@ MAX_PIXELS = 1 << 27
 LUMA = (0.299, 0.587, 0.114)
 """The weights of red, green and blue in a gray level (ITU-R BT.601), as in Pillow."""
 
-Encoded = str | bytes
+MediaFile = str | bytes
 """A file's path, or its content."""
 Pixels = npt.NDArray[Any]
 """uint8 or float32 [height, width, channels]: gray, gray and alpha, RGB, or RGB and alpha."""
@@ -45,7 +45,7 @@ def pillow() -> Any:
 
 
 @contextlib.contextmanager
-def open_encoded(source: Encoded) -> Iterator[IO[bytes]]:
+def open_encoded(source: MediaFile) -> Iterator[IO[bytes]]:
     """Open a file or its content, and turn any error while decoding it into `UnreadableError`."""
     try:
         with io.BytesIO(source) if isinstance(source, bytes) else open_file(Path(source)) as file:
@@ -68,7 +68,7 @@ def check_pixel_count(width: int, height: int) -> None:
         raise UnreadableError(f"{width}x{height} exceeds the limit of {MAX_PIXELS:,} pixels")
 
 
-def decode_image(source: Encoded, min_side: int | None = None) -> Pixels:
+def decode_image(source: MediaFile, min_side: int | None = None) -> Pixels:
     """Decode an image, or an animation's first frame, and turn it upright by its EXIF orientation.
 
     Args:

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from nodes.builtin.data.images.decoding import Encoded, Pixels
+from nodes.builtin.data.images.decoding import MediaFile, Pixels
 from nodes.builtin.data.images.format import (
-    Crop,
-    Flip,
+    CropImage,
+    FlipImage,
     ImageFormat,
-    Resize,
+    ResizeImage,
     decode,
     decode_all,
 )
@@ -42,7 +42,7 @@ class _Traits:
 
 
 def fit_steps(
-    steps: Sequence[StepConfig], sources: Sequence[Encoded], *, video: bool, normalize: bool
+    steps: Sequence[StepConfig], sources: Sequence[MediaFile], *, video: bool, normalize: bool
 ) -> ImageFormat:
     """Fit the pipeline of a directory. Decoding and resizing are added if they are missing.
 
@@ -81,7 +81,7 @@ def fit_steps(
     return fit_normalization(last or Step("normalize"), image, sources)
 
 
-def fit_decoding(step: StepConfig, sources: Sequence[Encoded]) -> ImageFormat:
+def fit_decoding(step: StepConfig, sources: Sequence[MediaFile]) -> ImageFormat:
     """Choose the channels, precision and background with which the files lose no information."""
     frames = step.frames if step.type == "decode_video" else None
     traits = _survey(sources, frames)
@@ -101,16 +101,16 @@ def fit_decoding(step: StepConfig, sources: Sequence[Encoded]) -> ImageFormat:
 def with_edit(image: ImageFormat, step: StepConfig) -> ImageFormat:
     """Return a format with a `resize`, `crop` or `flip` step appended."""
     if step.type == "flip":
-        return image.then(Flip(direction=step.direction))
+        return image.then(FlipImage(direction=step.direction))
     assert step.size is not None
     if step.type == "resize":
-        return image.then(Resize(size=step.size, mode=step.mode))
+        return image.then(ResizeImage(size=step.size, mode=step.mode))
     if image.size and (np.subtract(image.size, step.size) < (step.corner or 0)).any():
         raise DataError(f"cannot crop {list(step.size)} out of images of {list(image.size)}")
-    return image.then(Crop(size=step.size, corner=step.corner))
+    return image.then(CropImage(size=step.size, corner=step.corner))
 
 
-def default_resize(image: ImageFormat, sources: Sequence[Encoded]) -> Step:
+def default_resize(image: ImageFormat, sources: Sequence[MediaFile]) -> Step:
     """Return the step that resizes to the median size, scaled down to `DEFAULT_AREA` pixels."""
     size = np.median([traits.size for traits in _survey(sources, image.frames)], axis=0)
     size *= min(math.sqrt(DEFAULT_AREA / size.prod()), 1.0)
@@ -118,7 +118,7 @@ def default_resize(image: ImageFormat, sources: Sequence[Encoded]) -> Step:
 
 
 def fit_normalization(
-    step: StepConfig, image: ImageFormat, sources: Sequence[Encoded]
+    step: StepConfig, image: ImageFormat, sources: Sequence[MediaFile]
 ) -> ImageFormat:
     """Return a format with the step's mean and std, or else the measured ones of each channel."""
     if step.mean is not None and step.std is not None:
@@ -145,13 +145,13 @@ def fit_normalization(
     return image.model_copy(update={"mean": tuple(mean.tolist()), "std": tuple(std.tolist())})
 
 
-def _sample(sources: Sequence[Encoded], frames: int | None) -> list[Encoded]:
+def _sample(sources: Sequence[MediaFile], frames: int | None) -> list[MediaFile]:
     count = min(len(sources), max(SAMPLE_IMAGES // (frames or 1), 16))
     return [sources[index * len(sources) // count] for index in range(count)]
 
 
-def _survey(sources: Sequence[Encoded], frames: int | None) -> list[_Traits]:
-    def examine(source: Encoded) -> _Traits:
+def _survey(sources: Sequence[MediaFile], frames: int | None) -> list[_Traits]:
+    def examine(source: MediaFile) -> _Traits:
         return _traits(next(iter(decode(source, frames, THUMBNAIL_SIDE))))
 
     sample = _sample(sources, frames)
@@ -173,7 +173,7 @@ def _traits(pixels: Pixels) -> _Traits:
     return _Traits(size, pixels.shape[2] >= 3, pixels.dtype != np.uint8, contrast)
 
 
-def _unreadable(sample: Sequence[Encoded], problems: dict[int, str]) -> DataError:
+def _unreadable(sample: Sequence[MediaFile], problems: dict[int, str]) -> DataError:
     if not problems:
         return DataError("no training row has an image")
     name = f"{sample[-1]}: " if isinstance(sample[-1], str) else ""

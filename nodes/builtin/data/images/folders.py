@@ -10,14 +10,13 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, cast
+from typing import cast
 
+from nodes.builtin.data.blocks.manifest import SplitName
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.images.file_types import is_image, is_video
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
-
-Split = Literal["train", "validation", "test"]
 
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
 _SPLIT_WORD = re.compile(
@@ -48,7 +47,7 @@ def list_media(path: Path) -> list[str]:
     return [os.path.join(path, name) for name in names if is_image(name) or is_video(name)]
 
 
-def find_classes(directory: Path, *, video: bool | None = None) -> dict[Split, LabeledFiles]:
+def find_classes(directory: Path, *, video: bool | None = None) -> dict[SplitName, LabeledFiles]:
     """Return the files of each split of a directory with one subdirectory per class.
 
     The layout is CLASS/FILE, SPLIT/CLASS/FILE or CLASS/SPLIT/FILE, possibly wrapped in further
@@ -91,7 +90,7 @@ def find_classes(directory: Path, *, video: bool | None = None) -> dict[Split, L
     }
 
 
-def _arrange(directory: Path, names: Sequence[str]) -> dict[Split, dict[str, str]]:
+def _arrange(directory: Path, names: Sequence[str]) -> dict[SplitName, dict[str, str]]:
     """Return the class of each file by split, from the files' relative paths."""
     depth = _skip_wrappers(names, 0)
     groups = _group(names, depth)
@@ -99,7 +98,7 @@ def _arrange(directory: Path, names: Sequence[str]) -> dict[Split, dict[str, str
     # "train" is also a vehicle and "test tube" an object, so one such name decides nothing.
     nested = [splits.get(name) for name in groups if len(_group(groups[name], depth + 1)) > 1]
     if len(splits) == len(groups) or {"train"} < set(splits.values()) or nested == ["train"]:
-        arranged: dict[Split, dict[str, str]] = {}
+        arranged: dict[SplitName, dict[str, str]] = {}
         for name, split in splits.items():
             same = [other for other in splits if splits[other] == split]
             if len(same) > 1:
@@ -153,11 +152,11 @@ def _directory_at(name: str, depth: int) -> str:
 
 
 @functools.lru_cache(maxsize=4096)
-def _split_of(name: str) -> Split | None:
+def _split_of(name: str) -> SplitName | None:
     """Return the split that a name such as "Training", "seg_test" or "val2017" stands for."""
     matches = (_SPLIT_WORD.fullmatch(word.lower()) for word in _WORD.findall(name))
     found = {match.lastgroup for match in matches if match}
-    return cast(Split, found.pop()) if len(found) == 1 else None
+    return cast(SplitName, found.pop()) if len(found) == 1 else None
 
 
 def _walk(directory: Path) -> tuple[list[str], list[str]]:

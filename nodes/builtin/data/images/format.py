@@ -14,7 +14,7 @@ import numpy.typing as npt
 from pydantic import Field, Strict, model_validator
 
 from nodes.builtin.data.images import decoding
-from nodes.builtin.data.images.decoding import Encoded, Pixels, UnreadableError
+from nodes.builtin.data.images.decoding import MediaFile, Pixels, UnreadableError
 from nodes.builtin.data.images.video import decode_video
 from nodes.builtin.data.pipeline.config import (
     Corner,
@@ -40,7 +40,7 @@ MAX_BATCH_ROWS = 256
 T = TypeVar("T")
 
 
-class Resize(Section):
+class ResizeImage(Section):
     """Scales an image to `size`; `StepConfig` describes the modes."""
 
     type: Literal["resize"] = "resize"
@@ -60,7 +60,7 @@ class Resize(Section):
         return np.pad(decoding.resize(pixels, *inner.tolist()), [*margins, (0, 0)], mode="edge")
 
 
-class Crop(Section):
+class CropImage(Section):
     """Cuts a window of `size` out of an image, at `corner` or in the center."""
 
     type: Literal["crop"] = "crop"
@@ -77,7 +77,7 @@ class Crop(Section):
         return _cut(pixels, self.corner or spare // 2, self.size)
 
 
-class Flip(Section):
+class FlipImage(Section):
     """Mirrors an image."""
 
     type: Literal["flip"] = "flip"
@@ -92,7 +92,7 @@ def _cut(pixels: Pixels, corner: Any, size: Any) -> Pixels:
     return pixels[corner[0] : corner[0] + size[0], corner[1] : corner[1] + size[1]]
 
 
-Edit = Annotated[Resize | Crop | Flip, Field(discriminator="type")]
+Edit = Annotated[ResizeImage | CropImage | FlipImage, Field(discriminator="type")]
 
 
 class ImageFormat(Section):
@@ -125,7 +125,7 @@ class ImageFormat(Section):
     @property
     def size(self) -> tuple[int, int] | None:
         """The (height, width) after the edits, or None if it still depends on the file."""
-        sizes = [edit.size for edit in self.edits if not isinstance(edit, Flip)]
+        sizes = [edit.size for edit in self.edits if not isinstance(edit, FlipImage)]
         return sizes[-1] if sizes else None
 
     @property
@@ -170,18 +170,18 @@ class ImageFormat(Section):
         parts[0] += " with more than 8 bits" if self.deep else ""
         parts[0] += f" on gray level {self.background}" if self.background != 255 else ""
         for edit in self.edits:
-            result = edit.direction if isinstance(edit, Flip) else f"to {list(edit.size)}"
+            result = edit.direction if isinstance(edit, FlipImage) else f"to {list(edit.size)}"
             parts.append(f"{edit.type} {result}")
         if (self.mean, self.std) != ((0.0,), (1.0,)):
             mean, std = (" ".join(f"{x:.3g}" for x in values) for values in (self.mean, self.std))
             parts.append(f"normalize by mean {mean} and std {std}")
         return ", ".join(parts)
 
-    def then(self, edit: Resize | Crop | Flip) -> ImageFormat:
+    def then(self, edit: ResizeImage | CropImage | FlipImage) -> ImageFormat:
         """Return this format with one more edit."""
         return self.model_copy(update={"edits": (*self.edits, edit)})
 
-    def read(self, sources: Sequence[Encoded]) -> tuple[npt.NDArray[Any], dict[int, str]]:
+    def read(self, sources: Sequence[MediaFile]) -> tuple[npt.NDArray[Any], dict[int, str]]:
         """Decode files in parallel.
 
         Returns:
@@ -197,11 +197,11 @@ class ImageFormat(Section):
             x[row] = image.reshape(-1)
         return x, problems
 
-    def _read_one(self, source: Encoded) -> npt.NDArray[Any]:
+    def _read_one(self, source: MediaFile) -> npt.NDArray[Any]:
         first = self.edits[0]
         planes = []
         for pixels in decode(
-            source, self.frames, max(first.size) if type(first) is Resize else None
+            source, self.frames, max(first.size) if type(first) is ResizeImage else None
         ):
             pixels = decoding.flatten_alpha(pixels, self.background)
             if self.channels == 1:
@@ -213,7 +213,7 @@ class ImageFormat(Section):
         return image if self.deep or image.dtype == np.uint8 else np.rint(image).clip(0, 255)
 
 
-def decode(source: Encoded, frames: int | None, min_side: int | None = None) -> Any:
+def decode(source: MediaFile, frames: int | None, min_side: int | None = None) -> Any:
     """Return an iterable of the image, or of a video's frames; see `decoding.decode_image`."""
     if frames is None:
         return [decoding.decode_image(source, min_side)]
@@ -221,11 +221,11 @@ def decode(source: Encoded, frames: int | None, min_side: int | None = None) -> 
 
 
 def decode_all(
-    function: Callable[[Encoded], T], sources: Sequence[Encoded]
+    function: Callable[[MediaFile], T], sources: Sequence[MediaFile]
 ) -> tuple[dict[int, T], dict[int, str]]:
     """Call a decoding function on threads; return its results and its errors, each by index."""
 
-    def attempt(source: Encoded) -> T | UnreadableError:
+    def attempt(source: MediaFile) -> T | UnreadableError:
         try:
             return function(source)
         except UnreadableError as error:

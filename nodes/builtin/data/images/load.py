@@ -9,19 +9,20 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from nodes.builtin.data.blocks.manifest import SplitName
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
 from nodes.builtin.data.encoded import Encoded
 from nodes.builtin.data.images.file_types import is_video
 from nodes.builtin.data.images.fitting import fit_steps
-from nodes.builtin.data.images.folders import LabeledFiles, Split, find_classes, list_media
-from nodes.builtin.data.images.format import ImageFormat, Resize
+from nodes.builtin.data.images.folders import LabeledFiles, find_classes, list_media
+from nodes.builtin.data.images.format import ImageFormat, ResizeImage
 from nodes.builtin.data.images.unusable import report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.config import DECODING_STEPS, Step
+from nodes.builtin.data.preparation.splitting import SPLIT_CODES, TRAIN, Splitter
+from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.splitting import SPLIT_CODES, TRAIN, Splitter
-from nodes.builtin.data.writer import BlockWriter
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 from paramserver.base.wording import echo, pluralize
@@ -68,7 +69,7 @@ def load_images(config: DataConfig) -> Dataset:
         return writer.finish()
 
 
-def _find_splits(config: DataConfig) -> dict[Split, LabeledFiles]:
+def _find_splits(config: DataConfig) -> dict[SplitName, LabeledFiles]:
     """Return the files of each split that the data has, the training split first."""
     assert config.path is not None
     decoders = [step.type for step in config.pipeline if step.type in DECODING_STEPS]
@@ -76,7 +77,7 @@ def _find_splits(config: DataConfig) -> dict[Split, LabeledFiles]:
     if "train" not in splits:
         raise DataError(f"{config.path}: has no training split with class subdirectories")
     video = is_video(splits["train"].files[0])
-    paths: dict[Split, Path | None] = {
+    paths: dict[SplitName, Path | None] = {
         "test": config.test_path,
         "validation": config.validation_path,
     }
@@ -86,10 +87,10 @@ def _find_splits(config: DataConfig) -> dict[Split, LabeledFiles]:
     return {split: splits[split] for split in SPLIT_CODES if split in splits}
 
 
-def find_split(directory: Path, split: Split, *, video: bool) -> LabeledFiles:
+def find_split(directory: Path, split: SplitName, *, video: bool) -> LabeledFiles:
     """Return a directory's ``split`` if it has that, and otherwise its nearest substitute."""
     splits = find_classes(directory, video=video)
-    order: tuple[Split, ...] = (split, "validation", "test", "train")
+    order: tuple[SplitName, ...] = (split, "validation", "test", "train")
     chosen = next(name for name in order if name in splits)
     if len(splits) > 1:
         echo(f"{directory}: using its {chosen} split")
@@ -140,7 +141,9 @@ def model_format(path: Path, schema: Schema) -> ImageFormat:
         raise DataError(
             f"{path}: the model was not trained on images: pass data in its training format"
         )
-    return ImageFormat(channels=3 if channels == 3 else 1, edits=(Resize(size=(height, width)),))
+    return ImageFormat(
+        channels=3 if channels == 3 else 1, edits=(ResizeImage(size=(height, width)),)
+    )
 
 
 def list_labeled(path: Path, schema: Schema) -> tuple[list[str], npt.NDArray[np.int32]]:

@@ -8,7 +8,7 @@ from typing import IO, Any
 import numpy as np
 
 from nodes.builtin.data.images.decoding import (
-    Encoded,
+    MediaFile,
     Pixels,
     UnreadableError,
     check_pixel_count,
@@ -20,7 +20,7 @@ CONTAINERS = "mov,matroska,avi,mpeg,mpegts,mpegvideo,ogg,asf,flv,gif"
 """The demuxers that FFmpeg may use. Others, such as playlists, open further files or URLs."""
 
 
-def decode_video(source: Encoded, frames: int) -> Iterator[Pixels]:
+def decode_video(source: MediaFile, frames: int) -> Iterator[Pixels]:
     """Yield the middle frame of each of ``frames`` equal parts of a video, upright, as RGB.
 
     A video with fewer frames repeats some. One frame is in memory at a time.

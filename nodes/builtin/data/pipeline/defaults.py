@@ -35,7 +35,7 @@ MAX_EXTRA_CELLS = 1 << 26
 """Limits on the piecewise linear features of a table, and on their number times its rows."""
 MAX_LEVEL_FEATURES = 1024
 """The limit on the one-hot features of all integer columns together."""
-WIDE_TABLE = 256
+MANY_NUMBERS = 256
 """With more numeric columns, a long-tailed one gets its quantile instead of a second feature."""
 MAX_CATEGORIES = 1000
 MAX_CATEGORY_FEATURES = 8192
@@ -139,7 +139,7 @@ class Defaults:
         mean, std = float(known.mean()), float(known.std())
         first, third = known[len(known) // 4], known[-1 - len(known) // 4]
         if std > LONG_TAIL * (third - first) / 1.349 and not levels:
-            if self.numbers > WIDE_TABLE:
+            if self.numbers > MANY_NUMBERS:
                 return [*steps, Step("quantile", name)]
             steps.append(Step("quantile", name, output="{}:quantile"))
         low = max(low - MARGIN * std, mean - MAX_SCORE * std)

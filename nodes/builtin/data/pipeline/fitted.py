@@ -39,8 +39,8 @@ from nodes.builtin.data.pipeline.values import (
     Ints,
     Kind,
     Ragged,
-    Report,
     Value,
+    ValueCounts,
 )
 from nodes.builtin.data.schema import IdSchema
 from nodes.errors import DataError
@@ -76,7 +76,7 @@ class Drop(Operation):
         return {}
 
     @override
-    def apply(self, value: Value, report: Report) -> list[Value]:
+    def apply(self, value: Value, report: ValueCounts) -> list[Value]:
         return []
 
 
@@ -129,7 +129,7 @@ def advance(schema: dict[str, Column], operation: Operation) -> list[str]:
     return list(outputs)
 
 
-class Stage(Section):
+class FittedStep(Section):
     """One step of `data.pipeline`, or all default steps, fitted to their columns."""
 
     name: str
@@ -152,7 +152,7 @@ class FittedPipeline(Section):
 
     version: Literal[1] = 1
     inputs: tuple[Input, ...]
-    stages: tuple[Stage, ...]
+    stages: tuple[FittedStep, ...]
     notes: tuple[str, ...] = ()
     sparse: bool = False
 
@@ -306,7 +306,7 @@ class FittedPipeline(Section):
     def transform(
         self,
         batch: pa.RecordBatch | pa.Table,
-        report: Report | None = None,
+        report: ValueCounts | None = None,
         known_ids: KnownIds | None = None,
     ) -> Encoded:
         """Encode rows as features. A row's features depend on no other row.
@@ -320,7 +320,7 @@ class FittedPipeline(Section):
             CellError: Cells cannot be read or transformed. It has the rows' indices in ``batch``.
             DataError: A column is absent, or has an incompatible type.
         """
-        report = Report() if report is None else report
+        report = ValueCounts() if report is None else report
         available = set(batch.schema.names)
         if absent := [repr(source.name) for source in self.inputs if source.name not in available]:
             raise DataError(f"missing columns that the model was trained on: {join_first(absent)}")
@@ -349,7 +349,7 @@ class FittedPipeline(Section):
         return dense
 
     def _merge(
-        self, values: dict[str, Value], report: Report, known_ids: KnownIds | None
+        self, values: dict[str, Value], report: ValueCounts, known_ids: KnownIds | None
     ) -> Sparse | None:
         parts = []
         first = 0
@@ -367,7 +367,7 @@ class FittedPipeline(Section):
         return _concatenate(parts, first or None) if first or self.sparse else None
 
 
-def apply_operation(operation: Operation, values: dict[str, Value], report: Report) -> None:
+def apply_operation(operation: Operation, values: dict[str, Value], report: ValueCounts) -> None:
     """Apply an operation to the columns ``values`` in place."""
     value = values[operation.column]
     if operation.output == operation.column:

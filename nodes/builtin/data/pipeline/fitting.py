@@ -18,7 +18,7 @@ from nodes.builtin.data.pipeline.fitted import (
     Column,
     Drop,
     FittedPipeline,
-    Stage,
+    FittedStep,
     advance,
     apply_operation,
 )
@@ -33,7 +33,7 @@ from nodes.builtin.data.pipeline.operations import (
     text,
 )
 from nodes.builtin.data.pipeline.operations.interface import Operation
-from nodes.builtin.data.pipeline.values import FEATURE_KINDS, Kind, Report, Strings, Value
+from nodes.builtin.data.pipeline.values import FEATURE_KINDS, Kind, Strings, Value, ValueCounts
 from nodes.errors import DataError
 from paramserver.base.wording import did_you_mean
 
@@ -133,7 +133,9 @@ def fit_pipeline(
             inputs=tuple(
                 fitter.inputs[name] for name in sample.column_names if name in fitter.inputs
             ),
-            stages=tuple(Stage.model_validate({"name": n, "operations": o}) for n, o in stages),
+            stages=tuple(
+                FittedStep.model_validate({"name": n, "operations": o}) for n, o in stages
+            ),
             notes=tuple(fitter.notes),
             sparse=sparse,
         )
@@ -220,7 +222,7 @@ class _Fitter:
         if isinstance(operation, images.Normalize):  # no step needs the sample's pixels
             self._values[output] = np.zeros((0, operation.width), np.float32)
         else:
-            apply_operation(operation, self._values, Report(strict=False))
+            apply_operation(operation, self._values, ValueCounts(strict=False))
         self._operations.append(operation)
 
     def needs_sparse(self, rows: int) -> bool:
@@ -228,11 +230,11 @@ class _Fitter:
         columns = [(column.kind, self._values[name]) for name, column in self.schema.items()]
         for name, inferred in self._with_ids(rows).items():
             if not inferred.unusable:
-                value = inferred.input.read(self._sample[name], Report(strict=False))
+                value = inferred.input.read(self._sample[name], ValueCounts(strict=False))
                 columns.append((inferred.input.kind, value))
         return sparse_choice.needs_sparse(columns, rows)
 
-    def _with_ids(self, rows: int) -> dict[str, inference.ColumnType]:
+    def _with_ids(self, rows: int) -> dict[str, inference.InferredType]:
         unread = self._unread.items()
         return {name: sparse_choice.with_ids(t, self._sample[name], rows) for name, t in unread}
 
@@ -296,7 +298,9 @@ class _Fitter:
             source = source.model_copy(update={"format": self._date_formats[source.name]})
         self.inputs[source.name] = source
         self.schema[source.name] = Column(source.kind, source.name)
-        self._values[source.name] = source.read(self._sample[source.name], Report(strict=False))
+        self._values[source.name] = source.read(
+            self._sample[source.name], ValueCounts(strict=False)
+        )
 
     def _read_inferred(self, name: str) -> None:
         inferred = self._unread[name]
@@ -335,7 +339,7 @@ class _Fitter:
                 source = inference.infer_number_format(name, cells)
             elif (inferred := inference.infer_date_format(name, cells)) is not None:
                 source = inferred.input
-        values = source.read(array, Report(strict=False))
+        values = source.read(array, ValueCounts(strict=False))
         if isinstance(values, np.ndarray) and np.isnan(values).all():
             hint = ": set the format in a cast step" if step.to == "date" else ""
             raise DataError(f"column {name!r} has no {step.to} in any training row{hint}")

@@ -20,7 +20,7 @@ from nodes.builtin.data.images.file_types import (
 from nodes.builtin.data.pipeline import inputs, parsing
 from nodes.builtin.data.pipeline.inputs import Input, quote
 from nodes.builtin.data.pipeline.operations.text import UNSPACED_SCRIPTS
-from nodes.builtin.data.pipeline.values import InputKind, Ints, Report
+from nodes.builtin.data.pipeline.values import InputKind, Ints, ValueCounts
 from nodes.builtin.data.readers.tabular.cells import (
     find_date_formats,
     parse_dates,
@@ -55,7 +55,7 @@ Unusable = Literal["empty", "constant", "identifier", "unsupported"]
 
 
 @dataclass(frozen=True)
-class ColumnType:
+class InferredType:
     """What a column holds.
 
     Attributes:
@@ -74,16 +74,16 @@ class ColumnType:
         return self.remark.startswith(_IDENTIFIER)
 
 
-def infer_column(name: str, array: pa.Array | pa.ChunkedArray) -> ColumnType:
+def infer_column(name: str, array: pa.Array | pa.ChunkedArray) -> InferredType:
     """Infer the type of a column from its name and a sample of its rows. Never raises for bad cells."""
     array = inputs.plain_array(array)
     kind = array.type
     if array.null_count == len(array):
         read_as: InputKind = "category" if inputs.is_string(kind) else "number"
-        return ColumnType(Input(name=name, kind=read_as), "empty", "is empty in every row")
+        return InferredType(Input(name=name, kind=read_as), "empty", "is empty in every row")
     if inputs.is_string(kind) and (files := media_files(array)):
         if any(map(os.path.isfile, files)):
-            return ColumnType(Input(name=name, kind="image"))
+            return InferredType(Input(name=name, kind="image"))
         inferred = _infer_strings(name, array)
         remark = (
             f"names files such as {quote(files[0])} that are not beside the table: the path of a "
@@ -95,19 +95,19 @@ def infer_column(name: str, array: pa.Array | pa.ChunkedArray) -> ColumnType:
     if inputs.is_binary(kind):
         first = array.drop_null()[:FEW_VALUES].to_pylist()
         if any(is_encoded_image(content) or is_encoded_video(content) for content in first):
-            return ColumnType(Input(name=name, kind="image"))
+            return InferredType(Input(name=name, kind="image"))
     if inputs.is_moment(kind):
-        return ColumnType(Input(name=name, kind="date"))
+        return InferredType(Input(name=name, kind="date"))
     if inputs.is_sparse(kind):
-        return ColumnType(Input(name=name, kind="sparse"))
+        return InferredType(Input(name=name, kind="sparse"))
     if _is_number(kind):
         return _infer_numbers(Input(name=name, kind="number"), array)
     if inputs.is_list(kind) and _is_number(kind.value_type):
-        return ColumnType(Input(name=name, kind="list"))
+        return InferredType(Input(name=name, kind="list"))
     if inputs.is_list(kind) and inputs.is_string(kind.value_type):
-        return ColumnType(Input(name=name, kind="tokens"))
+        return InferredType(Input(name=name, kind="tokens"))
     remark = f"has the unsupported type {kind}"
-    return ColumnType(Input(name=name, kind="category"), "unsupported", remark)
+    return InferredType(Input(name=name, kind="category"), "unsupported", remark)
 
 
 def media_files(strings: pa.Array | pa.ChunkedArray) -> list[str]:
@@ -122,28 +122,28 @@ def _is_number(kind: pa.DataType) -> bool:
     return any(getattr(pa.types, test)(kind) for test in tests)
 
 
-def _infer_numbers(source: Input, array: pa.Array) -> ColumnType:
-    values = source.read(array, Report(strict=False))
+def _infer_numbers(source: Input, array: pa.Array) -> InferredType:
+    values = source.read(array, ValueCounts(strict=False))
     assert isinstance(values, np.ndarray)
     present = values[~np.isnan(values)]
     if not len(present):
-        return ColumnType(source, "empty", "has no finite number")
+        return InferredType(source, "empty", "has no finite number")
     low, high = present.min(), present.max()
     if low == high and len(present) == len(values):
-        return ColumnType(source, "constant", f"is {low:g} in every row")
+        return InferredType(source, "constant", f"is {low:g} in every row")
     if len(present) > FEW_VALUES and (present == np.floor(present)).all():
         counts = np.unique(present, return_counts=True)[1]
         distinct = len(counts)
         is_named = ID_NAME.search(source.name) and distinct > FEW_VALUES
         if is_named or _are_hashes(present, array.type):  # codes, whose order means nothing
             if _rarely_repeat(counts):
-                return ColumnType(source, "identifier", _identifier_remark(distinct, len(values)))
-            return ColumnType(Input(name=source.name, kind="category"))
+                return InferredType(source, "identifier", _identifier_remark(distinct, len(values)))
+            return InferredType(Input(name=source.name, kind="category"))
         if distinct == len(values) and high - low < 1.5 * distinct and 0 <= low <= FEW_VALUES:
-            return ColumnType(
+            return InferredType(
                 source, remark="looks like a row number: if it is, add it to data.drop"
             )
-    return ColumnType(source)
+    return InferredType(source)
 
 
 def _are_hashes(integers: Doubles | Floats, stored: pa.DataType) -> bool:
@@ -158,7 +158,7 @@ def _identifier_remark(distinct: int, rows: int) -> str:
     return f"{_IDENTIFIER} ({distinct:,} distinct values in {pluralize(rows, 'row')})"
 
 
-def _infer_strings(name: str, array: pa.Array) -> ColumnType:
+def _infer_strings(name: str, array: pa.Array) -> InferredType:
     strings = inputs.read_strings(array).distinct()
     valid = parsing.to_mask(strings.dictionary.is_valid())
     counts = np.bincount(strings.codes, minlength=len(valid))[valid]
@@ -166,7 +166,7 @@ def _infer_strings(name: str, array: pa.Array) -> ColumnType:
     category = Input(name=name, kind="category")
     cells = distinct.filter(~parsing.missing_tokens(distinct))
     if not len(cells) and len(distinct) <= 1 and counts.sum() in (0, len(array)):
-        return ColumnType(category, "empty", "is empty in every row")
+        return InferredType(category, "empty", "is empty in every row")
     if len(cells) > MAX_EXAMINED:
         cells = cells.take(np.linspace(0, len(cells) - 1, MAX_EXAMINED).astype(np.int64))
     unique = len(distinct) > FEW_VALUES and _rarely_repeat(counts)
@@ -183,12 +183,12 @@ def _infer_strings(name: str, array: pa.Array) -> ColumnType:
         if (date := infer_date_format(name, cells)) is not None:
             return date
     if len(distinct) == 1 and counts[0] == len(array):
-        return ColumnType(category, "constant", f"is {quote(distinct[0].as_py())} in every row")
+        return InferredType(category, "constant", f"is {quote(distinct[0].as_py())} in every row")
     if len(distinct) > FEW_VALUES and _is_text(name, cells, unique=unique):
-        return ColumnType(Input(name=name, kind="text"))
+        return InferredType(Input(name=name, kind="text"))
     if unique:
-        return ColumnType(category, "identifier", _identifier_remark(len(distinct), len(array)))
-    return ColumnType(category)
+        return InferredType(category, "identifier", _identifier_remark(len(distinct), len(array)))
+    return InferredType(category)
 
 
 def _rarely_repeat(counts: Ints) -> bool:
@@ -231,7 +231,7 @@ def infer_number_format(name: str, cells: pa.Array) -> Input:
     return Input(name=name, kind="number", decimal=decimal, unit=unit)
 
 
-def infer_date_format(name: str, cells: pa.Array) -> ColumnType | None:
+def infer_date_format(name: str, cells: pa.Array) -> InferredType | None:
     """Return how to read the trimmed strings ``cells`` as dates, or None if they are not dates."""
     formats = find_date_formats(cells[:MAX_DATES_EXAMINED]) if len(cells) else []
     if not formats:
@@ -246,7 +246,7 @@ def infer_date_format(name: str, cells: pa.Array) -> ColumnType | None:
             f"has ambiguous dates such as {quote(cells[0].as_py())}, read as {best}: a cast step "
             "in data.pipeline can set another format"
         )
-    return ColumnType(Input(name=name, kind="date", format=best), remark=remark)
+    return InferredType(Input(name=name, kind="date", format=best), remark=remark)
 
 
 def _is_text(name: str, cells: pa.Array, *, unique: bool) -> bool:

@@ -19,10 +19,10 @@ from nodes.builtin.data.pipeline.values import (
     Ints,
     Mask,
     Ragged,
-    Report,
     Strings,
     Tokens,
     Value,
+    ValueCounts,
     positions,
 )
 from nodes.builtin.data.readers.tabular import cells
@@ -58,7 +58,7 @@ class Input(Section):
     path: Annotated[str, Field(max_length=4096)] = "{}"
     invalid: Literal["error", "missing"] = "error"
 
-    def read(self, array: pa.Array | pa.ChunkedArray, report: Report) -> Value:
+    def read(self, array: pa.Array | pa.ChunkedArray, report: ValueCounts) -> Value:
         """Convert a column to the values of `kind`.
 
         Raises:
@@ -87,7 +87,7 @@ class Input(Section):
                 f"column {self.name!r} has the type {array.type}, which cannot be read as {self.kind}"
             ) from None
 
-    def read_ids(self, array: pa.Array, report: Report) -> Ragged:
+    def read_ids(self, array: pa.Array, report: ValueCounts) -> Ragged:
         """Return the id of each cell, as `string_ids` would for its text; see `read`."""
         if pa.types.is_integer(array.type):
             return Ragged.single(
@@ -96,7 +96,7 @@ class Input(Section):
         self._check_exact(array, np.arange(len(array)), report)
         return self.ids_of(read_strings(array), report)
 
-    def ids_of(self, strings: Strings, report: Report) -> Ragged:
+    def ids_of(self, strings: Strings, report: ValueCounts) -> Ragged:
         """Return the id of each string, and reject large floats such as "1.2e+18"; see `read`."""
         if cells.contains(strings.dictionary, "+"):
             rounded = parsing.matches(strings.dictionary, _ROUNDED_INTEGER)[strings.codes]
@@ -105,7 +105,7 @@ class Input(Section):
                 report.reject(self.name, np.flatnonzero(rounded), _lost_digits(cell))
         return Ragged.single(string_ids(strings.dictionary)[strings.codes])
 
-    def _read_tokens(self, array: pa.Array, report: Report) -> Tokens:
+    def _read_tokens(self, array: pa.Array, report: ValueCounts) -> Tokens:
         lengths, items = _flatten(array)
         rows = np.repeat(np.arange(len(array)), lengths)
         self._check_exact(items, rows, report)
@@ -115,7 +115,7 @@ class Input(Section):
             len(array), rows[present], Strings(strings.codes[present], strings.dictionary)
         )
 
-    def _check_exact(self, ids: pa.Array, rows: Ints, report: Report) -> None:
+    def _check_exact(self, ids: pa.Array, rows: Ints, report: ValueCounts) -> None:
         """Reject floats that may stand for several integers, since those ids would collide."""
         if pa.types.is_floating(ids.type):
             values = parsing.to_doubles(ids)
@@ -123,7 +123,7 @@ class Input(Section):
                 problem = _lost_digits(values[rounded.argmax()])
                 report.reject(self.name, np.unique(rows[rounded]), problem)
 
-    def _read_numbers(self, array: pa.Array, report: Report) -> Doubles:
+    def _read_numbers(self, array: pa.Array, report: ValueCounts) -> Doubles:
         if is_string(array.type):
             strings = read_strings(array)
             parsed = parsing.parse_numbers(strings.dictionary, self.decimal, self.unit)
@@ -137,7 +137,7 @@ class Input(Section):
             values = np.where(huge, np.nan, values)
         return values
 
-    def _read_dates(self, array: pa.Array, report: Report) -> Doubles:
+    def _read_dates(self, array: pa.Array, report: ValueCounts) -> Doubles:
         if is_moment(array.type):
             return parsing.to_seconds(array)
         strings = read_strings(array)
@@ -147,7 +147,9 @@ class Input(Section):
             raise DataError(f"column {self.name!r}: invalid date format {self.format!r}") from None
         return self._expand(parsed, strings, f"a date of the form {self.format}", report)
 
-    def _expand(self, parsed: Doubles, strings: Strings, expected: str, report: Report) -> Doubles:
+    def _expand(
+        self, parsed: Doubles, strings: Strings, expected: str, report: ValueCounts
+    ) -> Doubles:
         """Return the parsed dictionary values by row, and reject the cells that did not parse."""
         if np.isnan(parsed).any():
             bad = (np.isnan(parsed) & ~parsing.missing_tokens(strings.dictionary))[strings.codes]
@@ -156,13 +158,13 @@ class Input(Section):
                 self._reject(bad, quote(cell), expected, report)
         return parsed[strings.codes]
 
-    def _reject(self, bad: Mask, cell: str, expected: str, report: Report) -> None:
+    def _reject(self, bad: Mask, cell: str, expected: str, report: ValueCounts) -> None:
         if self.invalid == "missing":
             report.count("invalid", self.name, int(bad.sum()), cell)
         else:
             report.reject(self.name, np.flatnonzero(bad), f"is {cell}, not {expected}")
 
-    def _read_entries(self, array: pa.Array, report: Report) -> Ragged:
+    def _read_entries(self, array: pa.Array, report: ValueCounts) -> Ragged:
         if self.kind == "list":
             lengths, items = _flatten(array)
             entries = Ragged(offsets(lengths), positions(lengths), parsing.to_doubles(items))

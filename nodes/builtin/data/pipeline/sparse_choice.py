@@ -11,11 +11,11 @@ import pyarrow as pa
 from nodes.builtin.data.pipeline import inputs
 from nodes.builtin.data.pipeline.config import Step
 from nodes.builtin.data.pipeline.defaults import MAX_CATEGORIES, MAX_TOKENS
-from nodes.builtin.data.pipeline.inference import FEW_VALUES, ID_NAME, ColumnType
+from nodes.builtin.data.pipeline.inference import FEW_VALUES, ID_NAME, InferredType
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.categories import fit_vocabulary
 from nodes.builtin.data.pipeline.operations.text import Tokenize
-from nodes.builtin.data.pipeline.values import Kind, Ragged, Report, Strings, Tokens, Value
+from nodes.builtin.data.pipeline.values import Kind, Ragged, Strings, Tokens, Value, ValueCounts
 
 MAX_DENSE_INDEX = 1 << 16
 """Sparse rows with larger indices are taken to be hashed, so that new ones keep appearing."""
@@ -33,7 +33,7 @@ MIN_REPEATS = 2.0
 _ID_LIST_NAME = re.compile(r"(?i:(^|[\W_])(ids|items|tokens|tags|history)$)|[a-z]I[dD]s$")
 
 
-def with_ids(inferred: ColumnType, array: pa.Array | pa.ChunkedArray, rows: int) -> ColumnType:
+def with_ids(inferred: InferredType, array: pa.Array | pa.ChunkedArray, rows: int) -> InferredType:
     """Return a column's type for a sparse model, which has a use for more ids than a dense one.
 
     Args:
@@ -43,13 +43,13 @@ def with_ids(inferred: ColumnType, array: pa.Array | pa.ChunkedArray, rows: int)
     """
     name, array = inferred.input.name, inputs.plain_array(array)
     if inferred.unusable == "identifier" and _repeats(inputs.read_strings(array), rows):
-        return ColumnType(Input(name=name, kind="category"))
+        return InferredType(Input(name=name, kind="category"))
     is_code = not inferred.unusable and pa.types.is_integer(array.type) and ID_NAME.search(name)
     if is_code and len(array) > FEW_VALUES:  # with few values, a dense model takes it for a number
-        return ColumnType(Input(name=name, kind="category"))
+        return InferredType(Input(name=name, kind="category"))
     is_list = inferred.input.kind == "list" and pa.types.is_integer(array.type.value_type)
     if is_list and _ID_LIST_NAME.search(name):
-        return ColumnType(Input(name=name, kind="tokens"))
+        return InferredType(Input(name=name, kind="tokens"))
     return inferred
 
 
@@ -96,7 +96,7 @@ def _exceeds_vocabulary(kind: Kind, value: Value, rows: int) -> bool:
             lost = rare.sum() if _repeats(value, rows) else rare[rare > 1].sum()
             return bool(lost > MAX_RARE_SHARE * len(value.codes))
         case "text", Strings():
-            (words,) = Tokenize.fit(Step("tokenize"), value, "", "").apply(value, Report())
+            (words,) = Tokenize.fit(Step("tokenize"), value, "", "").apply(value, ValueCounts())
             return _exceeds_vocabulary("tokens", words, rows)
         case "tokens", Tokens():
             step = Step("one_hot", min_count=2, max_features=MAX_TOKENS + 1)

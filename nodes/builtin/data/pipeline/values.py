@@ -211,7 +211,7 @@ MAX_LISTED_COLUMNS = 5
 
 
 @dataclass
-class Report:
+class ValueCounts:
     """Counts what transforms did to unusual values, over any number of batches.
 
     Attributes:

@@ -7,15 +7,15 @@ from typing import Any
 
 import numpy.typing as npt
 
-from nodes.builtin.data.assemble import Examples
-from nodes.builtin.data.config import TABLE_SOURCES, DataConfig, infer_source
+from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig, infer_source
+from nodes.builtin.data.encoded import RawFeatures
 from nodes.builtin.data.images.folders import list_media
 from nodes.builtin.data.label_encoding import LabelEncoder
+from nodes.builtin.data.preparation.assemble import Examples
 from nodes.builtin.data.readers import idx, npz
 from nodes.builtin.data.readers.numpy_files import read_npy
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.reader import read_windows
-from nodes.builtin.data.types import RawFeatures
 from nodes.errors import DataError
 
 PREFERRED_SPLITS = (npz.TEST, npz.TRAIN)
@@ -90,8 +90,8 @@ def infer_format(path: Path, schema: Schema) -> str:
         return "text"
     if path.suffix.lower() in (".npz", ".npy"):
         return path.suffix.lower()
-    if infer_source(path) in TABLE_SOURCES:
-        return "table"
+    if infer_source(path) in TABULAR_FORMATS:
+        return "tabular"
     if list_media(path):
         return "images"
     return "idx"

@@ -14,11 +14,11 @@ from nodes.builtin.data.blocks.manifest import SPLITS
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import Encoded
+from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers.text_files import encoding_error, open_text
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.shakespeare import find_shakespeare
 from nodes.builtin.data.transforms import scaling
-from nodes.builtin.data.writer import BlockWriter
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 

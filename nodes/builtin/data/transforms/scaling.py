@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import base64
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
 import numpy.typing as npt
+from pydantic import PlainSerializer, PlainValidator
 
 from nodes.builtin.data.config import Standardize
-from nodes.builtin.data.types import RawFeatures, StoredDoubles
+from nodes.builtin.data.encoded import RawFeatures
 from paramserver.base.arrays import Doubles, Floats
 
 CHUNK_VALUES = 1 << 17
@@ -150,3 +152,17 @@ def _equal(left: Doubles | None, right: Doubles | None) -> bool:
     if left is None or right is None:
         return left is right
     return bool(np.array_equal(left, right))
+
+
+def _from_base64(value: object) -> object:
+    return np.frombuffer(base64.b64decode(value), "<f8") if isinstance(value, str) else value
+
+
+def _to_base64(values: npt.NDArray[np.float64]) -> str:
+    return base64.b64encode(values.astype("<f8").tobytes()).decode()
+
+
+StoredDoubles = Annotated[
+    npt.NDArray[np.float64], PlainValidator(_from_base64), PlainSerializer(_to_base64)
+]
+"""A float64 vector that pydantic stores exactly in JSON."""

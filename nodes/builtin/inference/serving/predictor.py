@@ -10,9 +10,9 @@ import numpy as np
 import pyarrow as pa
 
 from nodes.builtin.data.encoded import IdBatch
-from nodes.builtin.data.pipeline.values import Report
+from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
-from nodes.builtin.data.tables.model_inputs import load_pipeline
+from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.inference.inputs import MAX_BATCH_VALUES
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, Forward
@@ -52,12 +52,12 @@ class Predictor:
         self._trained, self._forward, schema = trained, forward, trained.schema
         self.max_rows = max(min(MAX_ROWS, MAX_RESPONSE_VALUES // schema.outputs), 1)
         self.batch_rows = max(min(MAX_BATCH_ROWS, MAX_BATCH_VALUES // max(schema.features, 1)), 1)
-        self._table, self._classes = schema.table, trained.class_names
-        self._pipeline = load_pipeline(schema.table) if schema.table is not None else None
+        self._tabular, self._classes = schema.tabular, trained.class_names
+        self._pipeline = load_pipeline(schema.tabular) if schema.tabular is not None else None
         self._plain_types: dict[str, tuple[type, ...]] = {}
-        if self._table is None or self._pipeline is None:
+        if self._tabular is None or self._pipeline is None:
             return
-        for column, source in zip(self._table.columns, self._pipeline.inputs, strict=True):
+        for column, source in zip(self._tabular.columns, self._pipeline.inputs, strict=True):
             if source.kind == "image":
                 raise ModelError(
                     f"{trained.path}: column {source.name!r} names image files, which would let "
@@ -94,7 +94,7 @@ class Predictor:
         return [outcomes.get(i) or self._predict_alone(rows) for i, rows in enumerate(requests)]
 
     def _is_plain(self, rows: Rows) -> bool:
-        if self._table is None:
+        if self._tabular is None:
             return True
         for row in rows:
             if type(row) is not dict:
@@ -122,7 +122,7 @@ class Predictor:
             columns[name] = (
                 np.array(values, float) if kinds is _NUMBERS else pa.array(values, exact)
             )
-        encoded = self._pipeline.transform(pa.record_batch(columns), Report())
+        encoded = self._pipeline.transform(pa.record_batch(columns), ValueCounts())
         features = encoded.to_dense()
         if schema.transform.scale != 1:
             features = features.copy()
@@ -142,15 +142,15 @@ class Predictor:
 
     def _select_columns(self, rows: Rows) -> Rows:
         """Check that each object has every column, since a misspelled name would be imputed."""
-        table = self._table
-        if table is None or not any(isinstance(row, dict) for row in rows):
+        tabular = self._tabular
+        if tabular is None or not any(isinstance(row, dict) for row in rows):
             return rows
         for index, row in enumerate(rows):
             if not isinstance(row, dict):
                 raise DataError(f"row {index}: expected an object, like the other rows")
             if absent := [name for name in self._plain_types if name not in row]:
                 raise DataError(f"row {index}: no column {absent[0]!r}; send null if it is unknown")
-        if not table.named:
+        if not tabular.named:
             return [[row[name] for name in self._plain_types] for row in rows]
         return [{name: row[name] for name in self._plain_types} for row in rows]
 

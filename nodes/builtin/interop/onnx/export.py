@@ -9,7 +9,7 @@ import numpy as np
 from onnx import helper
 
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.tables.model_inputs import load_pipeline
+from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor
 from nodes.builtin.interop.onnx.layers import add_network
@@ -42,10 +42,10 @@ def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
     shape = schema.shape
     if not preprocessing:
         x = g.input("features", np.float32, shape, "preprocessed features")
-    elif schema.table is None:
+    elif schema.tabular is None:
         x = _add_array_input(g, schema)
     else:
-        pipeline = load_pipeline(schema.table)
+        pipeline = load_pipeline(schema.tabular)
         if steps := unsupported_steps(pipeline):
             named = "; ".join(f"{', '.join(steps[name])} of column {name!r}" for name in steps)
             raise ModelError(
@@ -53,8 +53,8 @@ def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
                 "export the network alone with --no-preprocessing"
             )
         x, shape = add_pipeline(g, pipeline, schema.transform.scale), (pipeline.width,)
-    if schema.table is not None and not preprocessing:
-        metadata["feature_names"] = json.dumps(load_pipeline(schema.table).feature_names())
+    if schema.tabular is not None and not preprocessing:
+        metadata["feature_names"] = json.dumps(load_pipeline(schema.tabular).feature_names())
     if schema.image is not None:
         metadata["image"] = schema.image.model_dump_json()
     outputs = add_network(g, model, trained.weights, x, shape)

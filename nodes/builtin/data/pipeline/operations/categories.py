@@ -20,10 +20,10 @@ from nodes.builtin.data.pipeline.parsing import to_mask
 from nodes.builtin.data.pipeline.values import (
     Ints,
     Ragged,
-    Report,
     Strings,
     Tokens,
     Value,
+    ValueCounts,
 )
 from paramserver.base.arrays import Doubles
 
@@ -108,7 +108,7 @@ class OneHot(Operation):
         return names + [f"{self.output}:missing"] * self.missing
 
     @override
-    def apply(self, value: Strings | Tokens | Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Strings | Tokens | Doubles, report: ValueCounts) -> list[Value]:
         size = len(self.categories)
         if isinstance(value, Tokens):
             found = value.strings.lookup(self._vocabulary)
@@ -152,7 +152,7 @@ class Hash(Operation):
         return [f"{self.output}#{index}/{self.features}" for index in range(self.features)]
 
     @override
-    def apply(self, value: Strings | Tokens | Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Strings | Tokens | Doubles, report: ValueCounts) -> list[Value]:
         if isinstance(value, Tokens):
             strings, rows, row_count = value.strings, value.rows, value.row_count
         else:

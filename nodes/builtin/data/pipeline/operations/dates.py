@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import DatePart, StepConfig
 from nodes.builtin.data.pipeline.operations.interface import Operation
-from nodes.builtin.data.pipeline.values import Ints, Kind, Report, Value
+from nodes.builtin.data.pipeline.values import Ints, Kind, Value, ValueCounts
 from paramserver.base.arrays import Doubles
 
 DAY = 86400
@@ -33,7 +33,7 @@ class DateParts(Operation):
         return {f"{self.output}:{part}": "number" for part in self.parts}
 
     @override
-    def apply(self, value: Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         missing = np.isnan(value)
         seconds = np.where(missing, 0, value).astype(np.int64)
         parts = dict.fromkeys(self.parts)

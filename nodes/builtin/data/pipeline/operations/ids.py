@@ -13,7 +13,7 @@ from nodes.builtin.data.pipeline.hashing import hash_strings, string_ids
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.lists import Index
-from nodes.builtin.data.pipeline.values import Ragged, Report, Strings, Tokens, Value
+from nodes.builtin.data.pipeline.values import Ragged, Strings, Tokens, Value, ValueCounts
 from nodes.builtin.data.readers.arrays import SPARSE_COLUMN
 from paramserver.base.arrays import Doubles
 
@@ -43,7 +43,7 @@ class MakeIds(Operation):
         return cls(column=column, output=output, offset=offset, scale=step.scale)
 
     @override
-    def apply(self, value: Strings | Tokens | Ragged | Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Strings | Tokens | Ragged | Doubles, report: ValueCounts) -> list[Value]:
         entries = self._entries(value, report)
         values = entries.values
         if self.scale == "log":
@@ -54,7 +54,7 @@ class MakeIds(Operation):
             values = values / np.where(norms > 0, norms, 1)[rows]
         return [Ragged(entries.indptr, entries.indices + np.int64(self.offset), values)]
 
-    def _entries(self, value: Strings | Tokens | Ragged | Doubles, report: Report) -> Ragged:
+    def _entries(self, value: Strings | Tokens | Ragged | Doubles, report: ValueCounts) -> Ragged:
         if isinstance(value, Strings):
             return Input(name=self.column, kind="id").ids_of(value, report)
         if isinstance(value, Tokens):

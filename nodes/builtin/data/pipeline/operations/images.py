@@ -18,7 +18,7 @@ from nodes.builtin.data.images.file_types import is_encoded_video, is_video
 from nodes.builtin.data.images.format import ImageFormat
 from nodes.builtin.data.pipeline.config import DECODING_STEPS, IMAGE_STEPS, Step, StepConfig
 from nodes.builtin.data.pipeline.operations.interface import Operation
-from nodes.builtin.data.pipeline.values import Images, Report, UnusableImages, Value
+from nodes.builtin.data.pipeline.values import Images, UnusableImages, Value, ValueCounts
 from nodes.errors import DataError
 
 
@@ -54,7 +54,7 @@ class EditImages(Operation):
             {"column": column, "output": output, "type": step.type, "format": image}
         )
 
-    def apply(self, value: Images, report: Report) -> list[Value]:
+    def apply(self, value: Images, report: ValueCounts) -> list[Value]:
         """Return the same files with the new format."""
         return [replace(value, format=self.format)]
 
@@ -89,7 +89,7 @@ class Normalize(Operation):
         """Return names such as "photo[0, 3, 4]"."""
         return [f"{self.output}{list(index)}" for index in np.ndindex(self.format.shape)]
 
-    def apply(self, value: Images, report: Report) -> list[Value]:
+    def apply(self, value: Images, report: ValueCounts) -> list[Value]:
         """Decode the files, and apply all steps."""
         x = np.zeros((len(value.sources), self.width), np.float32)
         rows = np.flatnonzero([source is not None for source in value.sources])

@@ -6,7 +6,7 @@ from abc import abstractmethod
 from typing import Any, ClassVar, Self
 
 from nodes.builtin.data.pipeline.config import StepConfig
-from nodes.builtin.data.pipeline.values import Kind, Report, Value
+from nodes.builtin.data.pipeline.values import Kind, Value, ValueCounts
 from paramserver.config.sections import Section
 
 
@@ -52,7 +52,7 @@ class Operation(Section):
         return []
 
     @abstractmethod
-    def apply(self, value: Any, report: Report) -> list[Value]:
+    def apply(self, value: Any, report: ValueCounts) -> list[Value]:
         """Transform a column's values, without changing them; return one value per output.
 
         Raises:

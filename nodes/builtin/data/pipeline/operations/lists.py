@@ -11,7 +11,7 @@ from typing_extensions import override
 from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.numbers import is_constant
-from nodes.builtin.data.pipeline.values import Kind, Ragged, Report, Value
+from nodes.builtin.data.pipeline.values import Kind, Ragged, Value, ValueCounts
 from nodes.errors import DataError
 from paramserver.base.arrays import Doubles
 
@@ -58,7 +58,7 @@ class Vector(Operation):
         return [f"{self.output}[{index}]" for index in range(len(self.centers))]
 
     @override
-    def apply(self, value: Ragged, report: Report) -> list[Value]:
+    def apply(self, value: Ragged, report: ValueCounts) -> list[Value]:
         lengths, length = np.diff(value.indptr), len(self.centers)
         if (bad := (lengths != length) & (lengths > 0)).any():
             problem = f"has a list of length {lengths[bad.argmax()]}, not {length}"
@@ -91,7 +91,7 @@ class Summarize(Operation):
         return {f"{self.output}:{name}": "number" for name in ("count", "mean", "min", "max")}
 
     @override
-    def apply(self, value: Ragged, report: Report) -> list[Value]:
+    def apply(self, value: Ragged, report: ValueCounts) -> list[Value]:
         known = ~np.isnan(value.values)
         rows, items = value.rows[known], value.values[known]
         count = np.bincount(rows, minlength=value.row_count).astype(np.float64)
@@ -161,7 +161,7 @@ class SelectSparse(Operation):
         return [f"{self.output}[{index}]" for index in self.indices]
 
     @override
-    def apply(self, value: Ragged, report: Report) -> list[Value]:
+    def apply(self, value: Ragged, report: ValueCounts) -> list[Value]:
         rows = value.rows
         known, found = _search(self.unpacked, value)
         numbers = np.zeros((len(self.unpacked), value.row_count))

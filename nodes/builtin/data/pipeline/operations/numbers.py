@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_BINS, StepConfig
 from nodes.builtin.data.pipeline.operations.interface import Operation
-from nodes.builtin.data.pipeline.values import Kind, Ragged, Report, Value
+from nodes.builtin.data.pipeline.values import Kind, Ragged, Value, ValueCounts
 from nodes.errors import DataError
 from paramserver.base.arrays import Doubles
 
@@ -86,7 +86,7 @@ class Impute(_NumberOperation):
         return {self.output: kind, **flag}
 
     @override
-    def apply(self, value: Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         missing = np.isnan(value)
         if count := int(np.count_nonzero(missing)):
             report.count("imputed", self.column, count)
@@ -106,7 +106,7 @@ class Log(_NumberOperation):
         return cls(column=column, output=output, offset=step.offset)
 
     @override
-    def apply(self, value: Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         shifted = value + self.offset
         if (bad := shifted <= 0).any():
             problem = (
@@ -137,7 +137,7 @@ class Clip(_NumberOperation):
         return cls(column=column, output=output, min=low, max=high, seen=seen)
 
     @override
-    def apply(self, value: Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         low = -np.inf if self.min is None else self.min
         high = np.inf if self.max is None else self.max
         if not ((value < low) | (value > high)).any():
@@ -175,7 +175,7 @@ class Scale(_NumberOperation):
         return cls.model_validate({**keys, "center": float(center), "factor": factor})
 
     @override
-    def apply(self, value: Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         scaled = value - self.center
         scaled *= self.factor
         return [scaled]
@@ -207,7 +207,7 @@ class Quantile(_NumberOperation):
         return cls(column=column, output=output, knots=tuple(knots.tolist()), scores=scores)
 
     @override
-    def apply(self, value: Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         scores = np.interp(value, self.knots, self.scores)
         scores[np.isnan(value)] = np.nan  # which a single knot would not preserve
         return [scores]
@@ -240,7 +240,7 @@ class Bucketize(_NumberOperation):
         return [f"{self.output}=[{low}, {high})" for low, high in pairwise(edges)]
 
     @override
-    def apply(self, value: Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         buckets = np.searchsorted(self.boundaries, value, side="right")
         return [Ragged.one_hot(np.where(np.isnan(value), -1, buckets))]
 
@@ -274,7 +274,7 @@ class PiecewiseLinear(_NumberOperation):
         return [f"{self.output}:{low}..{high}" for low, high in pairwise(edges)]
 
     @override
-    def apply(self, value: Doubles, report: Report) -> list[Value]:
+    def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         edges = np.array(self.boundaries)[:, None]
         ramps = np.clip((value - edges[:-1]) / np.diff(edges, axis=0), 0.0, 1.0) - 0.5
         ramps[:, np.isnan(value)] = 0.0

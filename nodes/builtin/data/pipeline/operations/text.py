@@ -22,10 +22,10 @@ from nodes.builtin.data.pipeline.parsing import to_mask
 from nodes.builtin.data.pipeline.values import (
     Ints,
     Ragged,
-    Report,
     Strings,
     Tokens,
     Value,
+    ValueCounts,
     positions,
 )
 from paramserver.base.arrays import Doubles
@@ -61,7 +61,7 @@ class Tokenize(Operation):
         )
 
     @override
-    def apply(self, value: Strings, report: Report) -> list[Value]:
+    def apply(self, value: Strings, report: ValueCounts) -> list[Value]:
         rows, words = self._split(value.decode())
         ngrams = _word_ngrams if self.unit == "word" else _char_ngrams
         parts = [ngrams(rows, words, length) for length in self.ngrams]
@@ -173,7 +173,7 @@ class TfIdf(Operation):
         return [f"{self.output}={token}" for token in self.vocabulary]
 
     @override
-    def apply(self, value: Tokens, report: Report) -> list[Value]:
+    def apply(self, value: Tokens, report: ValueCounts) -> list[Value]:
         found = value.strings.lookup(self._tokens)
         counts = count_entries(value.row_count, value.rows, found, len(self.vocabulary))
         idf: Doubles = 1 + np.log((1 + self.documents) / (1.0 + np.array(self.frequencies)))

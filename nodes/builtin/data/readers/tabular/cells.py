@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nodes.builtin.data.readers.tabular import engine
+from nodes.builtin.data.readers.tabular import database
 
 MISSING_TOKENS = frozenset(
     {"", "na", "n/a", "#n/a", "<na>", "nan", "-nan", "null", "none", "nil", "?", "-", "--", "."}
@@ -157,14 +157,14 @@ def _parse_dates(cells: pa.Array, days: Sequence[str]) -> list[pa.Array]:
         formats = filter(
             None, [day, *(f"{day} {time}".strip() for time in _TIMES if "H" not in day)]
         )
-        parsed = f"try_strptime(s, [{', '.join(map(engine.literal, formats))}])::TIMESTAMP"
+        parsed = f"try_strptime(s, [{', '.join(map(database.literal, formats))}])::TIMESTAMP"
         if "H" not in day:  # not in the list, where %z would make DuckDB accept February 30
-            zoned = engine.literal(f"{day} %H:%M:%S %z".strip())
+            zoned = database.literal(f"{day} %H:%M:%S %z".strip())
             parsed = f"coalesce({parsed}, try_strptime(s, {zoned})::TIMESTAMP)"
         # %Y also matches one or two digits, as in the version number 1.2.3.
         plausible = f"CASE WHEN year({parsed}) BETWEEN 1000 AND 9999 THEN {parsed} END"
         columns.append(f"coalesce({plausible}, ({iso})::TIMESTAMP)")
-    with engine.connect() as connection:
+    with database.connect() as connection:
         connection.register("cells", pa.table({"s": cells}))
         result = connection.sql(f"SELECT {', '.join(columns)} FROM cells").to_arrow_table()
     return [column.combine_chunks() for column in result.columns]

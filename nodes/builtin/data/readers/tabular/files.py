@@ -13,19 +13,19 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
-from nodes.builtin.data.config import TABLE_SOURCES, infer_source
+from nodes.builtin.data.config import TABULAR_FORMATS, infer_source
 from nodes.builtin.data.error_messages import join_first, translate_file_errors
+from nodes.builtin.data.paths import find_files, is_pattern, pattern_root
 from nodes.builtin.data.readers.tabular.formats.delimited import CsvFile
 from nodes.builtin.data.readers.tabular.formats.json_lines import JsonLinesFile
 from nodes.builtin.data.readers.tabular.formats.libsvm import LibsvmFile
 from nodes.builtin.data.readers.tabular.formats.parquet import ParquetFile
 from nodes.builtin.data.readers.tabular.parsing import join_problems
-from nodes.builtin.data.readers.tabular.parts import Part, ReadOptions, Reject
-from nodes.builtin.data.table_paths import find_files, is_pattern, pattern_root
+from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions, Reject
 from nodes.errors import DataError
 
 FORMAT_KEYS = {"header", "delimiter", "decimal", "encoding", "on_error"}
-_READERS: dict[str, Callable[[Path, ReadOptions], Part]] = {
+_READERS: dict[str, Callable[[Path, ReadOptions], PartReader]] = {
     "csv": CsvFile,
     "jsonl": JsonLinesFile,
     "parquet": ParquetFile,
@@ -74,7 +74,7 @@ class Files:
         return hashlib.sha256(json.dumps(key, sort_keys=True).encode()).hexdigest()
 
     @cached_property
-    def parts(self) -> Sequence[Part | DataError]:
+    def parts(self) -> Sequence[PartReader | DataError]:
         """The opened files.
 
         Raises:
@@ -82,8 +82,8 @@ class Files:
         """
         # Spark writes empty files for empty partitions.
         files = [file for file, version in self._versions.items() if version[:1] != (0,)]
-        parts: list[Part | DataError] = []
-        first: Part | None = None
+        parts: list[PartReader | DataError] = []
+        first: PartReader | None = None
         for file in files or self._versions:
             try:
                 parts.append(part := self._open(file, first))
@@ -117,9 +117,9 @@ class Files:
             infer_source(self._path),
             self._options.config.kind,
         )
-        return next((kind for kind in kinds if kind in TABLE_SOURCES), "csv")
+        return next((kind for kind in kinds if kind in TABULAR_FORMATS), "csv")
 
-    def _open(self, file: Path, first: Part | None) -> Part:
+    def _open(self, file: Path, first: PartReader | None) -> PartReader:
         options, kind = self._options, self._kind_of(file)
         folders = file.relative_to(pattern_root(self._path)).parts[:-1]
         pairs = (name.split("=", 1) for name in folders if "=" in name)
@@ -140,9 +140,9 @@ class Files:
 
 
 class _Partition:
-    """A `Part` with further columns, in front of its own, that are constant."""
+    """A `PartReader` with further columns, in front of its own, that are constant."""
 
-    def __init__(self, part: Part, keys: Mapping[str, str]) -> None:
+    def __init__(self, part: PartReader, keys: Mapping[str, str]) -> None:
         self._part = part
         self._keys = keys
         self.name, self.named, self.names = part.name, part.named, (*keys, *part.names)

@@ -11,14 +11,14 @@ import numpy as np
 import pyarrow as pa
 
 from nodes.builtin.data.readers.arrays import is_spark_frame
-from nodes.builtin.data.readers.tabular.engine import BATCH_BYTES
+from nodes.builtin.data.readers.tabular.database import BATCH_BYTES
 from nodes.builtin.data.readers.tabular.nested import find_leaves
 from nodes.builtin.data.readers.tabular.parts import Reject, unique_names
 from nodes.errors import DataError
 
 
 class Frame:
-    """The `Origin` and only `Part` of an in-memory table. A pandas index is ignored.
+    """The `Origin` and only `PartReader` of an in-memory table. A pandas index is ignored.
 
     Args:
         data: A data frame, an object that exports an Arrow stream, or a mapping from names to
@@ -27,7 +27,7 @@ class Frame:
         flatten: Make a column of each field of an object.
 
     Attributes:
-        table: The columns in Arrow's format.
+        arrow: The columns in Arrow's format.
 
     Raises:
         DataError: ``data`` is not a table, or its columns differ in length.
@@ -48,22 +48,22 @@ class Frame:
             items = [(str(key), values) for key, values in data.items()]
             items = _without_row_keys(items, name)
             names = unique_names([key for key, _ in items])
-            columns = [_to_arrow(values, f"{name}: column {key!r}") for key, values in items]
+            columns = [_to_column(values, f"{name}: column {key!r}") for key, values in items]
             if len(set(map(len, columns))) > 1:
                 lengths = (f"{key!r}: {len(c)}" for key, c in zip(names, columns, strict=True))
                 raise DataError(f"{name}: columns have different lengths ({', '.join(lengths)})")
-            self.table = pa.table(columns, names=list(names))
+            self.arrow = pa.table(columns, names=list(names))
         elif hasattr(data, "__arrow_c_stream__"):
-            table = pa.table(data)
-            self.table = table.rename_columns(list(unique_names(table.column_names)))
+            frame = pa.table(data)
+            self.arrow = frame.rename_columns(list(unique_names(frame.column_names)))
         else:
             raise DataError(
                 f"{name}: expected a data frame, an Arrow table or a dict of columns, not "
                 f"{type(data).__name__}"
             )
-        fields = zip(self.table.column_names, self.table.schema.types, strict=True)
+        fields = zip(self.arrow.column_names, self.arrow.schema.types, strict=True)
         leaves = find_leaves(name, fields, flatten=flatten)
-        self.table = pa.table({n: f.read(self.table[f.indices[0]]) for n, f in leaves.items()})
+        self.arrow = pa.table({n: f.read(self.arrow[f.indices[0]]) for n, f in leaves.items()})
         self.names = tuple(leaves)
         if not self.names:
             raise DataError(f"{name}: has no columns")
@@ -77,7 +77,7 @@ class Frame:
     def identity(self) -> str:
         """A digest of the contents."""
         digest = hashlib.sha256()
-        for batch in self._batches(self.table.replace_schema_metadata()):
+        for batch in self._batches(self.arrow.replace_schema_metadata()):
             sink = pa.BufferOutputStream()
             with pa.ipc.new_stream(sink, batch.schema) as writer:
                 writer.write_batch(batch)
@@ -90,18 +90,18 @@ class Frame:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `Part.scan`."""
-        return self._batches(self.table.select(columns))
+        """Yield the rows; see `PartReader.scan`."""
+        return self._batches(self.arrow.select(columns))
 
     def locate(self, row: int) -> str:
         """Return the row's zero-based position."""
         return f"row {row}"
 
     @staticmethod
-    def _batches(table: pa.Table) -> Iterator[pa.RecordBatch]:
-        rows = max(1, len(table) * BATCH_BYTES // max(table.get_total_buffer_size(), BATCH_BYTES))
-        for start in range(0, len(table), rows):
-            yield pa.concat_batches(table.slice(start, rows).to_batches())
+    def _batches(frame: pa.Table) -> Iterator[pa.RecordBatch]:
+        rows = max(1, len(frame) * BATCH_BYTES // max(frame.get_total_buffer_size(), BATCH_BYTES))
+        for start in range(0, len(frame), rows):
+            yield pa.concat_batches(frame.slice(start, rows).to_batches())
 
 
 def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str, Any]]:
@@ -124,7 +124,7 @@ def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str
     ]
 
 
-def _to_arrow(values: Any, location: str) -> pa.Array | pa.ChunkedArray:
+def _to_column(values: Any, location: str) -> pa.Array | pa.ChunkedArray:
     if isinstance(values, pa.Array | pa.ChunkedArray):
         return values
     if isinstance(values, str | bytes | Mapping) or not hasattr(values, "__len__"):
@@ -136,7 +136,9 @@ def _to_arrow(values: Any, location: str) -> pa.Array | pa.ChunkedArray:
     except (pa.ArrowException, OverflowError, TypeError):  # mixed types, as in [1, "2", "x"]
         if any(isinstance(value, list | tuple | dict | np.ndarray) for value in values):
             raise DataError(f"{location} mixes lists or objects with other values") from None
-        return _to_arrow([None if _is_missing(value) else str(value) for value in values], location)
+        return _to_column(
+            [None if _is_missing(value) else str(value) for value in values], location
+        )
     except UnicodeError:
         raise DataError(f"{location} has a string that is not valid Unicode") from None
     if pa.types.is_dictionary(array.type) and isinstance(array.type.value_type, pa.ExtensionType):

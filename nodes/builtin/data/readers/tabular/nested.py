@@ -48,7 +48,7 @@ def struct_fields(kind: pa.DataType) -> Sequence[tuple[str, pa.DataType]]:
 
 
 def find_leaves(
-    table: str,
+    location: str,
     columns: Fields,
     *,
     flatten: bool,
@@ -57,7 +57,7 @@ def find_leaves(
     """Return a table's columns by name.
 
     Args:
-        table: What messages call the table.
+        location: What messages call the table.
         columns: Its top-level columns.
         flatten: Replace each object by its fields.
         fields: Returns the fields of a type, or none if it is not an object.
@@ -75,5 +75,5 @@ def find_leaves(
     leaves: dict[str, Leaf] = {}
     for leaf in walk(columns, Leaf((), (), None)):
         if leaves.setdefault(name := ".".join(leaf.keys), leaf) is not leaf:
-            raise DataError(f"{table}: {name!r} names both a column and a field of an object")
+            raise DataError(f"{location}: {name!r} names both a column and a field of an object")
     return leaves

@@ -1,4 +1,4 @@
-"""Opens files and data frames as a `TableSource`."""
+"""Opens files and data frames as a `TabularData`."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.paths import exists, pattern_root
 from nodes.builtin.data.readers.tabular.files import Files
 from nodes.builtin.data.readers.tabular.frames import Frame
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from nodes.builtin.data.readers.tabular.source import TableSource
+from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.readers.tabular.sql import Query
-from nodes.builtin.data.table_paths import exists, pattern_root
 
 
-def open_table(
+def open_files(
     path: Path, options: ReadOptions, *, kind: str | None = None, sql: str | None = None
-) -> TableSource:
+) -> TabularData:
     """Open a CSV, JSON Lines, Parquet or LIBSVM table, without parsing it yet.
 
     Args:
@@ -31,32 +31,32 @@ def open_table(
         DataError: A file is missing, or the query is invalid.
     """
     if sql is None:
-        return TableSource(Files(path, options, kind), options)
-    table = open_table(path, replace(options, expected=(), flatten=False), kind=kind)
+        return TabularData(Files(path, options, kind), options)
+    rows = open_files(path, replace(options, expected=(), flatten=False), kind=kind)
     root = pattern_root(path)
-    return _query(table, sql, root.parent if root == path else root, options)
+    return _query(rows, sql, root.parent if root == path else root, options)
 
 
 def open_frame(
     data: object, options: ReadOptions, *, name: str = "data", sql: str | None = None
-) -> TableSource:
-    """Open a pandas or Polars data frame, an Arrow table or a dict of columns, like `open_table`.
+) -> TabularData:
+    """Open a pandas or Polars data frame, an Arrow table or a dict of columns, like `open_files`.
 
     Raises:
         DataError: ``data`` is not a table, or the query is invalid.
     """
-    table = TableSource(Frame(data, name, flatten=sql is None), options)
-    return table if sql is None else _query(table, sql, Path(), options)
+    rows = TabularData(Frame(data, name, flatten=sql is None), options)
+    return rows if sql is None else _query(rows, sql, Path(), options)
 
 
-def _query(table: TableSource, sql: str, directory: Path, options: ReadOptions) -> TableSource:
+def _query(rows: TabularData, sql: str, directory: Path, options: ReadOptions) -> TabularData:
     # The format keys describe the main table; they are only a fallback for the others.
     keys = options.config.model_dump(include={"delimiter", "encoding", "on_error"})
     config = DataConfig(source="digits").model_copy(update=keys)
     others = ReadOptions(config, inference=True, scratch=options.scratch, flatten=False)
 
-    def open_file(name: str) -> TableSource:
+    def open_file(name: str) -> TabularData:
         beside = directory / name
-        return open_table(beside if exists(beside) else Path(name), others)
+        return open_files(beside if exists(beside) else Path(name), others)
 
-    return TableSource(Query(sql, table, open_file, options), options)
+    return TabularData(Query(sql, rows, open_file, options), options)

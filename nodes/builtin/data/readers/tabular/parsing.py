@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from nodes.builtin.data.config import drop_columns_option
 from nodes.builtin.data.readers.tabular.columns import ColumnConverter, UnsupportedType
-from nodes.builtin.data.readers.tabular.parts import Part, ReadOptions
+from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
@@ -20,7 +20,7 @@ MAX_LISTED = 10
 SKIP_ADVICE = 'set data.on_error = "skip" to skip such rows'
 
 
-class ParsedTable:
+class ParsedRows:
     """The result of one pass over a table. It is valid unless a converter is left stale.
 
     Args:
@@ -38,7 +38,7 @@ class ParsedTable:
 
     def __init__(
         self,
-        parts: Sequence[Part | DataError],
+        parts: Sequence[PartReader | DataError],
         converters: Mapping[str, ColumnConverter],
         options: ReadOptions,
     ) -> None:
@@ -46,7 +46,7 @@ class ParsedTable:
         self._options = options
         self._skip = options.config.on_error == "skip"
         self._spool = Spool(options.scratch)
-        self._parts: list[Part] = []
+        self._parts: list[PartReader] = []
         self._starts: list[int] = []
         self._scanned = 0
         self._bad_files: list[str] = []
@@ -137,7 +137,7 @@ class ParsedTable:
         self._malformed += 1
         self._first_malformed = self._first_malformed or message
 
-    def _scan(self, part: Part) -> None:
+    def _scan(self, part: PartReader) -> None:
         self._parts.append(part)
         self._starts.append(self._scanned)
         present = set(part.names)
@@ -151,7 +151,9 @@ class ParsedTable:
             if self._options.progress is not None:
                 self._options.progress(self._scanned)
 
-    def _convert(self, part: Part, batch: pa.RecordBatch, present: set[str]) -> dict[str, pa.Array]:
+    def _convert(
+        self, part: PartReader, batch: pa.RecordBatch, present: set[str]
+    ) -> dict[str, pa.Array]:
         columns, unsupported, invalid = {}, {}, []
         for name, converter in self._converters.items():
             raw = batch.column(name) if name in present else pa.nulls(batch.num_rows)
@@ -186,7 +188,7 @@ class _UnsupportedColumns(Exception):
     """Ends the pass: skipping a file would not help."""
 
 
-def _column(part: Part, name: str) -> str:
+def _column(part: PartReader, name: str) -> str:
     return f"column {name!r}" if part.named else f"column {name}"
 
 

@@ -42,7 +42,7 @@ class ReadOptions:
     flatten: bool = True
 
 
-class Part(Protocol):
+class PartReader(Protocol):
     """Consecutive rows of a table: a file, a data frame or the result of a query."""
 
     @property

@@ -10,8 +10,8 @@ from typing import Protocol, Self
 import pyarrow as pa
 
 from nodes.builtin.data.readers.tabular.columns import ColumnConverter, Kind
-from nodes.builtin.data.readers.tabular.parsing import ParsedTable
-from nodes.builtin.data.readers.tabular.parts import Part, ReadOptions, Reject
+from nodes.builtin.data.readers.tabular.parsing import ParsedRows
+from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions, Reject
 from nodes.errors import DataError
 from paramserver.base.wording import echo
 
@@ -30,7 +30,7 @@ class Origin(Protocol):
         """A digest that changes whenever the rows may have. It needs no parsing."""
 
     @property
-    def parts(self) -> Sequence[Part | DataError]:
+    def parts(self) -> Sequence[PartReader | DataError]:
         """The parts in order, with an error for each that cannot be opened; at least one can."""
 
     @property
@@ -45,7 +45,7 @@ class Origin(Protocol):
         """Raise a `DataError` if `identity` is out of date."""
 
 
-class TableSource:
+class TabularData:
     """A table from files, a data frame or a query.
 
     `name` and `identity` cost no parsing, and `names` little. The first use of `schema`, `rows`,
@@ -113,9 +113,9 @@ class TableSource:
         part = next(part for part in self._readable if name in part.names)
         return next((batch[name] for batch in part.scan([name], lambda _: None, [name])), None)
 
-    def head(self) -> TableSource:
+    def head(self) -> TabularData:
         """Return a table with only the first batch of each of the first few files."""
-        return TableSource(_Head(self._origin, self._readable[:HEAD_PARTS]), self._options)
+        return TabularData(_Head(self._origin, self._readable[:HEAD_PARTS]), self._options)
 
     def select(
         self,
@@ -125,7 +125,7 @@ class TableSource:
         numbers: Collection[str] = (),
         dates: Mapping[str, str | None] | None = None,
         lossless: bool = False,
-    ) -> TableSource:
+    ) -> TabularData:
         """Return a table with some of the columns, of inferred or required types.
 
         Args:
@@ -151,7 +151,7 @@ class TableSource:
             )
             for name in (self.names if columns is None else columns)
         }
-        return TableSource(self._origin, self._options, converters)
+        return TabularData(self._origin, self._options, converters)
 
     @property
     def schema(self) -> pa.Schema:
@@ -204,7 +204,7 @@ class TableSource:
         return [getattr(part, "decimal_comma", False) for part in self._readable]
 
     @property
-    def _readable(self) -> list[Part]:
+    def _readable(self) -> list[PartReader]:
         return [part for part in self._origin.parts if not isinstance(part, DataError)]
 
     @cached_property
@@ -212,13 +212,13 @@ class TableSource:
         return self._selected if self._selected is not None else self.select()._converters
 
     @cached_property
-    def _parsed(self) -> ParsedTable:
+    def _parsed(self) -> ParsedRows:
         """Parse the table; again if a late value changed a column's type or the decimal separator."""
         while True:
             for converter in self._converters.values():
                 converter.restart()
             commas = self._decimal_commas
-            parsed = ParsedTable(self._origin.parts, self._converters, self._options)
+            parsed = ParsedRows(self._origin.parts, self._converters, self._options)
             self._origin.check_unchanged()
             stale = any(converter.stale for converter in self._converters.values())
             if not stale and commas == self._decimal_commas:
@@ -240,7 +240,7 @@ class _Head:
 
     skipped = 0
 
-    def __init__(self, origin: Origin, parts: Sequence[Part]) -> None:
+    def __init__(self, origin: Origin, parts: Sequence[PartReader]) -> None:
         self.name, self.identity, self.has_types = origin.name, origin.identity, origin.has_types
         self.parts = [_FirstBatch(part) for part in parts]
 
@@ -249,9 +249,9 @@ class _Head:
 
 
 class _FirstBatch:
-    """A `Part` that ends after another's first batch."""
+    """A `PartReader` that ends after another's first batch."""
 
-    def __init__(self, part: Part) -> None:
+    def __init__(self, part: PartReader) -> None:
         self._part = part
         self.name, self.names, self.named = part.name, part.names, part.named
 

@@ -11,11 +11,11 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from nodes.builtin.data.readers.tabular import engine
+from nodes.builtin.data.readers.tabular import database
 from nodes.builtin.data.readers.tabular.columns import simplify
 from nodes.builtin.data.readers.tabular.nested import find_leaves
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
-from nodes.builtin.data.readers.tabular.source import TableSource
+from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
 
@@ -32,7 +32,7 @@ _FILE_ADVICE = f"read the table {MAIN_TABLE}, and other files by name, as in JOI
 
 
 class Query:
-    """The `Origin` and only `Part` of a query's result.
+    """The `Origin` and only `PartReader` of a query's result.
 
     The query has no access to files or the network: the tables that it names are parsed like any
     other, and handed to it. It runs on one thread with a fixed seed, because the order of rows and
@@ -54,8 +54,8 @@ class Query:
     def __init__(
         self,
         sql: str,
-        main: TableSource,
-        open_file: Callable[[str], TableSource],
+        main: TabularData,
+        open_file: Callable[[str], TabularData],
         options: ReadOptions,
     ) -> None:
         self.name = f"{main.name} (after data.sql)"
@@ -86,7 +86,7 @@ class Query:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `Part.scan`."""
+        """Yield the rows; see `PartReader.scan`."""
         return iter(self._result[1])
 
     def locate(self, row: int) -> str:
@@ -96,7 +96,7 @@ class Query:
     @cached_property
     def _result(self) -> tuple[tuple[str, ...], Spool]:
         spool = Spool(self._scratch)
-        with engine.private_database(self._scratch) as connection:
+        with database.private_database(self._scratch) as connection:
             try:
                 for name, table in self._tables.items():
                     self._load(connection, name, table)
@@ -106,7 +106,7 @@ class Query:
                     "SET enable_external_access = false; SET lock_configuration = true"
                 )
                 names = columns = unique_names(connection.sql(self._sql).columns)
-                for batch in engine.stream(connection, self._sql):
+                for batch in database.stream(connection, self._sql):
                     fields = zip(columns, batch.schema.types, strict=True)
                     leaves = find_leaves(self.name, fields, flatten=True)
                     names = tuple(leaves)
@@ -115,21 +115,21 @@ class Query:
             except duckdb.PermissionException:
                 raise DataError(f"data.sql: cannot open files itself: {_FILE_ADVICE}") from None
             except duckdb.Error as error:
-                raise DataError(f"data.sql: {engine.summarize(error)}") from None
+                raise DataError(f"data.sql: {database.summarize(error)}") from None
         return names, spool
 
-    def _load(self, connection: duckdb.DuckDBPyConnection, name: str, table: TableSource) -> None:
+    def _load(self, connection: duckdb.DuckDBPyConnection, name: str, table: TabularData) -> None:
         """Copy a table into the database, which can then plan joins by size and spill to disk."""
         with table.select(lossless=True) as rows:
             batches = pa.RecordBatchReader.from_batches(rows.schema, rows.batches())
-            connection.from_arrow(batches).create(engine.identifier(name))
+            connection.from_arrow(batches).create(database.identifier(name))
             self.skipped += rows.skipped
 
 
 def _find_files(sql: str) -> list[str]:
     """Check a query without running it, and return the paths that it uses as tables."""
-    with engine.connect() as connection:
-        [(text,)] = connection.sql(f"SELECT json_serialize_sql({engine.literal(sql)})").fetchall()
+    with database.connect() as connection:
+        [(text,)] = connection.sql(f"SELECT json_serialize_sql({database.literal(sql)})").fetchall()
     tree = json.loads(text)
     if tree["error"] and tree.get("error_type") == "parser":
         raise DataError(f"data.sql: {' '.join(tree['error_message'].split())}")

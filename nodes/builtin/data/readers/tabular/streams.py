@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from nodes.builtin.data.readers.tabular.engine import BATCH_BYTES
+from nodes.builtin.data.readers.tabular.database import BATCH_BYTES
 from nodes.builtin.data.readers.tabular.frames import Frame
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
@@ -33,13 +33,13 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
         for item in stream:
             if isinstance(item, pa.RecordBatch | pa.Table) and not len(item):
                 continue  # an empty partition may have no columns
-            table = _decoded(Frame(item, name).table)
+            frame = _decoded(Frame(item, name).arrow)
             try:
-                schema = pa.unify_schemas([schema, table.schema], promote_options="permissive")
+                schema = pa.unify_schemas([schema, frame.schema], promote_options="permissive")
             except pa.ArrowException as error:
                 raise DataError(f"{name}: the types change at row {rows:,}: {error}") from None
-            rows, size = rows + len(table), size + table.nbytes
-            for batch in table.to_batches():
+            rows, size = rows + len(frame), size + frame.nbytes
+            for batch in frame.to_batches():
                 spool.append(batch)
         if not rows:
             raise DataError(f"{name}: has no rows")
@@ -53,13 +53,13 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
         spool.close()
 
 
-def _decoded(table: pa.Table) -> pa.Table:
+def _decoded(frame: pa.Table) -> pa.Table:
     """Replace dictionary columns by their values, because each batch has its own dictionary."""
     columns = [
         column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column
-        for column in table.columns
+        for column in frame.columns
     ]
-    return pa.table(columns, names=table.column_names)
+    return pa.table(columns, names=frame.column_names)
 
 
 def _regroup(spool: Spool, schema: pa.Schema, rows: int) -> Iterator[pa.Table]:
@@ -69,8 +69,8 @@ def _regroup(spool: Spool, schema: pa.Schema, rows: int) -> Iterator[pa.Table]:
         pending.append(pa.table(batch))
         count += len(batch)
         while count >= rows:
-            table = pa.concat_tables(pending, promote_options="permissive")
-            yield table.slice(0, rows)
-            pending, count = [table.slice(rows)], count - rows
+            frame = pa.concat_tables(pending, promote_options="permissive")
+            yield frame.slice(0, rows)
+            pending, count = [frame.slice(rows)], count - rows
     if count:
         yield pa.concat_tables(pending, promote_options="permissive")

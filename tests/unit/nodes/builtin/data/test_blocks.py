@@ -12,22 +12,14 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from nodes.builtin.data import (
-    DataConfig,
-    Dataset,
-    IdBatch,
-    IdSchema,
-    Schema,
-    load_dataset,
-    prepared,
-    writer,
-)
-from nodes.builtin.data.assemble import from_arrays
+from nodes.builtin.data import DataConfig, Dataset, IdBatch, IdSchema, Schema, load_dataset
 from nodes.builtin.data.blocks import order, store
 from nodes.builtin.data.encoded import Encoded, Sparse, offsets
+from nodes.builtin.data.preparation import caching, writer
+from nodes.builtin.data.preparation.assemble import from_arrays
+from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers import decompression
 from nodes.builtin.data.transforms import scaling
-from nodes.builtin.data.writer import BlockWriter
 from nodes.errors import DataError
 from nodes.run.sampling import MAX_PHILOX_KEYS, shuffle
 
@@ -250,7 +242,7 @@ def test_large_arrays_are_prepared_in_bounded_memory(
     monkeypatch.setattr(writer, "BLOCK_BYTES", 1 << 17)
     monkeypatch.setattr(writer, "RUN_BYTES", 1 << 18)
     monkeypatch.setattr(scaling, "CHUNK_VALUES", 1 << 13)
-    monkeypatch.setattr(prepared, "MAX_HASHED_BYTES", 0)
+    monkeypatch.setattr(caching, "MAX_HASHED_BYTES", 0)
     monkeypatch.setattr(decompression, "CHUNK_BYTES", 1 << 16)
     x = np.zeros((2000, 16, 16, 3), np.float32)  # channels last, so rows are transposed
     x[:, 3, 5] = rng.standard_normal((2000, 3))

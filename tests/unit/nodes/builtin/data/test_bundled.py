@@ -8,7 +8,7 @@ from pydantic import ValidationError
 from sklearn.datasets import load_digits, load_iris
 
 from nodes.builtin.data import DataConfig, load_dataset
-from nodes.builtin.data.splitting import TRAIN, Splitter
+from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 
 
 def hold_out(labels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

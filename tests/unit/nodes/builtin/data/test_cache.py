@@ -9,9 +9,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nodes.builtin.data import DataConfig, Dataset, load_dataset, prepared, writer
+from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.data.blocks.cache import Cache
-from nodes.builtin.data.prepared import identify_files, load_prepared
+from nodes.builtin.data.preparation import caching, writer
+from nodes.builtin.data.preparation.caching import identify_files, load_prepared
 from nodes.builtin.data.readers.npz import load_npz
 from nodes.errors import DataError
 from nodes.run import progress_bar as progress
@@ -118,7 +119,7 @@ def test_a_damaged_dataset_is_rebuilt(source: Source, datasets: Path, fault: str
 
 
 def test_damage_that_is_found_during_a_run(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prepared, "MAX_VERIFIED_BYTES", 0)
+    monkeypatch.setattr(caching, "MAX_VERIFIED_BYTES", 0)
     expected, data, later = source.load().train_x, source.load(), source.load()
     block = data.store.path(data.train.blocks[0].hash)
     damage(block)

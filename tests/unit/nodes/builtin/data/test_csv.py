@@ -58,7 +58,7 @@ def test_standardized_features_have_mean_0_and_variance_1(tmp_path: Path) -> Non
 
 def test_constant_feature_is_left_out(tmp_path: Path) -> None:
     data = load(tmp_path, "7,1,0\n7,2,1\n7,3,0\n7,4,1\n", test=0.0)
-    assert [column.name for column in data.schema.table.columns] == ["1"]
+    assert [column.name for column in data.schema.tabular.columns] == ["1"]
 
 
 def test_classes_are_sorted(tmp_path: Path) -> None:

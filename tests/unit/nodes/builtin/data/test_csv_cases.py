@@ -96,7 +96,7 @@ def test_header_detection(
 ) -> None:
     data = load(tmp_path, table(("0", "1", "2"), header), test=0.0)
     assert (len(data.train_x), data.outputs) == (ROWS, 3)
-    assert data.schema.table.named is named
+    assert data.schema.tabular.named is named
     warned = "data.header = false" in capsys.readouterr().err
     assert warned is any(part.isdecimal() for part in header.split(","))
     if header == "0,1,2,3":
@@ -142,7 +142,7 @@ def test_multiline_fields_do_not_confuse_detection(tmp_path: Path, lines: int) -
     rows = "".join(f'{i * 3 % 7},{i % 5},"{text}",{"xy"[i % 2]}\n' for i in range(ROWS))
     for content in (f"id,a,body,y\n{rows}", rows):
         data = load(tmp_path, content, test=0.0)
-        assert (len(data.train_x), len(data.schema.table.names)) == (ROWS, 4)
+        assert (len(data.train_x), len(data.schema.tabular.names)) == (ROWS, 4)
 
 
 def test_wrong_encoding_error_and_override(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from scipy import sparse
 
 from nodes.builtin.data import DataConfig, IdBatch, Schema, load_dataset
 from nodes.builtin.data.pipeline.config import Step
-from nodes.builtin.data.tables import training
+from nodes.builtin.data.tabular import training
 from nodes.builtin.inference.inputs import InputOptions, open_inputs
 from nodes.errors import DataError
 from tests.harness.tables import csv_text, load_text
@@ -86,7 +86,7 @@ def test_data_is_prepared_once_whichever_kind_is_chosen(
     assert is_sparse == (index > 3)
     other = load_dataset(DataConfig(path=path, test=0.0, sparse=not is_sparse))
     assert other.fingerprint() != chosen.fingerprint()
-    monkeypatch.setattr(training, "prepare_table", None)
+    monkeypatch.setattr(training, "prepare_tabular", None)
     same = load_dataset(DataConfig(path=path, test=0.0, sparse=is_sparse))
     assert same.fingerprint() == chosen.fingerprint()
 

@@ -3,8 +3,9 @@
 import numpy as np
 import pytest
 
-from nodes.builtin.data import DataConfig, splitting
-from nodes.builtin.data.splitting import TEST, TRAIN, VALIDATION, Splitter
+from nodes.builtin.data import DataConfig
+from nodes.builtin.data.preparation import splitting
+from nodes.builtin.data.preparation.splitting import TEST, TRAIN, VALIDATION, Splitter
 
 
 def splitter(counts: object, **keys: object) -> Splitter:

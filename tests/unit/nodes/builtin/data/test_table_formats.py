@@ -142,6 +142,6 @@ def test_parquet_bomb_is_rejected_before_it_is_expanded(
     module = "nodes.builtin.data.readers.tabular"
     monkeypatch.setattr(f"{module}.formats.parquet.max_decompressed_size", lambda size: 4 << 20)
     read(1000)
-    monkeypatch.setattr(f"{module}.engine.stream", lambda *_: pytest.fail("it was expanded"))
+    monkeypatch.setattr(f"{module}.database.stream", lambda *_: pytest.fail("it was expanded"))
     with pytest.raises(DataError, match="exceeds the decompression limit"):
         read(5000)

@@ -10,7 +10,7 @@ from nodes.builtin.data import Dataset
 from nodes.builtin.data.config import drop_columns_option
 from nodes.builtin.data.label_encoding import fit_label_encoder
 from nodes.builtin.data.readers.tabular import parsing
-from nodes.builtin.data.tables import rows, training
+from nodes.builtin.data.tabular import rows, training
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.errors import DataError
 from tests.harness.tables import csv_text, feature_names, load_text
@@ -139,8 +139,8 @@ def test_large_table_is_parsed_once_and_fitted_on_a_uniform_sample(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(training, "SAMPLE_ROWS", 1000)
-    parsed, report = [], parsing.ParsedTable.report
-    monkeypatch.setattr(parsing.ParsedTable, "report", lambda *a: (parsed.append(1), report(*a)))
+    parsed, report = [], parsing.ParsedRows.report
+    monkeypatch.setattr(parsing.ParsedRows, "report", lambda *a: (parsed.append(1), report(*a)))
     text = csv_text({"a": np.arange(20_000) + 0.5, "y": ["x"] * 15_000 + ["y"] * 4999 + ["z"]})
     steps = [{"type": "standardize"}]
     data = load(tmp_path, text, pipeline=steps)
@@ -163,13 +163,15 @@ def test_large_table_is_parsed_once_and_fitted_on_a_uniform_sample(
     ],
 )
 def test_column_selection(tmp_path: Path, keys: dict[str, object], names: list[str]) -> None:
-    assert [column.name for column in load(tmp_path, PEOPLE, **keys).schema.table.columns] == names
+    assert [
+        column.name for column in load(tmp_path, PEOPLE, **keys).schema.tabular.columns
+    ] == names
 
 
 def test_numeric_column_names(tmp_path: Path) -> None:
     text = "".join(f"{i / 7:.2f},{i * 3 % 5},{i % 2},{i / 3:.2f}\n" for i in range(20))
     data = load(tmp_path, f"2019,2020,2021,2022\n{text}", label=2021, drop=0, standardize=False)
-    assert (data.schema.table.label, data.features) == ("2021", 2)
+    assert (data.schema.tabular.label, data.features) == ("2021", 2)
 
 
 @pytest.mark.parametrize(

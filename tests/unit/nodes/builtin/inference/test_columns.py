@@ -53,8 +53,8 @@ def test_columns_are_matched_by_name_in_any_order(
     more = {"id": range(ROWS), **reordered, "colour": TABLE["colour"], "note": ["x"] * ROWS}
     np.testing.assert_array_equal(predict(model, tmp_path, text(more)), expected)
     assert "ignoring columns not used in training: 'id', 'note'" in capsys.readouterr().err
-    columns = [column.name for column in model.schema.table.columns]
-    assert (columns, model.schema.table.label) == (["a", "b", "size", "new"], "colour")
+    columns = [column.name for column in model.schema.tabular.columns]
+    assert (columns, model.schema.tabular.label) == (["a", "b", "size", "new"], "colour")
 
 
 @pytest.mark.parametrize(
@@ -202,14 +202,14 @@ def test_model_without_column_names_rejects_a_dict(tmp_path: Path) -> None:
 
 def test_invalid_pipeline_is_rejected_on_load(model: TrainedModel) -> None:
     with safe_open(model.path, "numpy") as file:
-        table = json.loads(file.metadata()["model"])["table"]
+        table = json.loads(file.metadata()["model"])["tabular"]
     for edits, message in (
         ({"pipeline": "{}"}, "corrupt: invalid pipeline"),
         ({"pipeline": table["pipeline"].replace('"XL"', '"XL","XXL"')}, "its pipeline makes"),
         ({"columns": table["columns"][1:]}, "does not read the table's columns"),
         ({"label": "other"}, "must list the label"),
     ):
-        edit_metadata(model.path, table=table | edits)
+        edit_metadata(model.path, tabular=table | edits)
         with pytest.raises(ModelError, match=message):
             nodes.load(model.path)
 

@@ -207,7 +207,7 @@ def test_bundled_recipe(name: str, tmp_path: Path, rng: np.random.Generator) -> 
     dataset = load_dataset(recipe.data)
     schema = dataset.schema
     trained = save(tmp_path, Pretraining(recipe.model, recipe.pretrain, dataset).model, schema)
-    if schema.table is None:
+    if schema.tabular is None:
         x = rng.integers(0, 16, (3, *schema.shape)).astype(np.float32)
         expected = trained.predict(x)
     else:  # LIBSVM

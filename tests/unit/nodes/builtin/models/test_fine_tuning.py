@@ -10,7 +10,7 @@ import nodes
 from nodes.builtin.data import Dataset
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models import Model, ModelConfig
-from nodes.builtin.models.file import read_table_schema, write_model
+from nodes.builtin.models.file import read_tabular_schema, write_model
 from nodes.builtin.models.warm_start import warm_start
 from nodes.errors import ModelError
 from tests.harness.tables import build_model, csv_text, feature_names, load_text
@@ -41,7 +41,7 @@ def start(
 ) -> tuple[TrainedModel, Dataset, str]:
     """Return the model with which fine-tuning would begin, its data, and the log line."""
     path = base.path.with_name("later.csv")
-    data = load_text(path, csv_text(table), read_table_schema(base.path), label="state")
+    data = load_text(path, csv_text(table), read_tabular_schema(base.path), label="state")
     model = Model.for_dataset(ModelConfig.model_validate(network), data)
     weights = model.initial_weights(9)
     line = warm_start(model, base.path, weights, data.schema)

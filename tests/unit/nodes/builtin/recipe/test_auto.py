@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import load_dataset
-from nodes.builtin.data.readers.tabular import engine
+from nodes.builtin.data.readers.tabular import database
 from nodes.builtin.recipe.config import Recipe, TrainConfig
+from nodes.builtin.recipe.dense_defaults import DataSize, default_model, default_training
 from nodes.builtin.recipe.loading import load_recipe, recipe_name
-from nodes.builtin.recipe.table_defaults import DataSize, default_model, default_training
 from nodes.errors import DataError
 from nodes.run import progress_bar as progress
 from paramserver.errors import ConfigurationError
@@ -42,7 +42,7 @@ def test_data_keys_are_inferred_from_a_table(
         "classification of column 'survived' (the last column; --label selects another)" in lines[0]
     )
     assert "--set data.task=regression predicts numbers" in lines[0]
-    assert [column.name for column in load_dataset(data).schema.table.columns] == [
+    assert [column.name for column in load_dataset(data).schema.tabular.columns] == [
         "sex",
         "age",
         "fare",
@@ -67,8 +67,8 @@ def test_task_is_inferred_from_the_label(tmp_path: Path, label: str | int, task:
 def test_task_of_a_table_that_is_sorted_by_its_label(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, distinct: int, task: str
 ) -> None:
-    monkeypatch.setattr(engine, "BATCH_BYTES", 1)
-    monkeypatch.setattr(engine, "FETCH_ROWS", 100)
+    monkeypatch.setattr(database, "BATCH_BYTES", 1)
+    monkeypatch.setattr(database, "FETCH_ROWS", 100)
     rows = "".join(f"{i / 7:.2f},{i * distinct // 1000}\n" for i in range(1000))
     assert infer(tmp_path, f"size,count\n{rows}").data.task == task
 

@@ -9,9 +9,9 @@ import pytest
 from nodes.builtin.data import load_dataset
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import TrainConfig
+from nodes.builtin.recipe.dense_defaults import DataSize
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.recipe.sparse_defaults import IdSize, sparse_recipe
-from nodes.builtin.recipe.table_defaults import DataSize
 from nodes.cli.analyze import analyze
 from paramserver.config.spec.rows import KEY_BYTES, MAX_PUSH_BYTES
 from tests.harness.tables import csv_text

@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nodes.builtin.data.readers.tabular import cells, engine
+from nodes.builtin.data.readers.tabular import cells, database
 from nodes.builtin.data.readers.tabular.formats.dialect import (
     DECIMAL_COMMA,
     MAX_ROW_BYTES,
@@ -46,7 +46,7 @@ _GROUPED = r"^\s*[+-]?[1-9]\d{0,2}(\.\d{3})+(,\d+)?\s*$"
 
 
 class CsvFile:
-    """A `Part` for CSV. The constructor reads the first lines to detect the dialect.
+    """A `PartReader` for CSV. The constructor reads the first lines to detect the dialect.
 
     DuckDB reads a regular UTF-8 file in place. Any other is first rewritten as one.
 
@@ -90,7 +90,7 @@ class CsvFile:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `Part.scan`. By default, rows with only empty fields are ignored."""
+        """Yield the rows; see `PartReader.scan`. Rows of only empty fields are ignored by default."""
         empty = 0
         floats = () if self.decimal_comma else self._floats.difference(exact)
         for batch in self._all_rows(reject, floats):
@@ -139,7 +139,7 @@ class CsvFile:
                     yield from self._parse(path, 0, 0, ())
                 except duckdb.Error as error:
                     raise DataError(
-                        f"{self.name}: invalid CSV: {engine.summarize(error)}"
+                        f"{self.name}: invalid CSV: {database.summarize(error)}"
                     ) from None
 
     def _rewrite(self, records: Iterable[Record], reject: Reject) -> Iterator[str]:
@@ -156,15 +156,15 @@ class CsvFile:
         kinds = ("DOUBLE" if name in floats else "VARCHAR" for name in self.names)
         types = ", ".join(f"c{index}: '{kind}'" for index, kind in enumerate(kinds))
         query = (
-            f"FROM read_csv({engine.literal(glob.escape(str(path.absolute())))}, "
-            f"delim = {engine.literal(self._dialect.delimiter)}, skip = {skip_lines}, "
+            f"FROM read_csv({database.literal(glob.escape(str(path.absolute())))}, "
+            f"delim = {database.literal(self._dialect.delimiter)}, skip = {skip_lines}, "
             f"""columns = {{{types}}}, quote = '"', escape = '"', header = false, """
             "auto_detect = false, strict_mode = true, compression = 'none', "
             f"hive_partitioning = false, max_line_size = {MAX_ROW_BYTES}, "
             f"buffer_size = {4 * MAX_ROW_BYTES})"
         )
-        with engine.connect() as connection:
-            for batch in engine.stream(connection, query):
+        with database.connect() as connection:
+            for batch in database.stream(connection, query):
                 if skip_rows < batch.num_rows:
                     yield batch.slice(skip_rows).rename_columns(self.names)
                 skip_rows = max(skip_rows - batch.num_rows, 0)

@@ -11,7 +11,7 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from nodes.builtin.data.readers.tabular import engine
+from nodes.builtin.data.readers.tabular import database
 from nodes.builtin.data.readers.tabular.formats.lines import LineNumbers, find_line, read_lines
 from nodes.builtin.data.readers.tabular.nested import find_leaves
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject
@@ -22,7 +22,7 @@ _MALFORMED = 'not a JSON object: write one per line, such as {"width": 1.5, "col
 
 
 class JsonLinesFile:
-    """A `Part` for JSON Lines. The constructor reads the whole file to find all keys.
+    """A `PartReader` for JSON Lines. The constructor reads the whole file to find all keys.
 
     An absent key and null are both missing values.
 
@@ -59,17 +59,17 @@ class JsonLinesFile:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows, with numbers as strings; see `Part.scan`."""
+        """Yield the rows, with numbers as strings; see `PartReader.scan`."""
         names = list(columns or self.names[:1])
         leaves = [self._leaves[name] for name in names]
-        pointers = (engine.literal(_pointer(leaf.keys)) for leaf in leaves)
+        pointers = (database.literal(_pointer(leaf.keys)) for leaf in leaves)
         values = (_typed(f"v[{i}]", leaf.type) for i, leaf in enumerate(leaves, 1))
         query = (
             f"SELECT {', '.join(values)} FROM "
             f"(SELECT json_extract_string(line, [{', '.join(pointers)}]) AS v FROM objects)"
         )
         tables = (table.rename_columns(names) for _, table in self._query(query, reject))
-        return engine.coalesce(batch for table in tables for batch in table.to_batches())
+        return database.coalesce(batch for table in tables for batch in table.to_batches())
 
     def locate(self, row: int) -> str:
         """Return a row's line."""
@@ -78,7 +78,7 @@ class JsonLinesFile:
     def _query(self, query: str, reject: Reject) -> Iterator[tuple[LineNumbers, pa.Table]]:
         """Run a query on each batch of well-formed lines, which it finds in the table `objects`."""
         check = "SELECT starts_with(line, '{') AND json_valid(line) FROM objects"
-        with engine.connect() as connection:
+        with database.connect() as connection:
             for numbers, lines in read_lines(self._path, "utf-8"):
                 try:
                     connection.register("objects", pa.table({"line": lines}))
@@ -90,7 +90,7 @@ class JsonLinesFile:
                         yield numbers[valid], connection.sql(query).to_arrow_table()
                 except (duckdb.Error, pa.ArrowInvalid) as error:
                     raise DataError(
-                        f"{self.name}: lines {numbers[0]} to {numbers[-1]}: {engine.summarize(error)}"
+                        f"{self.name}: lines {numbers[0]} to {numbers[-1]}: {database.summarize(error)}"
                     ) from None
 
 
@@ -128,4 +128,4 @@ def _typed(text: str, structure: Any) -> str:
         return text
     if structure in (["JSON"], ["NULL"]):
         structure = ["VARCHAR" if structure == ["JSON"] else "DOUBLE"]
-    return f"json_transform({text}, {engine.literal(json.dumps(structure))})"
+    return f"json_transform({text}, {database.literal(json.dumps(structure))})"

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.builtin.data.readers.arrays import SPARSE_COLUMN
-from nodes.builtin.data.readers.tabular import cells, engine
+from nodes.builtin.data.readers.tabular import cells, database
 from nodes.builtin.data.readers.tabular.columns import FLOAT32_MAX
 from nodes.builtin.data.readers.tabular.formats.lines import LineNumbers, find_line, read_lines
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject
@@ -21,7 +21,7 @@ MAX_FEATURE_INDEX = (1 << 64) - 1
 
 
 class LibsvmFile:
-    """A `Part` for LIBSVM, with the columns "features" and "label".
+    """A `PartReader` for LIBSVM, with the columns "features" and "label".
 
     "features" maps each index, as the file has it, to its value, in the order of the line. Indices
     from 2⁶³ keep their bits, and are negative as int64. Comments (#) and query ids (qid:) are ignored.
@@ -37,8 +37,8 @@ class LibsvmFile:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `Part.scan`."""
-        return engine.coalesce(batch for _, batch in self._batches(reject))
+        """Yield the rows; see `PartReader.scan`."""
+        return database.coalesce(batch for _, batch in self._batches(reject))
 
     def locate(self, row: int) -> str:
         """Return a row's line."""

@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 
 from nodes.builtin.data.error_messages import translate_file_errors
 from nodes.builtin.data.readers.decompression import max_decompressed_size
-from nodes.builtin.data.readers.tabular import engine
+from nodes.builtin.data.readers.tabular import database
 from nodes.builtin.data.readers.tabular.nested import Leaf, find_leaves
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.errors import DataError
@@ -24,7 +24,7 @@ MIN_VALUE_BYTES = 4
 
 
 class ParquetFile:
-    """A `Part` for Parquet. The constructor reads only the footer; a pandas index is ignored.
+    """A `PartReader` for Parquet. The constructor reads only the footer; a pandas index is ignored.
 
     Raises:
         DataError: The file is missing or corrupt.
@@ -60,18 +60,18 @@ class ParquetFile:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `Part.scan`."""
+        """Yield the rows; see `PartReader.scan`."""
         names = list(columns or self.names[:1])
-        path = engine.literal(glob.escape(str(self._path.absolute())))
+        path = database.literal(glob.escape(str(self._path.absolute())))
         leaves = [self._leaves[name] for name in names]
         roots = {root: at for at, root in enumerate({leaf.indices[0] for leaf in leaves})}
         table = f"read_parquet({path}, hive_partitioning = false)"
         self._check_size(table, roots)
         query = f"SELECT {', '.join(f'#{root + 1}' for root in roots)} FROM {table}"
         decoded = 0
-        with engine.connect() as connection:
+        with database.connect() as connection:
             try:
-                for batch in engine.stream(connection, query):
+                for batch in database.stream(connection, query):
                     decoded += max(batch.nbytes, 8 * batch.num_rows * batch.num_columns)
                     if decoded > self._limit:
                         raise self._too_large()
@@ -94,10 +94,10 @@ class ParquetFile:
             raise self._too_large()
         if new := [root for root in roots if root not in self._measured]:
             try:
-                with engine.connect_limited(self._limit) as connection:
+                with database.connect_limited(self._limit) as connection:
                     relation = connection.sql(f"FROM {table}")
                     names, types = relation.columns, relation.types
-                    sizes = [_length(engine.identifier(names[root]), types[root]) for root in new]
+                    sizes = [_length(database.identifier(names[root]), types[root]) for root in new]
                     sums = ", ".join(f"coalesce(sum({size}), 0)" for size in sizes)
                     self._measured |= zip(new, relation.aggregate(sums).fetchall()[0], strict=True)
             except duckdb.OutOfMemoryException:
@@ -114,7 +114,7 @@ class ParquetFile:
         )
 
     def _unreadable(self, error: Exception) -> DataError:
-        return DataError(f"{self.name}: cannot be read: {engine.summarize(error)}")
+        return DataError(f"{self.name}: cannot be read: {database.summarize(error)}")
 
 
 def _declared_sizes(footer: pq.FileMetaData, schema: pa.Schema) -> list[int]:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from rich.cells import cell_len
 
-from nodes.builtin.data.analysis import table
+from nodes.builtin.data.analysis import tabular
 from nodes.cli.analyze import analyze
 
 ROWS = 400
@@ -55,7 +55,7 @@ def test_a_table_is_described(sales: str, capsys: pytest.CaptureFixture[str]) ->
 def test_counts_cover_all_rows_of_a_sampled_table(
     sales: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "SAMPLE_ROWS", 60)
+    monkeypatch.setattr(tabular, "SAMPLE_ROWS", 60)
     found = as_json(capsys, sales, label="paid")
     ids = found["columns"]["order_id"]
     assert (found["sampled_rows"], found["classes"]) == (60, {"yes": 392, "no": 8})

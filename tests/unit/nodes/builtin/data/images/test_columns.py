@@ -14,7 +14,7 @@ from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.data.config import AugmentConfig
 from nodes.builtin.data.images.augmentation import with_augmentation
 from nodes.builtin.data.pipeline.config import Step
-from nodes.builtin.data.tables.model_inputs import load_pipeline
+from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.inference.inputs import InputOptions, open_inputs
 from nodes.errors import DataError
 
@@ -61,9 +61,9 @@ def test_steps_with_a_path_template(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert "that are not beside the table" in capsys.readouterr().err
     steps = [Step("decode_image", "photo", path="images/{}.png"), Step("crop", size=[2, 3])]
     data = load(write_table(tmp_path, "{:03}"), pipeline=steps)
-    assert data.schema.table is not None
+    assert data.schema.tabular is not None
     assert data.schema.image_spans == ((1, (2, 3)),)
-    assert "image [2, 3]" in "\n".join(load_pipeline(data.schema.table).describe())
+    assert "image [2, 3]" in "\n".join(load_pipeline(data.schema.tabular).describe())
 
 
 @pytest.mark.parametrize("as_struct", [False, True])
@@ -79,7 +79,7 @@ def test_encoded_bytes(tmp_path: Path, as_struct: bool) -> None:
 def test_changed_and_bad_images_are_noticed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodes.builtin.data.tables.rows.CHUNK_VALUES", 100)
+    monkeypatch.setattr("nodes.builtin.data.tabular.rows.CHUNK_VALUES", 100)
     table = write_table(tmp_path)
     assert len(load(table).train) == ROWS
     (tmp_path / "images/001.png").write_bytes(b"")

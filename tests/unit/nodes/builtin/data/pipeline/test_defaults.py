@@ -7,7 +7,7 @@ from sklearn.linear_model import LogisticRegression, Ridge
 
 from nodes.builtin.data.pipeline.config import Step
 from nodes.builtin.data.pipeline.inference import infer_column
-from nodes.builtin.data.pipeline.values import CellError, Report
+from nodes.builtin.data.pipeline.values import CellError, ValueCounts
 from nodes.errors import DataError
 from tests.unit.nodes.builtin.data.pipeline.helpers import features, fit, matrix
 
@@ -110,13 +110,13 @@ def test_several_identifiers_share_one_remark():
 
 
 def test_a_missing_date_is_reported_once_by_its_column():
-    pipeline, report = fit({"t": np.datetime64("2020-01-01") + 9 * np.arange(100)}), Report()
+    pipeline, report = fit({"t": np.datetime64("2020-01-01") + 9 * np.arange(100)}), ValueCounts()
     features(pipeline, {"t": ["2021-01-01", None]}, report)
     assert report.lines() == ["imputed missing values in 't' (1 row)"]
 
 
 def test_an_outlier_is_bounded_and_reported_but_a_trend_is_extrapolated():
-    pipeline, report = fit({"x": np.linspace(0, 1, 100)}), Report()
+    pipeline, report = fit({"x": np.linspace(0, 1, 100)}), ValueCounts()
     at_limit, beyond, far = features(pipeline, {"x": [1, 1.2, 1e9]}, report)["x"]
     assert at_limit < beyond < far < 5
     assert "far outside the training range in 'x' (1 row, such as 1e+09)" in report.lines()[0]

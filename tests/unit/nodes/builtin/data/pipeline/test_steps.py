@@ -12,7 +12,7 @@ from sklearn.preprocessing import MinMaxScaler, RobustScaler, StandardScaler
 from nodes.builtin.data.pipeline.config import Step
 from nodes.builtin.data.pipeline.fitting import text_columns
 from nodes.builtin.data.pipeline.hashing import hash_strings
-from nodes.builtin.data.pipeline.values import CellError, Report
+from nodes.builtin.data.pipeline.values import CellError, ValueCounts
 from nodes.errors import DataError
 from tests.unit.nodes.builtin.data.pipeline.helpers import encode, features, fit, matrix
 
@@ -47,7 +47,7 @@ def test_impute(keys, fill):
 
 
 def test_a_value_that_was_never_missing_in_training_is_imputed_and_reported():
-    report = Report()
+    report = ValueCounts()
     pipeline = fit({"x": [1, 2, 6]}, RAW)
     assert features(pipeline, {"x": [None, 5]}, report) == {"x": [2, 5]}
     assert report.lines() == ["imputed missing values in 'x' (1 row)"]
@@ -104,7 +104,7 @@ def test_one_hot_gives_rare_and_unseen_categories_one_feature():
 
 
 def test_an_unseen_category_without_such_a_feature_is_zero_and_reported():
-    report = Report()
+    report = ValueCounts()
     pipeline = fit({"c": ["a", "b"]})
     assert matrix(pipeline, {"c": ["new", None, "b"]}, report).tolist() == [[0, 0], [0, 0], [0, 1]]
     assert report.lines() == ["categories not seen in training in 'c' (1 row, such as 'new')"]

@@ -7,9 +7,9 @@ import pyarrow as pa
 import pytest
 
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.readers.tabular.opening import open_table
+from nodes.builtin.data.readers.tabular.opening import open_files
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from nodes.builtin.data.readers.tabular.source import TableSource
+from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.errors import DataError
 
 
@@ -19,12 +19,12 @@ def write(path: Path, content: str | bytes) -> Path:
     return path
 
 
-def source(path: Path, **keys: Any) -> TableSource:
+def source(path: Path, **keys: Any) -> TabularData:
     config = DataConfig.model_validate({"path": path, **keys})
-    return open_table(path, ReadOptions(config), kind=config.source, sql=config.sql)
+    return open_files(path, ReadOptions(config), kind=config.source, sql=config.sql)
 
 
-def columns(table: TableSource) -> dict[str, list[Any]]:
+def columns(table: TabularData) -> dict[str, list[Any]]:
     return pa.Table.from_batches(table.batches(), table.schema).to_pydict()
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.builtin.data.readers.tabular.opening import open_table
+from nodes.builtin.data.readers.tabular.opening import open_files
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from tests.unit.nodes.builtin.data.tabular.reading import columns, error, read, source, write
 
@@ -154,6 +154,6 @@ def test_thousands_separators_beside_decimal_commas(
 @pytest.mark.usefixtures("small_batches")
 def test_empty_rows_are_kept_across_batches(tmp_path: Path) -> None:
     path = write(tmp_path / "a.csv", "a,b\n1,x\n" + ",\n" * 5000 + "2,y\n" + ",\n" * 3000)
-    table = open_table(path, ReadOptions(keep_empty_rows=True))
+    table = open_files(path, ReadOptions(keep_empty_rows=True))
     assert columns(table)["a"] == [1, *[None] * 5000, 2]
     assert table.locate(5001) == f"{path}: line 5003"

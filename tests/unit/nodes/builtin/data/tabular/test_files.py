@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.readers.tabular.opening import open_table
+from nodes.builtin.data.readers.tabular.opening import open_files
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.errors import DataError
 from paramserver.errors import NotReady
@@ -85,7 +85,7 @@ def test_change_while_reading_is_an_error(tmp_path: Path, name: str) -> None:
     write(tmp_path / "a.csv", "x,y\n1,2\n")
     options = ReadOptions(progress=lambda rows: write(tmp_path / name, "x,y\n1,2\n3,4\n"))
     with pytest.raises(DataError, match=f"{name}: changed while it was being read"):
-        columns(open_table(tmp_path, options))
+        columns(open_files(tmp_path, options))
 
 
 def test_all_passes_see_the_same_rows(tmp_path: Path) -> None:

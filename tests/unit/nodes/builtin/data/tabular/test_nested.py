@@ -10,9 +10,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.readers.tabular.opening import open_frame, open_table
+from nodes.builtin.data.readers.tabular.opening import open_files, open_frame
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from nodes.builtin.data.tables.selection import choose_features
+from nodes.builtin.data.tabular.selection import choose_features
 from tests.unit.nodes.builtin.data.tabular.reading import columns
 
 ROWS = [
@@ -37,7 +37,7 @@ def test_fields_are_columns(tmp_path: Path, kind: str) -> None:
     def table(sql=None):
         if kind == "frame":
             return open_frame(pd.DataFrame(ROWS), ReadOptions(), sql=sql)
-        return open_table(tmp_path / f"t.{kind}", ReadOptions(), sql=sql)
+        return open_files(tmp_path / f"t.{kind}", ReadOptions(), sql=sql)
 
     assert columns(table()) == columns(table("FROM data")) == FLAT
     some = ["y.ok", "user.geo.tags", "user.age"]
@@ -47,7 +47,7 @@ def test_fields_are_columns(tmp_path: Path, kind: str) -> None:
 
 def test_a_nested_duration_keeps_its_unit(tmp_path: Path) -> None:
     pq.write_table(pa.table({"a": [{"t": timedelta(seconds=2)}]}), tmp_path / "t.parquet")
-    assert columns(open_table(tmp_path / "t.parquet", ReadOptions())) == {"a.t": [2]}
+    assert columns(open_files(tmp_path / "t.parquet", ReadOptions())) == {"a.t": [2]}
 
 
 def test_an_object_stands_for_its_fields() -> None:

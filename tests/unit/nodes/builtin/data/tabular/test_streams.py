@@ -8,7 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from nodes.builtin.data.readers.tabular import streams
-from nodes.builtin.data.tables.in_memory import write_frames
+from nodes.builtin.data.tabular.in_memory import write_frames
 from nodes.errors import DataError
 
 

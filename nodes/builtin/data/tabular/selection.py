@@ -7,78 +7,76 @@ from collections.abc import Sequence
 
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.error_messages import join_first
-from nodes.builtin.data.readers.tabular.source import TableSource
-from nodes.builtin.data.schema import TableSchema
+from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.schema import TabularSchema
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
 
 
-def find_column(table: TableSource, column: str | int, key: str) -> str:
+def find_column(data: TabularData, column: str | int, key: str) -> str:
     """Resolve a column name or index to the column's name.
 
     Args:
-        table: The table.
+        data: The table.
         column: A name or index. A numeric name, such as a year, takes precedence over an index.
         key: The configuration key that selected the column, for error messages.
 
     Raises:
         DataError: There is no such column.
     """
-    if table.named and str(column) in table.names:
+    if data.named and str(column) in data.names:
         return str(column)
     if isinstance(column, int):
-        if not -len(table.names) <= column < len(table.names):
+        if not -len(data.names) <= column < len(data.names):
             raise DataError(
-                f"{table.name}: column index {column} in {key} is out of range: the file has "
-                f"{pluralize(len(table.names), 'column')}"
+                f"{data.name}: column index {column} in {key} is out of range: the file has "
+                f"{pluralize(len(data.names), 'column')}"
             )
-        return table.names[column]
-    if not table.named:
+        return data.names[column]
+    if not data.named:
         raise DataError(
-            f"{table.name}: {key} refers to column {column!r}, but the file has no header: use a "
+            f"{data.name}: {key} refers to column {column!r}, but the file has no header: use a "
             "zero-based column index"
         )
-    close = difflib.get_close_matches(column, table.names, n=1)
-    hint = f" (did you mean {close[0]!r}?)" if close else f": it has {list_names(table.names)}"
-    raise DataError(f"{table.name}: no column named {column!r}{hint}")
+    close = difflib.get_close_matches(column, data.names, n=1)
+    hint = f" (did you mean {close[0]!r}?)" if close else f": it has {list_names(data.names)}"
+    raise DataError(f"{data.name}: no column named {column!r}{hint}")
 
 
-def _find_columns(table: TableSource, columns: Sequence[str | int], key: str) -> list[str]:
+def _find_columns(data: TabularData, columns: Sequence[str | int], key: str) -> list[str]:
     """Resolve columns like `find_column`. The name of an object stands for all of its fields."""
-    found, present = [], set(table.names)
+    found, present = [], set(data.names)
     for column in columns:
         is_object = isinstance(column, str) and column not in present
-        fields = (
-            [name for name in table.names if name.startswith(f"{column}.")] if is_object else []
-        )
-        found += fields or [find_column(table, column, key)]
+        fields = [name for name in data.names if name.startswith(f"{column}.")] if is_object else []
+        found += fields or [find_column(data, column, key)]
     return found
 
 
-def choose_features(table: TableSource, label: str, config: DataConfig) -> list[str]:
+def choose_features(data: TabularData, label: str, config: DataConfig) -> list[str]:
     """Return the feature columns: `data.columns` (by default all), minus `data.drop` and the label.
 
     Raises:
         DataError: A configured column does not exist, the label is dropped, or no feature remains.
     """
-    names = list(table.names)
+    names = list(data.names)
     if config.columns is not None:
-        names = _find_columns(table, config.columns, "data.columns")
-    dropped = set(_find_columns(table, config.drop, "data.drop"))
+        names = _find_columns(data, config.columns, "data.columns")
+    dropped = set(_find_columns(data, config.drop, "data.drop"))
     if label in dropped and not any(label.startswith(f"{column}.") for column in config.drop):
-        raise DataError(f"{table.name}: data.drop includes the label column {label!r}")
+        raise DataError(f"{data.name}: data.drop includes the label column {label!r}")
     chosen = [name for name in dict.fromkeys(names) if name != label and name not in dropped]
     if not chosen:
         raise DataError(
-            f"{table.name}: found only one column: check data.delimiter"
-            if len(table.names) == 1
-            else f"{table.name}: no feature columns remain: check data.columns and data.drop"
+            f"{data.name}: found only one column: check data.delimiter"
+            if len(data.names) == 1
+            else f"{data.name}: no feature columns remain: check data.columns and data.drop"
         )
     return chosen
 
 
 def match_columns(
-    table: TableSource, known: TableSchema, label: str | int | None = None
+    data: TabularData, known: TabularSchema, label: str | int | None = None
 ) -> tuple[list[str], str | None]:
     """Find a model's input columns and the label column in a table.
 
@@ -86,7 +84,7 @@ def match_columns(
     column names, they are matched by their position in the training table.
 
     Args:
-        table: The table.
+        data: The table.
         known: The training table.
         label: The label column, if it is not where it was in training.
 
@@ -97,25 +95,25 @@ def match_columns(
         DataError: A column is missing, or a file without a header has the wrong number of columns.
     """
     expected = [column.name for column in known.columns]
-    if not (table.named and known.named):
-        return _match_positions(table, known, label)
-    present = set(table.names)
+    if not (data.named and known.named):
+        return _match_positions(data, known, label)
+    present = set(data.names)
     if missing := [name for name in expected if name not in present]:
-        if list(table.names) == [str(number) for number in range(len(table.names))]:
-            return _match_positions(table, known, label)  # pandas' default column names
+        if list(data.names) == [str(number) for number in range(len(data.names))]:
+            return _match_positions(data, known, label)  # pandas' default column names
         advice = (
             "; the model was trained on the result of a query, which is never run implicitly: "
             "derive the columns with --sql"
         )
-        advice = _suggest_renaming(missing, table.names) or (advice if known.from_query else "")
+        advice = _suggest_renaming(missing, data.names) or (advice if known.from_query else "")
         raise DataError(
-            f"{table.name}: missing columns that the model was trained on: {list_names(missing)} "
-            f"(found {list_names(table.names)}){advice}"
+            f"{data.name}: missing columns that the model was trained on: {list_names(missing)} "
+            f"(found {list_names(data.names)}){advice}"
         )
-    found = known.label if label is None else find_column(table, label, "--label")
+    found = known.label if label is None else find_column(data, label, "--label")
     familiar = {*known.names, found}
-    if others := [name for name in table.names if name not in familiar]:
-        echo(f"{table.name}: ignoring columns not used in training: {list_names(others)}")
+    if others := [name for name in data.names if name not in familiar]:
+        echo(f"{data.name}: ignoring columns not used in training: {list_names(others)}")
     return expected, found if found in present and found not in expected else None
 
 
@@ -131,41 +129,41 @@ def _suggest_renaming(missing: Sequence[str], names: Sequence[str]) -> str:
 
 
 def _match_positions(
-    table: TableSource, known: TableSchema, label: str | int | None
+    data: TabularData, known: TabularSchema, label: str | int | None
 ) -> tuple[list[str], str | None]:
     expected = [column.name for column in known.columns]
     layout = [name for name in known.names if name != known.label]
-    if len(table.names) == len(expected) < len(layout):
+    if len(data.names) == len(expected) < len(layout):
         layout = expected
-    if len(table.names) not in (len(layout), len(layout) + 1):
+    if len(data.names) not in (len(layout), len(layout) + 1):
         note = " (including those left out in training)" if len(layout) > len(expected) else ""
         listed = f": {list_names(layout)}" if known.named else ""
         raise DataError(
-            f"{table.name}: has {pluralize(len(table.names), 'column')}, but the model expects "
+            f"{data.name}: has {pluralize(len(data.names), 'column')}, but the model expects "
             f"{len(layout)}{note}, plus an optional label column{listed}"
         )
     found = None
-    if len(table.names) > len(layout):
-        found = table.names[known.names.index(known.label)]
-        found = found if label is None else find_column(table, label, "data.label")
-    by_name = dict(zip(layout, (name for name in table.names if name != found), strict=True))
+    if len(data.names) > len(layout):
+        found = data.names[known.names.index(known.label)]
+        found = found if label is None else find_column(data, label, "data.label")
+    by_name = dict(zip(layout, (name for name in data.names if name != found), strict=True))
     matched = [by_name[name] for name in expected]
     if known.named:
-        echo(f"{table.name}: no column names; assuming the training order ({list_names(layout)})")
+        echo(f"{data.name}: no column names; assuming the training order ({list_names(layout)})")
     elif len(matched) < len(layout):
         used = join_first(matched)
-        echo(f"{table.name}: using columns {used} of {len(table.names)}, as in training")
-    elif table.named and found is not None:  # the extra column may instead be an ID in front
+        echo(f"{data.name}: using columns {used} of {len(data.names)}, as in training")
+    elif data.named and found is not None:  # the extra column may instead be an ID in front
         echo(
-            f"{table.name}: the model has no column names; taking {list_names(matched)} as its "
+            f"{data.name}: the model has no column names; taking {list_names(matched)} as its "
             f"features and {found!r} as the label"
         )
     return matched, found
 
 
-def describe_column(table: TableSource, name: str) -> str:
+def describe_column(data: TabularData, name: str) -> str:
     """Return "column 'name'", or "column N" for a file without a header."""
-    return f"column {name!r}" if table.named else f"column {name}"
+    return f"column {name!r}" if data.named else f"column {name}"
 
 
 def list_names(names: Sequence[str]) -> str:

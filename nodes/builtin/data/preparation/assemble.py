@@ -12,12 +12,11 @@ import numpy.typing as npt
 from nodes.builtin.data.blocks.manifest import SPLITS, SplitName
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
-from nodes.builtin.data.encoded import Encoded
+from nodes.builtin.data.encoded import Encoded, Labels, RawFeatures
+from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
+from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.splitting import TRAIN, Splitter
 from nodes.builtin.data.transforms.scaling import Transform, chunks
-from nodes.builtin.data.types import Labels, RawFeatures
-from nodes.builtin.data.writer import BlockWriter
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 

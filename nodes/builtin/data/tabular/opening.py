@@ -15,17 +15,17 @@ from nodes.builtin.data.readers import npz
 from nodes.builtin.data.readers.arrays import is_frame, is_sparse_matrix
 from nodes.builtin.data.readers.numpy_files import read_npy
 from nodes.builtin.data.readers.rows import PREFERRED_SPLITS
-from nodes.builtin.data.readers.tabular.opening import open_frame, open_table
+from nodes.builtin.data.readers.tabular.opening import open_files, open_frame
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.tables.image_paths import ImagePaths
-from nodes.builtin.data.tables.in_memory import (
+from nodes.builtin.data.tabular.image_paths import ImagePaths
+from nodes.builtin.data.tabular.in_memory import (
+    matrix_to_arrow,
     rows_to_columns,
     sparse_rows,
-    sparse_table,
     with_labels,
 )
-from nodes.builtin.data.tables.model_inputs import ModelInputs, load_pipeline
+from nodes.builtin.data.tabular.model_inputs import ModelInputs, load_pipeline
 from nodes.errors import DataError
 
 
@@ -54,7 +54,7 @@ def open_for_model(
     Raises:
         DataError: The data is missing or invalid, or does not match the model.
     """
-    known, name = schema.table, "data"
+    known, name = schema.tabular, "data"
     keys: dict[str, object] = {} if labeled else {"on_error": "error"}  # each row needs its answer
     if known is not None and config.decimal is None and known.decimal_comma:
         keys["decimal"] = ","  # a short file may not show it
@@ -65,8 +65,8 @@ def open_for_model(
     if isinstance(data, Path):
         name = str(data)
         if data.suffix.lower() not in (".npy", ".npz"):
-            table = open_table(data, options, sql=sql)
-            return inputs(table, schema, config, label=label, paths=ImagePaths(data))
+            source = open_files(data, options, sql=sql)
+            return inputs(source, schema, config, label=label, paths=ImagePaths(data))
         data = _read_arrays(data, labeled=labeled)
     if known is not None:
         x, y = data if labeled and not is_frame(data) else (data, None)
@@ -76,7 +76,7 @@ def open_for_model(
         if is_sparse_matrix(x):
             if not len(sparse) == len(known.columns) == 1:
                 raise DataError("the model was not trained on sparse rows: pass its columns")
-            x = sparse_table(x, sparse[0])
+            x = matrix_to_arrow(x, sparse[0])
         elif not is_frame(x):
             x = rows_to_columns(x, known)
         for column in sparse if isinstance(x, Mapping) else ():
@@ -85,8 +85,8 @@ def open_for_model(
         data = x
         if y is not None:
             data, label = with_labels(x, y, known.label if known.named else "label")
-    table = open_frame(data, options, name=name, sql=sql)
-    return inputs(table, schema, config, label=label)
+    source = open_frame(data, options, name=name, sql=sql)
+    return inputs(source, schema, config, label=label)
 
 
 def _read_arrays(path: Path, *, labeled: bool) -> Any:

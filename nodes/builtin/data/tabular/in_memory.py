@@ -22,8 +22,8 @@ from nodes.builtin.data.readers.arrays import (
 from nodes.builtin.data.readers.tabular.frames import Frame
 from nodes.builtin.data.readers.tabular.ray_data import stream_dataset
 from nodes.builtin.data.readers.tabular.streams import unify_stream
-from nodes.builtin.data.schema import TableSchema
-from nodes.builtin.data.tables.selection import list_names
+from nodes.builtin.data.schema import TabularSchema
+from nodes.builtin.data.tabular.selection import list_names
 from nodes.errors import DataError
 from paramserver.base.wording import pluralize
 from paramserver.errors import NotReady, UserError
@@ -33,7 +33,7 @@ SPARSE_CHUNK_ROWS = 1 << 16
 """Arrow's maps have 32-bit offsets, so a large matrix needs several."""
 
 
-def rows_to_columns(rows: Any, known: TableSchema) -> dict[str, object]:
+def rows_to_columns(rows: Any, known: TabularSchema) -> dict[str, object]:
     """Transpose an array or a list of rows to a dict of named columns.
 
     A row has the training table's columns in order, without the label: all, or only those in use.
@@ -75,12 +75,12 @@ def rows_to_columns(rows: Any, known: TableSchema) -> dict[str, object]:
     return dict(zip(names, columns, strict=True))
 
 
-def to_table(data: object, name: str = "data") -> pa.Table:
+def to_arrow(data: object, name: str = "data") -> pa.Table:
     """Convert a data frame or a dict of columns to Arrow (see `Frame`), or a SciPy sparse matrix."""
-    return sparse_table(data) if is_sparse_matrix(data) else Frame(data, name).table
+    return matrix_to_arrow(data) if is_sparse_matrix(data) else Frame(data, name).arrow
 
 
-def sparse_table(matrix: Any, column: str = SPARSE_COLUMN) -> pa.Table:
+def matrix_to_arrow(matrix: Any, column: str = SPARSE_COLUMN) -> pa.Table:
     """Return a SciPy sparse matrix as a table with one column of sparse rows.
 
     Raises:
@@ -130,23 +130,23 @@ def with_labels(x: object, y: Any, label: str | None = None) -> tuple[pa.Table, 
     Raises:
         DataError: The lengths differ.
     """
-    table = to_table(x)
+    frame = to_arrow(x)
     if label is None:
         name = getattr(y, "name", None)
         label = name.strip() if isinstance(name, str) and name.strip() else DEFAULT_LABEL
-        if label in table.column_names and isinstance(name, str) and label == name.strip():
+        if label in frame.column_names and isinstance(name, str) and label == name.strip():
             raise DataError(f"data: the label {label!r} is also a column of x: drop it from x")
-        while label in table.column_names:
+        while label in frame.column_names:
             label += "_"
-    elif label in table.column_names:
-        table = table.drop_columns(label)
+    elif label in frame.column_names:
+        frame = frame.drop_columns(label)
     if is_frame(y) or (isinstance(y, np.ndarray) and y.ndim == 2):
-        columns = to_table(y).columns if is_frame(y) else list(y.T)
+        columns = to_arrow(y).columns if is_frame(y) else list(y.T)
         y = columns[0] if len(columns) == 1 else np.stack(columns, axis=1)
-    column = to_table({label: y})[0]
-    if len(column) != len(table):
-        raise DataError(f"data: y has {len(column):,} rows, but x has {len(table):,}")
-    return table.append_column(label, column), label
+    column = to_arrow({label: y})[0]
+    if len(column) != len(frame):
+        raise DataError(f"data: y has {len(column):,} rows, but x has {len(frame):,}")
+    return frame.append_column(label, column), label
 
 
 def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
@@ -172,26 +172,26 @@ def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
         stream = stream_dataset(data) if is_ray_dataset(data) else data
         files = [unify_stream(stream, paths[0].parent)]
     elif is_frame(data):
-        files = [[to_table(data)]]
+        files = [[to_arrow(data)]]
     else:
-        table, label = with_labels(*data[:2])
-        files = [[table], [with_labels(data[2], data[3], label)[0]]] if len(data) > 2 else [[table]]
+        frame, label = with_labels(*data[:2])
+        files = [[frame], [with_labels(data[2], data[3], label)[0]]] if len(data) > 2 else [[frame]]
         keys["data.label"] = label
-    for key, tables, path in zip(("data.path", "data.test_path"), files, paths, strict=False):
+    for key, frames, path in zip(("data.path", "data.test_path"), files, paths, strict=False):
         keys[key] = str(path)
         if os.path.lexists(path):  # before a long stream is read
             raise UserError(f"{path} already exists: use another run directory")
-        _write_parquet(iter(tables), path)
+        _write_parquet(iter(frames), path)
     return keys
 
 
-def _write_parquet(tables: Iterator[pa.Table], path: Path) -> None:
+def _write_parquet(frames: Iterator[pa.Table], path: Path) -> None:
     """Write one or more tables with the same schema to a new file."""
-    first = next(tables)  # this reads a whole stream, whose own errors must pass unchanged
+    first = next(frames)  # this reads a whole stream, whose own errors must pass unchanged
     try:
         with path.open("xb") as file, pq.ParquetWriter(file, first.schema.remove_metadata()) as out:
-            for table in chain([first], tables):
-                out.write_table(table)
+            for frame in chain([first], frames):
+                out.write_table(frame)
     except BaseException as error:
         path.unlink(missing_ok=True)
         if isinstance(error, OSError):

@@ -11,12 +11,12 @@ from typing import TypeVar
 
 import pyarrow as pa
 
+from nodes.builtin.data.paths import is_pattern, pattern_root
 from nodes.builtin.data.pipeline.config import IMAGE_STEPS, StepConfig
 from nodes.builtin.data.pipeline.inference import media_files
 from nodes.builtin.data.pipeline.inputs import is_string
-from nodes.builtin.data.table_paths import is_pattern, pattern_root
 
-Rows = TypeVar("Rows", pa.RecordBatch, pa.Table)
+ArrowRows = TypeVar("ArrowRows", pa.RecordBatch, pa.Table)
 
 
 @dataclass(frozen=True)
@@ -24,14 +24,14 @@ class ImagePaths:
     """Resolves the relative paths in one table: against its directory, or else the current one.
 
     Attributes:
-        table: The table's file, folder of parts or pattern; None for a data frame.
+        source: The table's file, folder of parts or pattern; None for a data frame.
         directories: Collects the directories that were searched, on which prepared data depends.
     """
 
-    table: Path | None = None
+    source: Path | None = None
     directories: set[str] = field(default_factory=set)
 
-    def resolve(self, rows: Rows, templates: Mapping[str, str]) -> Rows:
+    def resolve(self, rows: ArrowRows, templates: Mapping[str, str]) -> ArrowRows:
         """Replace cells by absolute paths.
 
         Args:
@@ -61,8 +61,10 @@ class ImagePaths:
 
     def _find(self, cells: pa.Array, template: str) -> list[str | None]:
         directory = Path.cwd()
-        if self.table is not None:
-            directory /= pattern_root(self.table) if is_pattern(self.table) else self.table.parent
+        if self.source is not None:
+            directory /= (
+                pattern_root(self.source) if is_pattern(self.source) else self.source.parent
+            )
         paths: list[str | None] = []
         for cell in cells.to_pylist():
             name = template.replace("{}", cell or "")

@@ -10,12 +10,12 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nodes.builtin.data.encoded import Labels
 from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.values import CellError
 from nodes.builtin.data.readers.tabular.cells import is_missing_token, parse_number
-from nodes.builtin.data.readers.tabular.source import TableSource
-from nodes.builtin.data.tables.selection import describe_column
-from nodes.builtin.data.types import Labels
+from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.tabular.selection import describe_column
 from nodes.errors import DataError
 
 MAX_DISTINCT_LABELS = 1 << 17
@@ -23,7 +23,7 @@ MAX_DISTINCT_LABELS = 1 << 17
 BOOLEANS = ("false", "true")
 
 
-def count_labels(table: TableSource, label: str, columns: Iterator[pa.Array]) -> Counter[str]:
+def count_labels(data: TabularData, label: str, columns: Iterator[pa.Array]) -> Counter[str]:
     """Count the rows of each label, given the batches of a column of strings.
 
     Raises:
@@ -35,7 +35,7 @@ def count_labels(table: TableSource, label: str, columns: Iterator[pa.Array]) ->
         counts.update(dict(zip(values.to_pylist(), rows.to_pylist(), strict=True)))
         if len(counts) > MAX_DISTINCT_LABELS:
             raise DataError(
-                f"{table.name}: {describe_column(table, label)} has more than "
+                f"{data.name}: {describe_column(data, label)} has more than "
                 f'{MAX_DISTINCT_LABELS:,} distinct values: set data.task = "regression"'
             )
     return counts
@@ -50,33 +50,31 @@ def only_numbers(labels: Collection[str]) -> bool:
 
 
 def find_classes(
-    table: TableSource, label: str, labels: Collection[str], classes: int | None
+    data: TabularData, label: str, labels: Collection[str], classes: int | None
 ) -> LabelEncoder:
     """Fit a label encoder to the distinct training labels; ``classes`` is `data.classes`.
 
     Raises:
         DataError: The column is empty, or looks like a regression target.
     """
-    location = f"{table.name}: {describe_column(table, label)}"
+    location = f"{data.name}: {describe_column(data, label)}"
     if not labels:
-        raise DataError(
-            f"{table.name}: label {describe_column(table, label)} is empty in every row"
-        )
+        raise DataError(f"{data.name}: label {describe_column(data, label)} is empty in every row")
     numbers = {text: parse_number(text) for text in labels}
     if classes is None and None not in numbers.values():
         for text, number in numbers.items():
             if number is not None and not number.is_integer():
                 raise DataError(
-                    f"{table.locate(_first_row(table, label, text))}: label {text} is not an "
+                    f"{data.locate(_first_row(data, label, text))}: label {text} is not an "
                     'integer: set data.task = "regression" to predict numbers, or set '
                     "data.classes if the labels are classes"
                 )
     return fit_label_encoder([label_key(text) for text in labels], location, classes)
 
 
-def _first_row(table: TableSource, name: str, text: str) -> int:
+def _first_row(data: TabularData, name: str, text: str) -> int:
     start = 0
-    for batch in table.batches():
+    for batch in data.batches():
         if (row := pc.index(batch[name], text).as_py()) >= 0:
             return start + int(row)
         start += len(batch)
@@ -117,19 +115,19 @@ def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
     return labels
 
 
-def count_targets(table: TableSource, label: str) -> int:
+def count_targets(data: TabularData, label: str) -> int:
     """Return the number of regression targets: 1, or the length of the label column's lists.
 
     Raises:
         DataError: The column holds neither numbers nor lists of them.
     """
-    kind = table.schema.field(label).type
+    kind = data.schema.field(label).type
     if pa.types.is_list(kind) and kind.value_type in (pa.int64(), pa.float64()):
-        lengths = (pc.max(pc.list_value_length(batch[label])).as_py() for batch in table.batches())
+        lengths = (pc.max(pc.list_value_length(batch[label])).as_py() for batch in data.batches())
         return next(filter(None, lengths), 1)
     if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_boolean(kind):
         return 1
-    raise DataError(f"{table.name}: label {describe_column(table, label)} is {kind}, not a number")
+    raise DataError(f"{data.name}: label {describe_column(data, label)} is {kind}, not a number")
 
 
 def targets(name: str, column: pa.Array, outputs: int) -> Labels:

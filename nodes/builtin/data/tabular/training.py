@@ -20,33 +20,33 @@ from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.blocks.manifest import SplitName
 from nodes.builtin.data.config import DataConfig, dataset_name
 from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
+from nodes.builtin.data.encoded import Labels
 from nodes.builtin.data.error_messages import translate_file_errors
 from nodes.builtin.data.label_encoding import LabelEncoder, label_key
+from nodes.builtin.data.paths import find_files
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
 from nodes.builtin.data.pipeline.inputs import is_string, plain_array
-from nodes.builtin.data.prepared import identify_files
+from nodes.builtin.data.preparation.caching import identify_files
+from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
+from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers.tabular.cells import is_missing_token
-from nodes.builtin.data.readers.tabular.opening import open_table
+from nodes.builtin.data.readers.tabular.opening import open_files
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from nodes.builtin.data.readers.tabular.source import TableSource
-from nodes.builtin.data.schema import ColumnType, Schema, TableColumn, TableSchema
-from nodes.builtin.data.splitting import TRAIN, Splitter
-from nodes.builtin.data.table_paths import find_files
-from nodes.builtin.data.tables import labels
-from nodes.builtin.data.tables.fine_tuning import inherit_pipeline
-from nodes.builtin.data.tables.image_paths import ImagePaths, first_step
-from nodes.builtin.data.tables.model_inputs import (
+from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.schema import ColumnType, Schema, TabularColumn, TabularSchema
+from nodes.builtin.data.tabular import labels
+from nodes.builtin.data.tabular.fine_tuning import inherit_pipeline
+from nodes.builtin.data.tabular.image_paths import ImagePaths, first_step
+from nodes.builtin.data.tabular.model_inputs import (
     ModelInputs,
     load_pipeline,
     pipeline_encoder,
     select_as_trained,
 )
-from nodes.builtin.data.tables.rows import Chunk, RowReader, Target
-from nodes.builtin.data.tables.selection import choose_features, find_column
+from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
+from nodes.builtin.data.tabular.selection import choose_features, find_column
 from nodes.builtin.data.transforms.scaling import Transform
-from nodes.builtin.data.types import Labels
-from nodes.builtin.data.writer import BlockWriter
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 from nodes.run.sampling import FIT_SAMPLE_STREAM, random_words
@@ -58,14 +58,14 @@ SAMPLE_BYTES = 32 << 20
 MIN_SAMPLE_ROWS = 1000
 
 
-def open_split(config: DataConfig, path: Path, options: ReadOptions) -> TableSource:
+def open_split(config: DataConfig, path: Path, options: ReadOptions) -> TabularData:
     """Open `data.path`, or a held-out split's file, which may be in another format."""
     kind = config.kind if path == config.path else None
-    return open_table(path, options, kind=kind, sql=config.sql)
+    return open_files(path, options, kind=kind, sql=config.sql)
 
 
-def identify_tables(config: DataConfig) -> object:
-    """Return the identity of all that `prepare_table` reads, without parsing a table."""
+def identify_tabular(config: DataConfig) -> object:
+    """Return the identity of all that `prepare_tabular` reads, without parsing a table."""
     paths = [path for path in (config.path, config.test_path, config.validation_path) if path]
     return [
         [open_split(config, path, ReadOptions(config)).identity for path in paths],
@@ -73,7 +73,7 @@ def identify_tables(config: DataConfig) -> object:
     ]
 
 
-def prepare_table(
+def prepare_tabular(
     config: DataConfig, base: Schema | None, directories: set[str], *, choose_sparse: bool
 ) -> Dataset:
     """Split and encode the table `data.path`, and any test and validation tables.
@@ -98,14 +98,14 @@ def prepare_table(
             source = open_split(config, config.path, options)
             label = find_column(source, config.label, "data.label")
             features = choose_features(source, label, config)
-            table = stack.enter_context(_select(source, features, label, config, base))
-            rows = _TrainingTable.count(name, table, features, label, config, base)
+            data = stack.enter_context(_select(source, features, label, config, base))
+            rows = _TrainingRows.count(name, data, features, label, config, base)
         paths = ImagePaths(config.path, directories)
         pipeline = rows.fit(base, paths, None if choose_sparse else config.sparse)
         schema = rows.describe(source, pipeline, base)
         writer = stack.enter_context(BlockWriter(name, config, schema))
         rows.write(writer, schema, pipeline, paths)
-        table.close()
+        data.close()
         held_out: dict[SplitName, Path | None] = {
             "validation": config.validation_path,
             "test": config.test_path,
@@ -139,22 +139,24 @@ def _check_held_out_files(config: DataConfig, path: Path) -> None:
 
 
 def _select(
-    source: TableSource, features: list[str], label: str, config: DataConfig, base: Schema | None
-) -> TableSource:
+    source: TabularData, features: list[str], label: str, config: DataConfig, base: Schema | None
+) -> TabularData:
     """Select the training columns. Those that a step casts, or that were text before, stay text."""
-    inherited = base.table.columns if base is not None and base.table is not None else ()
+    inherited = base.tabular.columns if base is not None and base.tabular is not None else ()
     columns = {c.name: c for c in inherited if c.name in features and c.type != "number"}
-    columns |= {name: TableColumn(name, "text") for name in text_columns(config.pipeline, features)}
+    columns |= {
+        name: TabularColumn(name, "text") for name in text_columns(config.pipeline, features)
+    }
     classes = config.task == "classification"
     return select_as_trained(source, features, columns, label, classes=classes)
 
 
 @dataclass(frozen=True)
-class _TrainingTable:
+class _TrainingRows:
     """A parsed table with its classes, and the number of usable rows of each."""
 
     name: str
-    table: TableSource
+    data: TabularData
     features: Sequence[str]
     target: Target
     counts: npt.NDArray[np.int64]
@@ -164,25 +166,25 @@ class _TrainingTable:
     def count(
         cls,
         name: str,
-        table: TableSource,
+        data: TabularData,
         features: Sequence[str],
         label: str,
         config: DataConfig,
         base: Schema | None,
-    ) -> _TrainingTable:
+    ) -> _TrainingRows:
         if config.task == "classification":
-            encoder = _find_classes(table, label, config, base)
+            encoder = _find_classes(data, label, config, base)
             target = Target(label, encoder, len(encoder.names))
         else:
-            target = Target(label, None, labels.count_targets(table, label))
-        reader = RowReader(table, features, target, config)
+            target = Target(label, None, labels.count_targets(data, label))
+        reader = RowReader(data, features, target, config)
         counts = np.zeros(target.outputs if target.encoder is not None else 1, np.int64)
         for chunk in reader.chunks():
             _, y = reader.labels(chunk)
             counts += len(y) if target.encoder is None else np.bincount(y, minlength=len(counts))
         if not counts.any():
             reader.finish()  # raises
-        return cls(name, table, features, target, counts, config)
+        return cls(name, data, features, target, counts, config)
 
     def fit(self, base: Schema | None, paths: ImagePaths, sparse: bool | None) -> FittedPipeline:
         """Fit the pipeline to training rows, and print what the user should know about it."""
@@ -196,32 +198,32 @@ class _TrainingTable:
                 sample,
                 rows=rows,
                 scaling=scaling,
-                date_formats=self.table.date_formats,
+                date_formats=self.data.date_formats,
                 sparse=sparse,
             )
         except DataError as error:
-            raise DataError(f"{self.table.name}: {error}") from None
-        if config.example_shape and not config.pipeline and not (base and base.table):
-            _require_numbers(self.table.name, pipeline)
+            raise DataError(f"{self.data.name}: {error}") from None
+        if config.example_shape and not config.pipeline and not (base and base.tabular):
+            _require_numbers(self.data.name, pipeline)
         notes = list(pipeline.notes)
-        if base is not None and base.table is not None:
+        if base is not None and base.tabular is not None:
             steps = {name: first_step(name, config.pipeline) for name in sample.column_names}
             sample = sample.drop_columns([n for n, s in steps.items() if s and s.type == "drop"])
-            pipeline, notes = inherit_pipeline(load_pipeline(base.table), pipeline, sample)
+            pipeline, notes = inherit_pipeline(load_pipeline(base.tabular), pipeline, sample)
         for note in notes:
-            echo(f"{self.table.name}: {note}")
+            echo(f"{self.data.name}: {note}")
         return pipeline
 
     def describe(
-        self, source: TableSource, pipeline: FittedPipeline, base: Schema | None
+        self, source: TabularData, pipeline: FittedPipeline, base: Schema | None
     ) -> Schema:
         """Return the schema of the encoded rows; ``source`` is the table with all its columns."""
-        config, target, types = self.config, self.target, self.table.schema
-        formats = self.table.date_formats
-        table = TableSchema(
+        config, target, types = self.config, self.target, self.data.schema
+        formats = self.data.date_formats
+        tabular = TabularSchema(
             pipeline=pipeline.to_json(),
             columns=tuple(
-                TableColumn(one.name, _type(types.field(one.name).type), formats.get(one.name))
+                TabularColumn(one.name, _type(types.field(one.name).type), formats.get(one.name))
                 for one in pipeline.inputs
             ),
             names=source.names,
@@ -238,7 +240,7 @@ class _TrainingTable:
             target.outputs,
             target.encoder.names if target.encoder is not None else (),
             Transform(scale=PIXEL_SCALE if config.rescale_pixels else 1.0),
-            table=table,
+            tabular=tabular,
             text_labels=self._stores_text(source),
             ids=pipeline.ids,
         )
@@ -255,7 +257,7 @@ class _TrainingTable:
                 progress.advance(len(chunk))
         reader.finish()
 
-    def _stores_text(self, source: TableSource) -> bool:
+    def _stores_text(self, source: TabularData) -> bool:
         """Return True if a format with types has labels such as "1" or "true" as strings."""
         encoder, typed = self.target.encoder, self.config.kind == "parquet" and not self.config.sql
         if not typed or encoder is None or not labels.only_numbers(encoder.names):
@@ -265,7 +267,7 @@ class _TrainingTable:
 
     def _sample(self, rows: int) -> pa.Table:
         """Return all of the ``rows`` training rows if they are few, and else a uniform sample."""
-        first = next(self.table.batches())
+        first = next(self.data.batches())
         fitting = SAMPLE_BYTES * len(first) // max(first.nbytes, 1)
         size = max(min(SAMPLE_ROWS, fitting), MIN_SAMPLE_ROWS)
         chosen = np.arange(min(rows, size))
@@ -294,7 +296,7 @@ class _TrainingTable:
                 yield chunk, y, splitter.assign(classes)
 
     def _reader(self) -> RowReader:
-        return RowReader(self.table, self.features, self.target, self.config)
+        return RowReader(self.data, self.features, self.target, self.config)
 
     def _splitter(self) -> Splitter:
         config = self.config
@@ -302,33 +304,33 @@ class _TrainingTable:
         return Splitter(self.name, config, self.counts, test=test, validation=validation)
 
 
-def _require_numbers(table: str, pipeline: FittedPipeline) -> None:
+def _require_numbers(location: str, pipeline: FittedPipeline) -> None:
     """Raise `DataError` if a column would get an encoding that a pretrained model has never seen."""
     for column in pipeline.inputs:
         if column.kind in ("category", "id", "text", "tokens", "date"):
             raise DataError(
-                f"{table}: column {column.name!r} has the type {column.kind}, but the model expects "
+                f"{location}: column {column.name!r} has the type {column.kind}, but the model expects "
                 "numbers: encode it as the model was trained, add it to data.drop, or, if it has "
                 'numeric IDs, add a step { type = "cast", to = "number" } for it to data.pipeline'
             )
 
 
 def _find_classes(
-    table: TableSource, label: str, config: DataConfig, base: Schema | None
+    data: TabularData, label: str, config: DataConfig, base: Schema | None
 ) -> LabelEncoder:
     """Return the table's classes, after those of ``base`` if it predicts the same column."""
     if config.class_names is not None:
         return LabelEncoder(config.class_names, accept_indices=True)
-    found = list(labels.count_labels(table, label, (batch[label] for batch in table.batches())))
+    found = list(labels.count_labels(data, label, (batch[label] for batch in data.batches())))
     if labels.only_numbers(found):
         found = [text for text in found if not is_missing_token(text)]
-    if base is not None and base.table and base.table.label == label and config.classes is None:
+    if base is not None and base.tabular and base.tabular.label == label and config.classes is None:
         known = LabelEncoder(base.labels)
         new = sorted(text for text in found if known.find(label_key(text)) is None)
         if len(new) < len(found):
-            labels.find_classes(table, label, [*base.labels, *new], None)  # validates them
+            labels.find_classes(data, label, [*base.labels, *new], None)  # validates them
             return LabelEncoder([*base.labels, *new])
-    return labels.find_classes(table, label, found, config.classes)
+    return labels.find_classes(data, label, found, config.classes)
 
 
 def _type(kind: pa.DataType) -> ColumnType:

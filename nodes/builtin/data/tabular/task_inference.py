@@ -11,8 +11,8 @@ import pyarrow.compute as pc
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.pipeline.inference import FEW_VALUES, infer_column
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from nodes.builtin.data.tables.selection import describe_column, find_column
-from nodes.builtin.data.tables.training import open_split
+from nodes.builtin.data.tabular.selection import describe_column, find_column
+from nodes.builtin.data.tabular.training import open_split
 from nodes.errors import DataError
 
 
@@ -48,23 +48,23 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
     label = find_column(source, config.label, "data.label")
     key, description = label if source.named else int(label), describe_column(source, label)
     head = source.head()
-    with head.select([label], lossless=True) as table:
-        column = pa.chunked_array([batch[label] for batch in table.batches()])
+    with head.select([label], lossless=True) as data:
+        column = pa.chunked_array([batch[label] for batch in data.batches()])
     if pa.types.is_list(column.type):
         column = pc.list_flatten(column)
     if pa.types.is_string(column.type) and infer_column("y", column).input.kind == "number":
         texts = pc.unique(column).drop_null().to_pylist()
         if strict and len(texts) > FEW_VALUES:
             try:
-                with head.select([label], numbers=[label]) as table:
-                    column = pa.chunked_array([batch[label] for batch in table.batches()])
+                with head.select([label], numbers=[label]) as data:
+                    column = pa.chunked_array([batch[label] for batch in data.batches()])
             except DataError as error:
                 raise DataError(
                     f"{error}; to predict classes, --set data.task=classification"
                 ) from None
     if _is_numeric(column) and _is_sorted_classes(column):
-        with source.select([label], lossless=True) as table:
-            column = pa.chunked_array([_some_distinct(batch[label]) for batch in table.batches()])
+        with source.select([label], lossless=True) as data:
+            column = pa.chunked_array([_some_distinct(batch[label]) for batch in data.batches()])
     numbers = pc.unique(column).drop_null().to_pylist() if _is_numeric(column) else None
     return LabelSummary(key, description, numbers)
 

@@ -18,14 +18,14 @@ from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
 from nodes.builtin.data.pipeline.inference import infer_column
 from nodes.builtin.data.pipeline.inputs import Input, plain_array
-from nodes.builtin.data.pipeline.values import Ragged, Report, Strings, Tokens, Value
+from nodes.builtin.data.pipeline.values import Ragged, Strings, Tokens, Value, ValueCounts
 from nodes.builtin.data.readers.tabular.cells import cast_numbers, is_missing_token, without_missing
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from nodes.builtin.data.readers.tabular.source import TableSource
-from nodes.builtin.data.tables.image_paths import ImagePaths
-from nodes.builtin.data.tables.labels import count_labels, only_numbers
-from nodes.builtin.data.tables.selection import choose_features, find_column
-from nodes.builtin.data.tables.training import open_split
+from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.tabular.image_paths import ImagePaths
+from nodes.builtin.data.tabular.labels import count_labels, only_numbers
+from nodes.builtin.data.tabular.selection import choose_features, find_column
+from nodes.builtin.data.tabular.training import open_split
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 from paramserver.base.arrays import Doubles
@@ -38,7 +38,7 @@ TOP_VALUES = 5
 MOSTLY_MISSING = 0.5
 
 
-def analyze_table(config: DataConfig, *, choose_sparse: bool = False) -> Analysis:
+def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analysis:
     """Analyze `data.path`. Invalid values are counted instead of rejected.
 
     Args:
@@ -57,19 +57,21 @@ def analyze_table(config: DataConfig, *, choose_sparse: bool = False) -> Analysi
         label = find_column(source, config.label, "data.label")
         features = choose_features(source, label, config)
         text = [*text_columns(config.pipeline, features), *([label] if classes else [])]
-        with source.select(text=text, lossless=True) as table:
-            sample = _sample(table)
-            analysis = Analysis(table.name, table.rows, len(sample), config.task, label)
+        with source.select(text=text, lossless=True) as data:
+            sample = _sample(data)
+            analysis = Analysis(data.name, data.rows, len(sample), config.task, label)
             sparse = None if choose_sparse else config.sparse
             inputs = _describe_training(analysis, config, sample, features, sparse)
-            values = {n: one.read(sample[n], Report(strict=False)) for n, one in inputs.items()}
+            values = {
+                n: one.read(sample[n], ValueCounts(strict=False)) for n, one in inputs.items()
+            }
             for column in analysis.columns:
                 if column.name in values:
                     _describe_sample(column, values[column.name])
-            _count(analysis, table, inputs)
+            _count(analysis, data, inputs)
             if classes:
-                labels = (batch[label] for batch in table.batches())
-                _set_classes(analysis, count_labels(table, label, labels))
+                labels = (batch[label] for batch in data.batches())
+                _set_classes(analysis, count_labels(data, label, labels))
     for column in analysis.columns:
         analysis.warnings += _column_warnings(column, analysis.rows)
     analysis.leaks = _find_leaks(analysis, values, label)
@@ -77,13 +79,13 @@ def analyze_table(config: DataConfig, *, choose_sparse: bool = False) -> Analysi
     return analysis
 
 
-def _sample(table: TableSource) -> pa.Table:
+def _sample(data: TabularData) -> pa.Table:
     """Return all rows of a small table, and a uniform sample of a large one."""
-    first = next(table.batches())
+    first = next(data.batches())
     size = min(SAMPLE_ROWS, max(SAMPLE_BYTES * len(first) // max(first.nbytes, 1), MIN_SAMPLE_ROWS))
-    chosen = np.sort(np.random.default_rng(0).choice(table.rows, min(size, table.rows), False))
+    chosen = np.sort(np.random.default_rng(0).choice(data.rows, min(size, data.rows), False))
     batches, seen = [], 0
-    for batch in table.batches():
+    for batch in data.batches():
         start, stop = np.searchsorted(chosen, [seen, seen + len(batch)])
         batches.append(batch.take(chosen[start:stop] - seen))
         seen += len(batch)
@@ -176,14 +178,14 @@ def _describe_sample(column: ColumnSummary, value: Value) -> None:
         column.describe_numbers(value.astype(np.float64))
 
 
-def _count(analysis: Analysis, table: TableSource, inputs: Mapping[str, Input]) -> None:
+def _count(analysis: Analysis, data: TabularData, inputs: Mapping[str, Input]) -> None:
     """Count missing and invalid values, and replace the sample's mean and range by the table's."""
     totals: dict[str, float] = dict.fromkeys(inputs, 0.0)
     absent: Counter[str] = Counter()
-    report = Report(strict=False)
+    report = ValueCounts(strict=False)
     numeric = [column for column in analysis.columns if column.type in ("number", "date")]
     names = {column.name for column in numeric}
-    for batch in table.batches():
+    for batch in data.batches():
         for name in batch.schema.names:
             absent[name] += batch[name].null_count if name not in names else 0
         for column in numeric:
@@ -200,7 +202,7 @@ def _count(analysis: Analysis, table: TableSource, inputs: Mapping[str, Input]) 
         column.invalid = report.counts.get("invalid", {}).get(name, 0)
         column.missing = absent[name] - column.invalid
         if name in names and column.mean is not None:
-            column.mean = totals[name] / (table.rows - absent[name])
+            column.mean = totals[name] / (data.rows - absent[name])
 
 
 def _set_classes(analysis: Analysis, counts: Counter[str]) -> None:

@@ -11,46 +11,45 @@ import numpy as np
 import pyarrow as pa
 
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.encoded import Encoded, KnownIds
+from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.label_encoding import LabelEncoder
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.inputs import Input, is_string, plain_array
-from nodes.builtin.data.pipeline.values import CellError, Report
-from nodes.builtin.data.readers.tabular.source import TableSource
-from nodes.builtin.data.schema import Schema, TableColumn, TableSchema
-from nodes.builtin.data.tables.image_paths import ImagePaths
-from nodes.builtin.data.tables.labels import count_targets
-from nodes.builtin.data.tables.rows import Encode, RowReader, Target
-from nodes.builtin.data.tables.selection import match_columns
-from nodes.builtin.data.types import Labels
+from nodes.builtin.data.pipeline.values import CellError, ValueCounts
+from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.schema import Schema, TabularColumn, TabularSchema
+from nodes.builtin.data.tabular.image_paths import ImagePaths
+from nodes.builtin.data.tabular.labels import count_targets
+from nodes.builtin.data.tabular.rows import Encode, RowReader, Target
+from nodes.builtin.data.tabular.selection import match_columns
 from nodes.errors import DataError
 
 
 @lru_cache(maxsize=8)
-def load_pipeline(table: TableSchema) -> FittedPipeline:
+def load_pipeline(data: TabularSchema) -> FittedPipeline:
     """Parse a schema's pipeline.
 
     Raises:
         DataError: It is invalid, or does not read the schema's columns.
     """
-    pipeline = FittedPipeline.from_json(table.pipeline)
-    if [source.name for source in pipeline.inputs] != [column.name for column in table.columns]:
+    pipeline = FittedPipeline.from_json(data.pipeline)
+    if [source.name for source in pipeline.inputs] != [column.name for column in data.columns]:
         raise DataError("invalid pipeline: it does not read the table's columns")
     return pipeline
 
 
 def select_as_trained(
-    table: TableSource,
+    data: TabularData,
     names: Sequence[str],
-    columns: dict[str, TableColumn],
+    columns: dict[str, TabularColumn],
     label: str | None,
     *,
     classes: bool,
-) -> TableSource:
+) -> TabularData:
     """Select columns with the types that they had in training, however few rows there are to infer.
 
     Args:
-        table: The table.
+        data: The table.
         names: Its feature columns.
         columns: The training column for some of ``names``; the types of the others are inferred.
         label: Its label column, if that is to be read.
@@ -62,7 +61,7 @@ def select_as_trained(
     if label is not None:
         names = [*names, label]
         (text if classes else numbers).add(label)
-    return table.select(names, text=text, numbers=numbers, dates=dates)
+    return data.select(names, text=text, numbers=numbers, dates=dates)
 
 
 def pipeline_encoder(
@@ -72,7 +71,7 @@ def pipeline_encoder(
     scale = np.float32(schema.transform.scale)
     images = {source.name: source.path for source in pipeline.inputs if source.kind == "image"}
 
-    def encode(batch: pa.RecordBatch, report: Report) -> Encoded:
+    def encode(batch: pa.RecordBatch, report: ValueCounts) -> Encoded:
         encoded = pipeline.transform(paths.resolve(batch, images), report, known_ids)
         return encoded if scale == 1 else Encoded(encoded.dense * scale, encoded.sparse)
 
@@ -86,7 +85,7 @@ class ModelInputs:
     ends by printing what was imputed, clipped, not recognized or left out.
 
     Args:
-        table: The table, not yet parsed.
+        data: The table, not yet parsed.
         schema: The model's schema. One without a table takes a column of numbers per feature.
         config: `missing` and `on_error`, which apply only if ``labeled``.
         labeled: Read the labels too. Otherwise they are None, and no row is ever left out.
@@ -103,7 +102,7 @@ class ModelInputs:
 
     def __init__(
         self,
-        table: TableSource,
+        data: TabularData,
         schema: Schema,
         config: DataConfig,
         *,
@@ -112,33 +111,31 @@ class ModelInputs:
         paths: ImagePaths | None = None,
         known_ids: KnownIds | None = None,
     ) -> None:
-        known = schema.table or _unnamed_numbers(schema.features)
-        self._names, found = match_columns(table, known, label)
+        known = schema.tabular or _unnamed_numbers(schema.features)
+        self._names, found = match_columns(data, known, label)
         # Only a pipeline needs the training names; without one, errors show the table's own.
-        self._known = [column.name for column in known.columns] if schema.table else self._names
+        self._known = [column.name for column in known.columns] if schema.tabular else self._names
         if labeled and found is None:
             name = f" {known.label!r}" if known.named and label is None else ""
-            raise DataError(f"{table.name}: has no label column{name}, which evaluation requires")
+            raise DataError(f"{data.name}: has no label column{name}, which evaluation requires")
         found = found if labeled else None
         classes = schema.task == "classification"
         columns = dict(zip(self._names, known.columns, strict=True))
-        if schema.table is not None:
-            columns |= _stored_numbers(table, self._names, load_pipeline(schema.table))
-        self._table = select_as_trained(table, self._names, columns, found, classes=classes)
-        self.rows = self._table.rows
+        if schema.tabular is not None:
+            columns |= _stored_numbers(data, self._names, load_pipeline(schema.tabular))
+        self._data = select_as_trained(data, self._names, columns, found, classes=classes)
+        self.rows = self._data.rows
         self._target = None
         if found is not None:
-            if not classes and (count := count_targets(self._table, found)) != schema.outputs:
-                raise DataError(
-                    f"{table.name}: has {count} of the model's {schema.outputs} targets"
-                )
+            if not classes and (count := count_targets(self._data, found)) != schema.outputs:
+                raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
             encoder = LabelEncoder(schema.labels, accept_indices=True) if classes else None
             self._target = Target(found, encoder, schema.outputs)
-        self._reader = RowReader(self._table, self._names, self._target, config)
-        if schema.table is None:
+        self._reader = RowReader(self._data, self._names, self._target, config)
+        if schema.tabular is None:
             self._width, self._encode = schema.features, _array_encoder(schema)
         else:
-            pipeline = load_pipeline(schema.table)
+            pipeline = load_pipeline(schema.tabular)
             self._width = pipeline.dense_width
             self._encode = pipeline_encoder(schema, pipeline, paths or ImagePaths(), known_ids)
 
@@ -146,7 +143,7 @@ class ModelInputs:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._table.close()
+        self._data.close()
 
     def __iter__(self) -> Iterator[tuple[Encoded, Labels | None]]:
         for chunk in self._reader.chunks(self._width):
@@ -161,29 +158,29 @@ class ModelInputs:
 
 
 def _stored_numbers(
-    table: TableSource, names: Sequence[str], pipeline: FittedPipeline
-) -> dict[str, TableColumn]:
+    data: TabularData, names: Sequence[str], pipeline: FittedPipeline
+) -> dict[str, TabularColumn]:
     """Return the numeric columns that were text such as "1.200,50 €", where 1.234 would be 1234."""
     return {
-        name: TableColumn(source.name, "number")
+        name: TabularColumn(source.name, "number")
         for name, source in zip(names, pipeline.inputs, strict=True)
         if source.decimal == ","
-        and (stored := table.first_values(name)) is not None
+        and (stored := data.first_values(name)) is not None
         and not is_string(plain_array(stored).type)
     }
 
 
-def _unnamed_numbers(features: int) -> TableSchema:
+def _unnamed_numbers(features: int) -> TabularSchema:
     """Describe the table that has the rows of an array, followed by their labels."""
     names = tuple(map(str, range(features + 1)))
-    columns = tuple(TableColumn(name, "number") for name in names[:-1])
-    return TableSchema("", columns, names, names[-1], named=False)
+    columns = tuple(TabularColumn(name, "number") for name in names[:-1])
+    return TabularSchema("", columns, names, names[-1], named=False)
 
 
 def _array_encoder(schema: Schema) -> Encode:
     transform = schema.transform
 
-    def encode(batch: pa.RecordBatch, report: Report) -> Encoded:
+    def encode(batch: pa.RecordBatch, report: ValueCounts) -> Encoded:
         names = batch.schema.names
         x = np.stack([Input(name=n, kind="number").read(batch[n], report) for n in names], axis=1)  # type: ignore[misc]
         for index in np.flatnonzero(np.isnan(x).any(axis=0)):

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pyarrow as pa
 from pydantic import ValidationError
 
-from nodes.builtin.data.pipeline.fitted import FittedPipeline, Stage, advance, apply_operation
+from nodes.builtin.data.pipeline.fitted import FittedPipeline, FittedStep, advance, apply_operation
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.categories import OneHot
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.lists import SelectSparse
 from nodes.builtin.data.pipeline.operations.text import TfIdf
-from nodes.builtin.data.pipeline.values import Report
-from nodes.builtin.data.tables.selection import list_names
+from nodes.builtin.data.pipeline.values import ValueCounts
+from nodes.builtin.data.tabular.selection import list_names
 from nodes.errors import DataError
 
 MAX_OUTSIDE = 0.25
@@ -54,7 +54,7 @@ def inherit_pipeline(
     try:
         pipeline = FittedPipeline(
             inputs=tuple(chains[name][0] for name in names),
-            stages=(Stage.model_validate({"name": "fine-tuning", "operations": steps}),),
+            stages=(FittedStep.model_validate({"name": "fine-tuning", "operations": steps}),),
             sparse=fresh.sparse,
         )
     except ValidationError as error:
@@ -88,7 +88,7 @@ def _fits(source: Input, operations: list[Operation], column: pa.ChunkedArray) -
     """Return False if operations would clip or reject much of a column, as after a change of unit."""
     if source.kind == "image":  # any image can be decoded and resized as before
         return True
-    report = Report(strict=False)
+    report = ValueCounts(strict=False)
     try:
         values = {source.name: source.read(column, report)}
         for operation in operations:

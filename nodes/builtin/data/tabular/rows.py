@@ -12,15 +12,14 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.encoded import Encoded
+from nodes.builtin.data.encoded import Encoded, Labels
 from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder
-from nodes.builtin.data.pipeline.values import CellError, Report, UnusableImages
+from nodes.builtin.data.pipeline.values import CellError, UnusableImages, ValueCounts
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
-from nodes.builtin.data.readers.tabular.source import TableSource
-from nodes.builtin.data.tables import labels
-from nodes.builtin.data.tables.selection import describe_column
-from nodes.builtin.data.types import Labels
+from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.tabular import labels
+from nodes.builtin.data.tabular.selection import describe_column
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
 
@@ -31,7 +30,7 @@ CHUNK_VALUES = 1 << 22
 
 T = TypeVar("T")
 Mask = npt.NDArray[np.bool_]
-Encode = Callable[[pa.RecordBatch, Report], Encoded]
+Encode = Callable[[pa.RecordBatch, ValueCounts], Encoded]
 """Turns rows into features, and counts unusual values. Raises `CellError` for invalid ones."""
 
 
@@ -80,19 +79,19 @@ class RowReader:
     """Reads a table once, applying `data.missing` and `data.on_error`.
 
     Args:
-        table: The table.
+        data: The table.
         features: The feature columns, to which `data.missing` applies.
         target: The label column. Without one, every row needs a result, so none is left out.
         config: The policies.
     """
 
     def __init__(
-        self, table: TableSource, features: Sequence[str], target: Target | None, config: DataConfig
+        self, data: TabularData, features: Sequence[str], target: Target | None, config: DataConfig
     ) -> None:
-        self._table, self._features, self._target = table, features, target
+        self._data, self._features, self._target = data, features, target
         self._missing = config.missing if target is not None else "impute"
         self._skip = config.on_error == "skip" and target is not None
-        self._report = Report()
+        self._report = ValueCounts()
         self._bad_files: list[tuple[str, str]] = []
         self._bad_count = 0
         self._reasons: Counter[str] = Counter()
@@ -113,7 +112,7 @@ class RowReader:
             DataError: A value is missing, and the policies do not allow that.
         """
         start = 0
-        for batch in self._table.batches():
+        for batch in self._data.batches():
             fitting = len(batch) * CHUNK_BYTES // max(batch.nbytes, 1)
             step = max(min(fitting, CHUNK_VALUES // max(dense_width, 1)), 1)
             for first in range(0, len(batch), step):
@@ -131,8 +130,8 @@ class RowReader:
     def encode(self, chunk: Chunk, encode: Encode) -> tuple[npt.NDArray[np.intp], Encoded]:
         """Return the indices of a chunk's valid rows, and their features."""
 
-        def attempt(batch: pa.RecordBatch) -> tuple[Encoded, Report]:
-            report = Report()  # a failed attempt must not be counted
+        def attempt(batch: pa.RecordBatch) -> tuple[Encoded, ValueCounts]:
+            report = ValueCounts()  # a failed attempt must not be counted
             return encode(batch, report), report
 
         valid, (encoded, report) = self._valid(chunk, attempt)
@@ -147,33 +146,31 @@ class RowReader:
         Raises:
             DataError: No row was left, or images are unusable and may not be skipped.
         """
-        table = self._table
+        data = self._data
         if self._bad_count:
-            report_unusable(
-                table.name, self._bad_files, self._bad_count, table.rows, skip=self._skip
-            )
+            report_unusable(data.name, self._bad_files, self._bad_count, data.rows, skip=self._skip)
         lines = [
-            f"{table.name}: left out {count:,} of {pluralize(table.rows, 'row')} {reason}, such as "
-            f"{table.locate(self._examples[reason][0])}: {self._examples[reason][1]}"
+            f"{data.name}: left out {count:,} of {pluralize(data.rows, 'row')} {reason}, such as "
+            f"{data.locate(self._examples[reason][0])}: {self._examples[reason][1]}"
             for reason, count in self._reasons.items()
         ]
-        if self.left_out == table.rows:
+        if self.left_out == data.rows:
             raise DataError(f"{'; '.join(lines)}: no row remains")
-        for line in (*lines, *(f"{table.name}: {line}" for line in self._report.lines())):
+        for line in (*lines, *(f"{data.name}: {line}" for line in self._report.lines())):
             echo(line)
 
     def _complete(self, chunk: Chunk) -> Chunk:
         if self._target is not None:
             name = self._target.name
             mask = labels.missing_labels(chunk.batch[name], self._target.encoder)
-            problem = f"missing label in {describe_column(self._table, name)}"
+            problem = f"missing label in {describe_column(self._data, name)}"
             if mask.any() and not (self._skip or self._missing == "drop"):
                 raise self._error(chunk, mask, f"{problem}: fill it in, or {SKIP_ADVICE}")
             chunk = self._leave_out(chunk, mask, "without a label", problem)
         for name in self._features if self._missing != "impute" else ():
             if chunk.batch[name].null_count:
                 mask = chunk.batch[name].is_null().to_numpy(zero_copy_only=False)
-                problem = f"missing value in {describe_column(self._table, name)}"
+                problem = f"missing value in {describe_column(self._data, name)}"
                 if self._missing == "error" and not self._skip:
                     advice = 'fill it in, or train with data.missing = "impute" or "drop"'
                     raise self._error(chunk, mask, f"{problem}: {advice}")
@@ -189,7 +186,7 @@ class RowReader:
                 mask[error.rows] = True
                 if isinstance(error, UnusableImages) and self._target is not None:
                     self._bad_files += [  # `finish` lists them all
-                        (file or self._table.locate(int(chunk.positions[row])), problem)
+                        (file or self._data.locate(int(chunk.positions[row])), problem)
                         for row, (file, problem) in zip(error.rows, error.problems, strict=True)
                     ][: MAX_LISTED_FILES - len(self._bad_files)]
                     self._bad_count += len(error.rows)
@@ -200,7 +197,7 @@ class RowReader:
                     raise self._error(chunk, mask, f"{error}{advice}") from None
                 chunk = self._leave_out(chunk, mask, "as invalid (data.on_error)", str(error))
             except DataError as error:
-                raise DataError(f"{self._table.name}: {error}") from None
+                raise DataError(f"{self._data.name}: {error}") from None
 
     def _leave_out(self, chunk: Chunk, mask: npt.NDArray[Any], reason: str, problem: str) -> Chunk:
         if mask.any():
@@ -209,4 +206,4 @@ class RowReader:
         return chunk.without(mask)
 
     def _error(self, chunk: Chunk, mask: Mask, problem: str) -> DataError:
-        return DataError(f"{self._table.locate(int(chunk.positions[mask.argmax()]))}: {problem}")
+        return DataError(f"{self._data.locate(int(chunk.positions[mask.argmax()]))}: {problem}")

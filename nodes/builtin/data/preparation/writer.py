@@ -31,9 +31,9 @@ from nodes.builtin.data.blocks.store import BLOCK_SUFFIX, MANIFEST_FILE, BlockSt
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import Encoded, Rows, Sparse
+from nodes.builtin.data.preparation.shifts import OFFSETS, with_shifts
+from nodes.builtin.data.preparation.splitting import SPLIT_CODES
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.splitting import SPLIT_CODES
-from nodes.builtin.data.transforms.shifts import OFFSETS, with_shifts
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 from paramserver.base.files import content_hash
