@@ -1,4 +1,4 @@
-"""The options that ``train``, ``run`` and ``search`` share, and their recipe keys."""
+"""The options that ``train``, ``run`` and ``search`` share, and the keys that they set."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Annotated
 import typer
 
 from nodes.builtin.data.config import parse_column
+from paramserver.cli.options import check_single_cluster
+from paramserver.errors import UserError
 from paramserver.monitor.events.progress_lines import ProgressMode
 from paramserver.peer.launch.managers import MANAGERS
 
@@ -47,7 +49,7 @@ Peers = Annotated[
     str | None,
     typer.Option(
         metavar="N|MIN:MAX",
-        help="Peers that are both worker and shard. A range starts at MIN and grows. Default: 2.",
+        help="Peers, each a worker and a shard. A range starts at MIN and grows. Default: 2.",
         rich_help_panel=PEERS_PANEL,
     ),
 ]
@@ -55,13 +57,19 @@ Workers = Annotated[
     str | None,
     typer.Option(
         metavar="N|MIN:MAX",
-        help="Dedicated workers, instead of --peers.",
+        help="Workers that are no shards, instead of --peers.",
         rich_help_panel=PEERS_PANEL,
     ),
 ]
 Shards = Annotated[
     int | None,
-    typer.Option(help="Dedicated shards, with --workers. Default: 1.", rich_help_panel=PEERS_PANEL),
+    typer.Option(
+        help="Shards that are no workers, with --workers. Default: 1.", rich_help_panel=PEERS_PANEL
+    ),
+]
+Microbatches = Annotated[
+    int | None,
+    typer.Option(help="Microbatches per step; fix them for a result that is bit-identical."),
 ]
 Cpus = Annotated[
     int | None,
@@ -96,9 +104,9 @@ def peer_flags(
     cpus: Cpus,
     gpus: Gpus,
     memory: Memory,
-    device: Device,
+    device: Device = None,
 ) -> dict[str, object]:
-    """Map the options of the peers to recipe keys; None means unset.
+    """Map the options of the peers to keys; None means unset.
 
     Raises:
         UserError: A count is neither a number nor a range.
@@ -110,7 +118,7 @@ def peer_flags(
         "cluster.shards": shards,
         **count_flags("workers", workers),
         "launch.on": on,
-        "launch.cpus": cpus,
+        "device.cores": cpus,
         "launch.gpus": gpus,
         "launch.memory": memory,
         "device.select": device,
@@ -123,3 +131,10 @@ def data_flags(data: Data, label: Label) -> dict[str, object]:
         "data.path": str(data) if data is not None else None,
         "data.label": parse_column(label) if label is not None else None,
     }
+
+
+def check_cluster(join: str | None, zookeeper: str | None, shards: Shards) -> None:
+    """Raise `UserError` unless the options select at most one cluster: a running one, or a new one."""
+    check_single_cluster(join, zookeeper)
+    if shards is not None and (join or zookeeper):
+        raise UserError("--shards starts a new cluster: omit it, or --join and --zookeeper")

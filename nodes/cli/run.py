@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import signal
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -24,9 +25,6 @@ from paramserver.cli.options import (
     listener_flags,
     name_listen_in_errors,
 )
-from paramserver.cli.signals import interruptible
-from paramserver.config.address import check_join
-from paramserver.errors import UserError
 from paramserver.monitor.events.progress_lines import ProgressMode
 from paramserver.peer.launch.lifeline import die_with_parent
 from paramserver.training.result import Result
@@ -43,26 +41,11 @@ def run(
     json_: options.Json = False,
     output: options.Output = None,
     resume: options.Resume = None,
-    microbatches: Annotated[
-        int | None,
-        typer.Option(help="Microbatches per step; fix them for a result that is bit-identical."),
-    ] = None,
+    microbatches: options.Microbatches = None,
     on: options.On = None,
-    peers: Annotated[
-        str | None,
-        typer.Option(
-            metavar="N|MIN:MAX",
-            help="Copies of the script. A range starts at MIN and grows. Default: 2.",
-            rich_help_panel=options.PEERS_PANEL,
-        ),
-    ] = None,
-    shards: Annotated[
-        int | None,
-        typer.Option(
-            help="Processes that hold the weights. Default: one per copy, at least 2.",
-            rich_help_panel=options.PEERS_PANEL,
-        ),
-    ] = None,
+    peers: options.Peers = None,
+    workers: options.Workers = None,
+    shards: options.Shards = None,
     cpus: options.Cpus = None,
     gpus: options.Gpus = None,
     memory: options.Memory = None,
@@ -83,10 +66,8 @@ def run(
     parent: Lifeline = None,
 ) -> None:
     """Train with copies of a PyTorch or JAX script as the workers. Options go before the script."""
-    from nodes.frameworks.driver.config import load_script_config
     from nodes.frameworks.driver.session import ScriptSession
-    from nodes.run.peers import count_flags
-    from nodes.run.remote_output import open_run
+    from nodes.frameworks.settings import load_script_config
     from paramserver.training.driver.plan import new_run_name
 
     if parent is not None:
@@ -94,43 +75,14 @@ def run(
     name = sanitize_name(Path(script[0]).stem)
     result = Result(run=new_run_name(name), recipe=name)
     with foreground(result, json_=json_, progress=progress) as command:
-        if join is not None and zookeeper is not None:
-            raise UserError("pass either --join or --zookeeper, not both")
-        check_join(join)
-        counts = count_flags("peers", peers)
+        options.check_cluster(join, zookeeper, shards)
         flags = {
-            "cluster.workers": counts.pop("cluster.peers"),
-            **counts,
-            "cluster.shards": shards,
             "train.microbatches": microbatches,
-            "launch.on": on,
-            "launch.cpus": cpus,
-            "launch.gpus": gpus,
-            "launch.memory": memory,
+            **options.peer_flags(on, peers, workers, shards, cpus, gpus, memory),
             **listener_flags(listen, secret_file, insecure, zookeeper),
         }
-        config = load_script_config(set_ or (), flags)
-        given = {
-            "peers": peers,
-            "shards": shards,
-            "microbatches": microbatches,
-            "on": on,
-            "cpus": cpus,
-            "gpus": gpus,
-            "memory": memory,
-            "listen": listen,
-            "join": join,
-            "zookeeper": zookeeper,
-            "secret-file": secret_file,
-        }
-        words = [w for key, v in given.items() if v is not None for w in (f"--{key}", str(v))]
-        words += ["--insecure"] * bool(insecure) + [
-            w for text in set_ or () for w in ("--set", text)
-        ]
-        with interruptible():
-            target, checkpoint = command.stack.enter_context(open_run(result, output, resume))
-        if checkpoint is not None:
-            result.run = checkpoint.spec.name
+        target, checkpoint = command.open_run(output, resume)
+        config = load_script_config(set_ or (), flags, checkpoint)
 
         def show(line: Line) -> None:
             """Keep the script's streams apart, except that stdout is reserved with ``--json``."""
@@ -144,10 +96,5 @@ def run(
 
         session = ScriptSession(result, output=target, join=join, checkpoint=checkpoint)
         with name_listen_in_errors(listen):
-            command.run(
-                session,
-                lambda: session.prepare(
-                    config, script, words if parent is None else (), show, parent
-                ),
-                linger=config.status.linger,
-            )
+            prepare = partial(session.prepare, config, script, show, parent)
+            command.run(session, prepare, linger=config.status.linger)

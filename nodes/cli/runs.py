@@ -15,9 +15,9 @@ import typer
 from pydantic import BaseModel, ConfigDict
 
 from nodes.builtin.models.file import MODEL_FILE
-from nodes.builtin.recipe.loading import AUTH_FILE
 from nodes.builtin.search.journal import JOURNAL_FILE
 from nodes.run.locations import RECIPE_FILE
+from nodes.run.settings import AUTH_FILE
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, format_columns, pluralize
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES

@@ -23,7 +23,6 @@ from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import call_at_exit
 from paramserver.cli.options import CLUSTER_PANEL, Join, Secret, Sets, ZooKeeper
 from paramserver.cli.signals import Signals, interruptible
-from paramserver.config.address import check_join
 from paramserver.errors import UserError
 from paramserver.monitor.events.progress import ProgressDisplay, in_terminal
 from paramserver.monitor.events.progress_lines import ProgressMode, open_progress
@@ -32,7 +31,9 @@ from paramserver.training.result import Result
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
 if TYPE_CHECKING:
+    from nodes.run.remote_output import RemoteOutput
     from nodes.run.session import Session
+    from paramserver.checkpoint.runs.files import Checkpoint
 
 
 def train(
@@ -50,6 +51,7 @@ def train(
     ] = None,
     epochs: options.Epochs = None,
     batch_size: Annotated[int | None, typer.Option(help="Examples per step.")] = None,
+    microbatches: options.Microbatches = None,
     learning_rate: Annotated[
         float | None, typer.Option(help="Constant learning rate; replaces the recipe's schedule.")
     ] = None,
@@ -81,7 +83,6 @@ def train(
     """Train a model on peers that this command starts, or on a running cluster."""
     from nodes.builtin.driver.resume import recipe_of, without_operators_rate
     from nodes.builtin.driver.session import TrainingSession
-    from nodes.run.remote_output import open_run
     from paramserver.training.driver.plan import new_run_name
 
     name = recipe_name(recipe) if recipe else "resumed"
@@ -93,6 +94,7 @@ def train(
             "staleness": staleness,
             "train.epochs": epochs,
             "train.batch_size": batch_size,
+            "train.microbatches": microbatches,
             "train.learning_rate": learning_rate,
             "train.optimizer": optimizer,
             **options.peer_flags(on, peers, workers, shards, cpus, gpus, memory, device),
@@ -100,23 +102,20 @@ def train(
             "cluster.secret_file": str(secret_file) if secret_file is not None else None,
             **options.data_flags(data, label),
         }
-        if join is not None and zookeeper is not None:
-            raise UserError("pass either --join or --zookeeper, not both")
+        options.check_cluster(join, zookeeper, shards)
         if (recipe is None) == (resume is None):
             raise UserError("pass either a RECIPE or --resume with a run directory")
         if detach and output is not None:
             raise UserError("--detach has no --output: `paramserver download` copies the run")
         if detach:  # for a checkpoint that is downloaded; the run's own directory is the cluster's
             output = Path(command.stack.enter_context(tempfile.TemporaryDirectory()))
-        with interruptible():
-            target, checkpoint = command.stack.enter_context(open_run(result, output, resume))
+        target, checkpoint = command.open_run(output, resume)
         if checkpoint is not None:
             config = recipe_of(checkpoint, set_ or (), flags)
             checkpoint = without_operators_rate(checkpoint)
-            result.run, result.recipe = checkpoint.spec.name, config.name
+            result.recipe = config.name
         else:
             config = load_recipe(str(recipe), sets=set_ or (), flags=flags).config
-        check_join(join)
         session = TrainingSession(result, output=target, join=join, checkpoint=checkpoint)
         if not detach:
             command.run(session, lambda: session.prepare(config), linger=config.status.linger)
@@ -135,9 +134,22 @@ class Foreground:
         signals: The handler of signals, once the session runs.
     """
 
-    def __init__(self, stack: contextlib.ExitStack, progress: ProgressMode, watched: bool) -> None:
-        self.stack, self._progress, self._watched = stack, progress, watched
+    def __init__(self, result: Result, progress: ProgressMode, watched: bool) -> None:
+        self._result, self._progress, self._watched = result, progress, watched
+        self.stack = contextlib.ExitStack()
         self.signals: Signals | None = None
+
+    def open_run(
+        self, output: Path | None, resume: Path | None
+    ) -> tuple[Path | RemoteOutput | None, Checkpoint | None]:
+        """Return the output and the checkpoint for a session. A resumed run keeps its name."""
+        from nodes.run.remote_output import open_run
+
+        with interruptible():
+            target, checkpoint = self.stack.enter_context(open_run(self._result, output, resume))
+        if checkpoint is not None:
+            self._result.run = checkpoint.spec.name
+        return target, checkpoint
 
     def run(self, session: Session[Any], prepare: Callable[[], None], *, linger: float) -> None:
         """Prepare and run a session, which stops gracefully on a signal.
@@ -163,7 +175,7 @@ def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterat
     from nodes.run.session import record_outcome
 
     watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
-    command = Foreground(contextlib.ExitStack(), progress, watched)
+    command = Foreground(result, progress, watched)
     try:
         with record_outcome(result), suppress_echo(progress is ProgressMode.NONE), command.stack:
             yield command

@@ -5,23 +5,23 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 from safetensors import SafetensorError, safe_open
 
 from nodes.frameworks.description import Description, Slot
+from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.step_counts import set_skipped_steps, skipped_steps
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.files import content_hash
 from paramserver.base.wording import pluralize
 from paramserver.checkpoint.tensors import write_safetensors
-from paramserver.config.sections import ClusterConfig
 from paramserver.config.spec.rows import DEFAULT_ROW_SLICES
-from paramserver.config.spec.run import SCRIPT_TASK, DilocoSpec, RunSpec
+from paramserver.config.spec.run import SCRIPT_TASK, RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
-from paramserver.config.spec.table import Compression, Optimizer, parse_table_spec
+from paramserver.config.spec.table import parse_table_spec
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, UserError
 
@@ -42,14 +42,6 @@ def description_of(spec: RunSpec) -> Description:
     return parse_strict(Description, spec.recipe.get("description"))
 
 
-class Rounds(NamedTuple):
-    """The settings of the mode "diloco": `RunSpec.diloco`, the outer optimizer and the local steps."""
-
-    spec: DilocoSpec
-    optimizer: Optimizer
-    local_steps: int
-
-
 class ScriptTask:
     """Trains what a script has described; implements `paramserver.training.task.Task`.
 
@@ -58,39 +50,41 @@ class ScriptTask:
 
     Args:
         description: From the first copy of the script.
-        cluster: Provides the timeouts and the slice size.
-        microbatches: Fixes the number of microbatches per step, as the script itself can.
-        compression: Compresses the pushes and pulls.
-        rounds: If given, the script's own optimizer takes local steps (DiLoCo); otherwise BSP.
+        settings: The run's settings.
+        microbatches: Fixes the number of microbatches per step, in place of ``train.microbatches``.
+        standalone: True if the script has started the run itself. Its settings for the cluster and the
+            status page are then not stored, because they would not suit ``paramserver run --resume``.
     """
 
     def __init__(
         self,
         description: Description,
-        cluster: ClusterConfig,
+        settings: ScriptConfig,
         microbatches: int | None = None,
-        compression: Compression | None = None,
-        rounds: Rounds | None = None,
+        *,
+        standalone: bool = False,
     ) -> None:
-        self._compression, self._rounds = compression, rounds
-        self.description, self._cluster, self._microbatches = description, cluster, microbatches
+        self.description, self._settings = description, settings
+        self._microbatches = microbatches or settings.train.microbatches
+        self._unstored = {"cluster", "status"} if standalone else None
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Translate the description into a run specification; see `Task.spec`."""
-        script, cluster, data = self.description, self._cluster, self.description.data
-        rounds, microbatches = self._rounds, microbatches or self._microbatches
-        if (rounds is None) == (script.optimizer is None):
+        script, settings, data = self.description, self._settings, self.description.data
+        cluster, diloco = settings.cluster, settings.mode == "diloco"
+        microbatches = microbatches or self._microbatches
+        if diloco != (script.optimizer is None):
             raise UserError(f"the script was prepared for another mode than that of run {name}")
-        fixed = script.microbatches or self._microbatches or script.uses_batch_statistics or rounds
+        fixed = script.microbatches or self._microbatches or script.uses_batch_statistics or diloco
         table: dict[str, object] = {
             "optimizer": script.optimizer,
             "consistency": "bsp",
             "microbatches": microbatches or script.microbatches or min(workers, data.batch_size),
             "min_slice_bytes": cluster.min_slice_bytes,
         }
-        if rounds is not None:  # the script splits its own steps, and fragments consist of slices
+        if diloco:  # the script splits its own steps, and fragments consist of slices
             slice_bytes, microbatches = cluster.min_slice_bytes or MIN_SLICE_BYTES, None
-            table = {"optimizer": rounds.optimizer, "min_slice_bytes": slice_bytes}
+            table = {"optimizer": settings.diloco.build_optimizer(), "min_slice_bytes": slice_bytes}
         if microbatches and microbatches > data.batch_size:
             raise UserError(
                 f"the script's batch of {data.batch_size} cannot be split into {microbatches} "
@@ -102,6 +96,7 @@ class ScriptTask:
                 f"{microbatches}"
             )
         document = script.model_dump(mode="json", exclude_defaults=True)
+        stored = settings.model_dump(mode="json", exclude=self._unstored)
         return RunSpec(
             name=name,
             task=SCRIPT_TASK,
@@ -112,15 +107,15 @@ class ScriptTask:
                     "size": script.size,
                     **table,
                     "state": script.size - script.trainable_size,
-                    "compression": self._compression,
+                    "compression": settings.train.build_compression(),
                     "rows": script.sparse_tables(),
                     "row_slices": script.row_slices if script.rows else DEFAULT_ROW_SLICES,
                 },
             ),
             batch_size=data.batch_size,
             elastic_microbatches=not fixed,
-            local_steps=rounds.local_steps if rounds else 1,
-            diloco=rounds.spec if rounds else None,
+            local_steps=settings.train.local_steps,
+            diloco=settings.diloco.build_spec() if diloco else None,
             epochs=script.epochs,
             max_steps=script.max_steps,
             examples=data.examples,
@@ -129,14 +124,14 @@ class ScriptTask:
             data_fingerprint=content_hash(data.model_dump_json().encode())[:16],
             timeout=cluster.timeout,
             recovery_timeout=cluster.recovery_timeout,
-            recipe={"description": document},
+            recipe={"description": document, "settings": stored},
         )
 
     def explain_worker_limit(self, workers: int) -> str | None:
         """Say why only the first ``workers`` can compute, if the user has not chosen that limit."""
         script = self.description
         chosen = script.microbatches or self._microbatches
-        if not script.uses_batch_statistics or chosen or self._rounds:
+        if not script.uses_batch_statistics or chosen or self._settings.mode == "diloco":
             return None
         count = pluralize(min(workers, script.data.batch_size), "microbatch", "microbatches")
         return (

@@ -1,4 +1,4 @@
-"""Train a recipe on an existing cluster."""
+"""Joins an existing cluster, and trains on its workers."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
 
-from nodes.builtin.driver.task import RecipeTask
-from nodes.run.peers import RunSettings, peer_config
+from nodes.run.options import join_options
+from nodes.run.peers import peer_config
+from nodes.run.settings import RunSettings
 from paramserver.base.identity import new_identity
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.secrets import read_secret
@@ -24,6 +25,7 @@ from paramserver.training.driver.driver import Driver, StateListener, missing_pe
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive
 from paramserver.training.result import Result
+from paramserver.training.task import Task
 
 FIRST_NOTICE_AFTER = 0.5
 NOTICE_INTERVAL = 10.0
@@ -45,7 +47,8 @@ async def existing_cluster(
 
 async def train_on_cluster(
     peer: Peer,
-    plan: Plan[RecipeTask],
+    settings: RunSettings,
+    plan: Plan[Task],
     result: Result,
     output: Path,
     listener: StateListener,
@@ -56,6 +59,7 @@ async def train_on_cluster(
 
     Args:
         peer: The driver's peer, from `existing_cluster`.
+        settings: The run's settings.
         plan: What to train.
         result: Updated as the run progresses, and returned.
         output: The run's directory.
@@ -66,13 +70,13 @@ async def train_on_cluster(
     Raises:
         NotReady: The peers did not join within ``cluster.recovery_timeout`` seconds.
     """
-    cluster = plan.task.recipe.cluster
+    cluster = settings.cluster
     members = peer.coordinator.members
     page.waits_for = lambda: missing_peers(
         members.current.values(), plan.run, RECIPE_TASK, cluster.min_workers, 1
     )
     if not plan.tenure or plan.run not in peer.view.map.runs:  # else it may only need saving
-        await wait_for_peers(peer, plan)
+        await _wait_for_peers(peer, cluster, plan)
     present = [member for member in members.current.values() if not member.leaving]
     workers = sum(member.serves(plan.run, RECIPE_TASK) for member in present)
     spec = plan.spec(
@@ -83,25 +87,13 @@ async def train_on_cluster(
     )
     result.peers = sum(bool(member.roles) for member in present)
     driver = Driver(plan, spec, peer, output, listener)
-    return await drive(driver, result, on_driver, restarts=plan.task.recipe.train.max_restarts or 0)
+    return await drive(driver, result, on_driver, restarts=settings.train.max_restarts or 0)
 
 
-def join_options(cluster: ClusterConfig, join: str | None) -> list[str]:
-    """Return the options with which a peer joins the cluster at ``join``, or at its ZooKeeper."""
-    address = join or cluster.zookeeper.address or ""
-    options = ["--join" if join else "--zookeeper", address]
-    if cluster.name != ClusterConfig().name:
-        options += ["--set", f"cluster.name={cluster.name}"]
-    if cluster.secret_file is not None:
-        options += ["--set", f"cluster.secret_file={cluster.secret_file}"]
-    for key, path in cluster.tls:
-        options += ["--set", f"cluster.tls.{key}={path}"] if path is not None else []
-    return options
-
-
-def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int) -> tuple[str, str]:
+def _missing(
+    cluster: ClusterConfig, plan: Plan[Task], join: str | None, workers: int, shards: int
+) -> tuple[str, str]:
     """Describe the peers that a cluster is missing for a run, and the commands that start them."""
-    cluster = plan.task.recipe.cluster
     address = join or cluster.zookeeper.address or ""
     options = join_options(cluster, join)
     lacks, commands = [], []
@@ -114,27 +106,27 @@ def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int)
         commands.append(f"`{shlex.join(['paramserver', 'start', *options])}`")
     return (
         f"cluster {cluster.name} at {address} lacks {' and '.join(lacks)}",
-        f"start one with {' and one with '.join(commands)}, or {_without_cluster(plan)}",
+        f"start one with {' and one with '.join(commands)}, or {_without_cluster(cluster, plan)}",
     )
 
 
-def _without_cluster(plan: Plan[RecipeTask]) -> str:
+def _without_cluster(cluster: ClusterConfig, plan: Plan[Task]) -> str:
     """Return advice on how to train on this machine instead."""
     if plan.resume is None:
         return "train on this machine without --join and --zookeeper"
-    peers = ("--peers", "2") if plan.task.recipe.cluster.zookeeper.address is not None else ()
+    peers = ("--peers", "2") if cluster.zookeeper.address is not None else ()
     own = run_directory("", plan.resume.checkpoint)
     command = replace(plan, cluster_options=()).resume_command(own, *peers)
     return f"resume on this machine with `{command}`"
 
 
-async def wait_for_peers(peer: Peer, plan: Plan[RecipeTask]) -> None:
+async def _wait_for_peers(peer: Peer, cluster: ClusterConfig, plan: Plan[Task]) -> None:
     """Wait until the cluster has the workers and the shard that the run needs.
 
     Raises:
         NotReady: They did not join within ``cluster.recovery_timeout`` seconds.
     """
-    members, cluster = peer.coordinator.members, plan.task.recipe.cluster
+    members = peer.coordinator.members
 
     def workers() -> int:
         return sum(one.serves(plan.run, RECIPE_TASK) for one in members.current.values())
@@ -149,7 +141,7 @@ async def wait_for_peers(peer: Peer, plan: Plan[RecipeTask]) -> None:
     timeout = FIRST_NOTICE_AFTER
     while not await peer.coordinator.changes.until(enough, timeout):
         left = deadline - asyncio.get_running_loop().time()
-        lacks, remedy = missing(plan, peer.join, workers(), shards())
+        lacks, remedy = _missing(cluster, plan, peer.join, workers(), shards())
         if left <= 0:
             raise NotReady(
                 f"{lacks} after {cluster.recovery_timeout:g} s (cluster.recovery_timeout): {remedy}"

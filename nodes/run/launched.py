@@ -7,7 +7,8 @@ import secrets
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
-from nodes.run.peers import Launch, RunSettings, loopback_host, peer_config
+from nodes.run.peers import Launch, loopback_host, peer_config
+from nodes.run.settings import RunSettings
 from paramserver.base.identity import new_identity
 from paramserver.config.address import is_loopback
 from paramserver.config.secrets import read_secret

@@ -1,23 +1,22 @@
-"""The peers that a recipe asks for: their commands, and the configuration of the driver's own."""
+"""The peers that a run starts: their commands, and the configuration of the driver's own."""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
-from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.recipe.loading import AUTH_FILE
+from nodes.run.options import non_default_keys, to_options
+from nodes.run.settings import RunSettings, Settings
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.address import is_loopback
-from paramserver.config.documents import toml_value
 from paramserver.config.launch import MIN_PEER_BYTES, LaunchConfig
-from paramserver.config.sections import ClusterConfig, DeviceConfig, PeerConfig, StatusConfig
-from paramserver.errors import UserError
+from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.errors import ConfigurationError, UserError
 from paramserver.peer.launch.children import partition_cores
 from paramserver.peer.launch.launcher import Launcher, LaunchJob, PeerCommand
 from paramserver.peer.launch.managers.local import LOOPBACK
@@ -26,39 +25,14 @@ from paramserver_kernels.device.selection import select_all, select_gpus, select
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 PEERS_PER_CORE = 16
 """Each peer needs about 3 s of CPU time to start, and a run waits 60 s for its workers."""
-
-
-class _Restarts(Protocol):
-    @property
-    def max_restarts(self) -> int | None: ...
-
-
-class RunSettings(Protocol):
-    """The sections that say where a run trains. A `Recipe` has them, and so does a script's run."""
-
-    @property
-    def cluster(self) -> ClusterConfig:
-        """The peers, replication and timeouts."""
-
-    @property
-    def launch(self) -> LaunchConfig:
-        """The cluster manager that starts the peers, and their resources."""
-
-    @property
-    def device(self) -> DeviceConfig:
-        """The OpenCL device."""
-
-    @property
-    def status(self) -> StatusConfig:
-        """The status page."""
-
-    @property
-    def train(self) -> _Restarts:
-        """The section with ``max_restarts``."""
+MAX_LAUNCHED_WORKERS = 1024
+DRIVER_KEYS = ("cluster.peers", "cluster.workers", "cluster.shards", "cluster.port")
+"""The keys of ``cluster`` that a run's peers never inherit from its driver."""
+SCRIPT_THREAD_VARIABLES = ("MKL_NUM_THREADS", "PJRT_NPROC")  # JAX ignores OMP_NUM_THREADS
 
 
 def count_flags(key: str, value: object) -> dict[str, object]:
-    """Return the recipe keys for ``--peers`` or ``--workers``, given as N or as MIN:MAX.
+    """Return the keys for ``--peers`` or ``--workers``, given as N or as MIN:MAX.
 
     Raises:
         UserError: A string is neither.
@@ -67,46 +41,8 @@ def count_flags(key: str, value: object) -> dict[str, object]:
         return {f"cluster.{key}": value}
     if (match := re.fullmatch(r"(-?\d{1,9})(?::(\d{1,9}))?", value)) is None:
         raise UserError(f"--{key} {value}: expected a number or a range, such as 4 or 2:8")
-    most = {"launch.max_peers": int(match[2])} if match[2] else {}
+    most = {"cluster.max_workers": int(match[2])} if match[2] else {}
     return {f"cluster.{key}": int(match[1]), **most}
-
-
-def count_options(cluster: ClusterConfig, most: int | None) -> tuple[str, ...]:
-    """Return the command-line options for the number of peers; ``most`` is ``launch.max_peers``."""
-    count = f"{cluster.worker_count}:{most}" if most else str(cluster.worker_count)
-    if cluster.dedicated:
-        return "--workers", count, "--shards", str(cluster.shard_count)
-    return "--peers", count
-
-
-def launch_options(config: LaunchConfig) -> tuple[str, ...]:
-    """Return the command-line options for the keys of ``config`` that differ from the defaults.
-
-    ``max_peers`` is left to `count_options`.
-    """
-    values = config.model_dump(mode="json", exclude_defaults=True, exclude={"max_peers"})
-    if (size := config.memory) and not size % (1 << 20):
-        values["memory"] = f"{size >> 20}M" if size % (1 << 30) else f"{size >> 30}G"
-    options = []
-    for key in ("on", "cpus", "gpus", "memory"):
-        if key in values:
-            options += [f"--{key}", str(values.pop(key)).removesuffix(".0")]
-    for section, value in values.items():
-        inner = value.items() if isinstance(value, dict) else [(None, value)]
-        for inner_key, setting in inner:
-            name = f"launch.{section}.{inner_key}" if inner_key else f"launch.{section}"
-            text = setting if isinstance(setting, str) else toml_value(setting)
-            options += ["--set", f"{name}={text}"]
-    return tuple(options)
-
-
-def resume_options(settings: RunSettings, join: str | None) -> tuple[str, ...]:
-    """Return the options that a resume command needs, because a checkpoint does not supply them."""
-    cluster, launch = settings.cluster, settings.launch
-    options = ("--join", join) if join is not None else tuple[str, ...]()
-    if (auth_file := cluster.zookeeper.auth_file) is not None:
-        options += ("--set", f"{AUTH_FILE}={auth_file}")
-    return options + launch_options(launch)
 
 
 def peer_config(settings: RunSettings) -> PeerConfig:
@@ -125,8 +61,8 @@ def max_local_peers(cores: int, memory: int) -> int:
     return max(min(cores * PEERS_PER_CORE, memory // MIN_PEER_BYTES), 2)
 
 
-def _check_count(count: int) -> None:
-    """Raise `UserError` if this machine is too small for the requested number of local peers."""
+def _check_local_resources(launch: LaunchConfig, count: int) -> None:
+    """Raise `UserError` if this machine cannot run ``count`` peers as ``launch`` asks."""
     cores = len(os.sched_getaffinity(0))
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     most = max_local_peers(cores, memory)
@@ -135,6 +71,11 @@ def _check_count(count: int) -> None:
             f"{count:,} peers are too many for this machine: with {pluralize(cores, 'core')} and "
             f"{memory / 2**30:.0f} GiB of memory the limit is {most}: use fewer (--workers, --shards, "
             "--peers), or have other machines join a cluster"
+        )
+    if launch.memory is not None:
+        raise UserError(
+            "--memory (launch.memory) needs a cluster manager: add --on, or limit a local "
+            "worker's arrays with device.memory"
         )
 
 
@@ -159,129 +100,166 @@ class Launch(NamedTuple):
     host: str
 
 
-def with_peer_per_gpu(recipe: Recipe) -> Recipe:
-    """Return the recipe with one local peer per GPU, if it selects "all" and sets no peer count.
+def with_peer_per_gpu(settings: Settings) -> Settings:
+    """Return the settings with one local peer per GPU, if they select "all" and set no peer count.
 
     With a single device that is not a GPU, the default count stays.
 
     Raises:
         DeviceError: No device works.
     """
-    if not selects_all(recipe.device.select) or recipe.launch.on != "local":
-        return recipe
-    found = select_all(recipe.device.target_cpu, echo)
-    counted = recipe.cluster.dedicated or "peers" in recipe.cluster.model_fields_set
+    if not selects_all(settings.device.select) or settings.launch.on != "local":
+        return settings
+    found = select_all(settings.device.target_cpu, echo)
+    counted = settings.cluster.dedicated or "peers" in settings.cluster.model_fields_set
     if counted or (len(found) == 1 and found[0].type != "gpu"):
-        return recipe
-    cluster = recipe.cluster.model_copy(update={"peers": len(found)})
-    return recipe.model_copy(update={"cluster": cluster})
+        return settings
+    cluster = settings.cluster.model_copy(update={"peers": len(found)})
+    return settings.model_copy(update={"cluster": cluster})
 
 
-def plan_peers(recipe: Recipe, run: str, directory: Path, slot: int = 0) -> Peers:
-    """Return the peers that a recipe asks for. Starts nothing.
+def plan_peers(
+    settings: RunSettings,
+    run: str,
+    directory: Path,
+    slot: int = 0,
+    *,
+    script: Sequence[str] = (),
+    join: Sequence[str] | None = None,
+) -> Peers:
+    """Return the peers that a run's settings ask for. Starts nothing.
+
+    The shards of a script are always processes of their own: a script's memory then holds no slices,
+    and its crash loses none.
 
     Args:
-        recipe: Its sections ``cluster``, ``launch`` and ``device`` describe the peers.
+        settings: Its sections ``cluster``, ``launch`` and ``device`` describe the peers.
         run: The run's name.
         directory: The run's directory.
         slot: The run's index among several of equal size on this machine. Its workers take the
             GPUs that follow those of the earlier runs.
+        script: The path and arguments of the script that the workers run; empty for a recipe.
+        join: The options with which the workers join an existing cluster, whose shards the run then
+            uses; None for a new cluster.
 
     Raises:
-        UserError: This machine is too small for that many local peers.
+        UserError: This machine is too small for that many local peers, or has too few GPUs.
         DeviceError: An OpenCL driver crashes or hangs during discovery.
     """
-    cluster, launch = recipe.cluster, recipe.launch
-    local, count = launch.on == "local", launch.max_peers or cluster.worker_count
-    shards = cluster.shard_count if cluster.dedicated else 0
-    check_local_resources(launch, count + shards)
-    common, select = tuple(common_options(recipe)), _selection(recipe)
-    own = select if local or select == "numpy" else "cpu"  # a shard reserves no GPU
-    commands = shard_commands(shards, own, common)
-    role, prefix = ("worker", "worker") if cluster.dedicated else ("shard,worker", "peer")
-    workers = [f"{prefix}-{index}" for index in range(count)]
-    gpus = _local_gpus(recipe, (slot + 1) * count) if local else []
-    devices = islice(cycle(gpus or [select]), slot * count, None)
-    shares = partition_cores(count) if local else [set()] * count
-    for name, cores in zip(workers, shares, strict=True):
-        options = ("worker", "--name", name, "--roles", role, "--device", next(devices), *common)
-        threads = recipe.device.cores or launch.cpus or max(len(cores), 1)
-        pinned = frozenset(cores if threads <= len(cores) else ())
-        commands[name] = PeerCommand(
-            "paramserver", options, environment(threads), pinned, launch.gpus
+    cluster, launch = settings.cluster, settings.launch
+    local, count = launch.on == "local", cluster.max_workers or cluster.worker_count
+    if not cluster.worker_count <= count <= MAX_LAUNCHED_WORKERS:
+        raise ConfigurationError(
+            f"cluster.max_workers: must be from {cluster.worker_count}, the number of workers to "
+            f"start with, to {MAX_LAUNCHED_WORKERS:,}, not {count:,}"
         )
-    job = LaunchJob(
-        run, commands, cluster.worker_count + shards, launch, directory, cluster.advertise
-    )
+    dedicated = cluster.dedicated or bool(script)
+    shards = cluster.shard_count if dedicated and join is None else 0
+    if local:
+        _check_local_resources(launch, count + shards)
+    keys = _inherited_keys(settings)
+    if join is not None or (script and local and not is_loopback(cluster.host)):
+        # These peers meet others that the run did not start, so they need its network settings.
+        keys |= non_default_keys("cluster", cluster)
+    common = [
+        *to_options({key: keys[key] for key in keys if key not in DRIVER_KEYS}),
+        *(join or ()),
+    ]
+    commands, on_shards = {}, _shard_device(settings, script=bool(script))
+    for name in (f"shard-{index}" for index in range(shards)):
+        options = ("start", *to_options({"--name": name, "device.select": on_shards}), *common)
+        commands[name] = PeerCommand("paramserver", options, environment(1))
+    workers = [f"{'worker' if dedicated else 'peer'}-{index}" for index in range(count)]
+    gpus = _local_gpus(settings, (slot + 1) * count) if local and not script else []
+    devices = islice(cycle(gpus or [_worker_device(settings)]), slot * count, None)
+    cuda = _cuda_devices(count, launch.gpus) if local and script and launch.gpus else []
+    for index, cores in enumerate(partition_cores(count) if local else [set()] * count):
+        threads = settings.device.cores or max(len(cores), 1)
+        variables = environment(threads)
+        if script:
+            own = to_options({"--run": run, "--directory": None if local else Path.cwd()})
+            own += ["--", *script]
+            variables |= dict.fromkeys(SCRIPT_THREAD_VARIABLES, str(threads))
+            variables |= {"CUDA_VISIBLE_DEVICES": cuda[index]} if cuda else {}
+        else:
+            own = ["--roles", "worker" if dedicated else "shard,worker", "--device", next(devices)]
+        options = ("worker", "--name", workers[index], *common, *own)
+        pinned = frozenset(cores if threads <= len(cores) else ())
+        commands[workers[index]] = PeerCommand(
+            "paramserver", options, variables, pinned, launch.gpus
+        )
+    least, cpus = cluster.worker_count + shards, settings.device.cores or 1
+    job = LaunchJob(run, commands, least, launch, directory, cluster.advertise, cpus)
     return Peers(job, frozenset(workers))
 
 
-def check_local_resources(launch: LaunchConfig, count: int) -> None:
-    """Raise `UserError` if ``count`` peers are to run on this machine, and cannot."""
-    if launch.on == "local":
-        _check_count(count)
-        if launch.memory is not None:
-            raise UserError(
-                "--memory (launch.memory) needs a cluster manager: add --on, or limit a local "
-                "worker's arrays with device.memory"
-            )
-
-
-def shard_commands(count: int, select: str, common: Sequence[str]) -> dict[str, PeerCommand]:
-    """Return the commands of dedicated shards on the device ``select``, by name."""
-    commands = {}
-    for name in (f"shard-{index}" for index in range(count)):
-        options = ("start", "--name", name, f"--set=device.select={select}", *common)
-        commands[name] = PeerCommand("paramserver", options, environment(1))
-    return commands
-
-
-def check_reserved_gpus(recipe: Recipe) -> list[str]:
+def check_reserved_gpus(settings: RunSettings) -> list[str]:
     """Return a warning if the workers on a cluster manager select a GPU that was not requested.
 
     It is no error, because an option of ``sbatch`` or a pod template may reserve one.
     """
-    if recipe.launch.on == "local" or recipe.launch.gpus or recipe.device.select != "gpu":
+    if settings.launch.on == "local" or settings.launch.gpus or settings.device.select != "gpu":
         return []
-    return [f"warning: --device gpu reserves no GPU on {recipe.launch.on}: add --gpus 1"]
+    return [f"warning: --device gpu reserves no GPU on {settings.launch.on}: add --gpus 1"]
 
 
-def _selection(recipe: Recipe) -> str:
-    """Return the value of ``device.select`` for one worker."""
-    select = recipe.device.select
+def _worker_device(settings: RunSettings) -> str:
+    """Return the value of ``device.select`` for one built-in worker."""
+    select = settings.device.select
     if select != "auto" and not selects_all(select):  # with "all", each would start more workers
         return select
-    if recipe.launch.gpus:
+    if settings.launch.gpus:
         return "gpu"
     # A GPU that the cluster manager did not assign belongs to someone else.
-    return "auto" if recipe.launch.on == "local" else "cpu"
+    return "auto" if settings.launch.on == "local" else "cpu"
 
 
-def _local_gpus(recipe: Recipe, workers: int) -> list[str]:
+def _shard_device(settings: RunSettings, *, script: bool) -> str:
+    """Return the value of ``device.select`` for a dedicated shard, which reserves no GPU."""
+    if script:  # the GPUs are the script's
+        return "cpu" if settings.device.select == "auto" else settings.device.select
+    select = _worker_device(settings)
+    return select if settings.launch.on == "local" or select == "numpy" else "cpu"
+
+
+def _local_gpus(settings: RunSettings, workers: int) -> list[str]:
     """Return the indices of this machine's devices that the workers share round-robin, if any."""
     if workers == 1:
         return []
-    target = recipe.device.target_cpu
-    everything = selects_all(recipe.device.select)
-    found = select_all(target) if everything else select_gpus(_selection(recipe), target, echo)
+    target = settings.device.target_cpu
+    everything = selects_all(settings.device.select)
+    found = (
+        select_all(target) if everything else select_gpus(_worker_device(settings), target, echo)
+    )
     return [str(info.index) for info in found if info.type != "numpy"]
 
 
-def common_options(settings: RunSettings) -> Iterator[str]:
-    """Yield the options that all of a run's launched peers get."""
+def _cuda_devices(workers: int, share: float) -> list[str]:
+    """Return each worker's GPU, which it shares with its neighbors if ``share`` is a fraction."""
+    per_gpu = int(1 / share + 1e-6)
+    needed = -(-workers // per_gpu)
+    if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
+        found = [name for name in visible.replace(" ", "").split(",") if name not in ("", "-1")]
+    else:  # without NVIDIA's device files, as with ROCm, the number is unknown
+        found = list(map(str, range(len(list(Path("/dev").glob("nvidia[0-9]*"))) or needed)))
+    if len(found) < needed:
+        raise UserError(
+            f"{pluralize(workers, 'worker')} with --gpus {share:g} need "
+            f"{pluralize(needed, 'GPU')}, and this machine offers {len(found)}: start fewer, or "
+            "share them with a fraction such as --gpus 0.5"
+        )
+    return [found[index // per_gpu] for index in range(workers)]
+
+
+def _inherited_keys(settings: RunSettings) -> dict[str, object]:
+    """Return the keys that all of a run's launched peers get."""
     cluster, device = settings.cluster, settings.device
-    for key in ("name", "timeout", "session_timeout", "recovery_timeout", "replicas"):
-        yield f"--set=cluster.{key}={getattr(cluster, key)}"
-    if settings.launch.on == "local":
-        yield f"--set=cluster.host={loopback_host(cluster)}"
-    if cluster.shard_memory is not None:
-        yield f"--set=cluster.shard_memory={cluster.shard_memory}"
-    if device.memory is not None:
-        yield f"--set=device.memory={device.memory}"
-    if device.target_cpu is not None:
-        yield f"--set=device.target_cpu={device.target_cpu}"
-    if not device.tune:
-        yield "--set=device.tune=false"
+    shared = ("name", "timeout", "session_timeout", "recovery_timeout", "replicas", "shard_memory")
+    return {
+        **{f"cluster.{key}": getattr(cluster, key) for key in shared},
+        **{f"device.{key}": getattr(device, key) for key in ("memory", "target_cpu", "tune")},
+        "cluster.host": loopback_host(cluster) if settings.launch.on == "local" else None,
+    }
 
 
 def environment(cores: int) -> dict[str, str]:

@@ -8,12 +8,10 @@ import secrets
 import shlex
 import shutil
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodes.builtin.data.config import SOURCE_KEYS
-from nodes.builtin.recipe.config import Recipe
 from nodes.run.locations import RECIPE_FILE, SAVED_DATA_FILES, parse_path
 from nodes.run.progress_bar import show_transfer
 from nodes.run.resume import latest
@@ -118,12 +116,12 @@ class RemoteOutput:
                     unstarted.pop_all()
                     self._finish(self._uploader, failed=failed)
 
-    def link_saved_data(self, recipe: Recipe) -> None:
-        """Add the in-memory data that an earlier attempt saved in another directory to the upload."""
+    def link_saved_data(self, sources: Iterable[Path | None]) -> None:
+        """Also upload those of the data's ``sources`` that an earlier attempt saved from memory."""
         home = owning_directory(self._checkpoint) if self._checkpoint is not None else None
-        for path in (getattr(recipe.data, key) for key in SOURCE_KEYS):
-            saved = home is not None and path is not None and path.parent == home.absolute()
-            if saved and path.name in SAVED_DATA_FILES and home != self.directory:
+        for path in sources:
+            saved = path is not None and home is not None and path.parent == home.absolute()
+            if path and saved and path.name in SAVED_DATA_FILES and home != self.directory:
                 link(path, self.directory / path.name)
 
     def start(self, settings: CheckpointConfig, on_lost: Callable[[str], None]) -> None:

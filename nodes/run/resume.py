@@ -3,21 +3,30 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from pydantic import ValidationError
 
+from nodes.run.settings import RunSettings, Settings, check_protected_keys
 from paramserver.base.wording import echo
 from paramserver.checkpoint.runs.files import (
+    MANIFEST,
     Checkpoint,
     load_latest,
 )
+from paramserver.config.loading import LoadedConfig, load
 from paramserver.config.sections import ClusterConfig
-from paramserver.errors import BadCheckpoint, UserError
+from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
 from paramserver.training.driver.directory import is_locked
+from paramserver.training.driver.plan import Resume
+from paramserver.training.task import Task
 
-TOPOLOGY = ("peers", "shards", "workers")
+COUNT_KEYS = ("peers", "shards", "workers")
 
 
 def latest(folder: Path) -> Checkpoint:
@@ -38,7 +47,122 @@ def latest(folder: Path) -> Checkpoint:
         raise
 
 
-def _non_default_keys(cluster: Mapping[str, object]) -> dict[str, object]:
+def stored_settings(model: type[Settings], checkpoint: Checkpoint, document: object) -> Settings:
+    """Validate the settings that a checkpoint stores as ``document``, and fill in their defaults.
+
+    Raises:
+        BadCheckpoint: They are invalid.
+    """
+    try:
+        return model.model_validate(document)
+    except ValidationError as error:
+        first = error.errors(include_url=False)[0]
+        place = ".".join(str(part) for part in ("recipe", *first["loc"]))
+        raise BadCheckpoint(
+            f"checkpoint {checkpoint.directory}: {MANIFEST} is corrupt: {place}: {first['msg']}"
+        ) from None
+
+
+def restore_settings(
+    model: type[Settings],
+    checkpoint: Checkpoint,
+    stored: Mapping[str, Any],
+    sets: Sequence[str],
+    flags: Mapping[str, object],
+    aliases: Mapping[str, str] | None = None,
+) -> LoadedConfig[Settings]:
+    """Return a checkpoint's settings with the overrides from the command line and the environment.
+
+    Args:
+        model: The class of the settings.
+        checkpoint: The checkpoint to resume from.
+        stored: The dump of its `stored_settings`.
+        sets: The ``key=value`` arguments of ``--set``.
+        flags: The values of dedicated options, by key.
+        aliases: Further environment variables, and the keys that they set.
+
+    Raises:
+        ConfigurationError: An override is invalid, or changes a key that a resumed run must keep.
+            The message has one line per key.
+    """
+    name = str(checkpoint.directory / MANIFEST)
+    document = restorable_keys({**stored, "cluster": _without_defaults(stored["cluster"])}, flags)
+    loaded = load(model, document=document, name=name, aliases=aliases, sets=sets, flags=flags)
+    check_protected_keys(loaded, name)
+    faults = [
+        f"{key}: cannot change when resuming (it is {before!r}): start a new run instead"
+        for key, before, _ in _changes(stored, loaded.config)
+        if not re.match(model.MUTABLE_KEYS, key)
+    ]
+    if faults:
+        raise ConfigurationError("\n".join(faults))
+    return loaded
+
+
+def restorable_keys(stored: Mapping[str, Any], flags: Mapping[str, object]) -> dict[str, Any]:
+    """Return stored settings without the keys that a resumed run does not take over.
+
+    A checkpoint may come from someone else, so it must not choose what runs where: the section
+    ``launch`` is dropped, and so are the resources that were meant for a cluster manager. If ``flags``
+    ask for a number of peers, that replaces the stored numbers and the stored ZooKeeper.
+    """
+    cluster, device = (
+        without_counts(stored.get("cluster", {}), flags),
+        dict(stored.get("device", {})),
+    )
+    if _has_counts(flags):
+        cluster.pop("zookeeper", None)
+    if stored.get("launch", {}).get("on", "local") != "local":
+        cluster.pop("max_workers", None)
+        device.pop("cores", None)
+    return {**stored, "cluster": cluster, "device": device, "launch": {}}
+
+
+def without_counts(cluster: Mapping[str, Any], flags: Mapping[str, object]) -> dict[str, Any]:
+    """Return the section ``cluster``, without its numbers of peers if ``flags`` has others."""
+    dropped = (*COUNT_KEYS, "max_workers") if _has_counts(flags) else ()
+    return {key: value for key, value in cluster.items() if key not in dropped}
+
+
+def _has_counts(flags: Mapping[str, object]) -> bool:
+    return any(flags.get(f"cluster.{key}") is not None for key in COUNT_KEYS)
+
+
+def load_resume(
+    checkpoint: Checkpoint, task: Task, output: Path, stored: RunSettings, settings: RunSettings
+) -> Resume:
+    """Like `Resume.load`, and record how the run's ``settings`` differ from the ``stored`` ones."""
+    overrides = tuple(
+        f"{key}={new if isinstance(new, str) else json.dumps(new)}"
+        for key, _, new in _changes(stored.dump(), settings)
+        if new is not None
+    )
+    return replace(Resume.load(checkpoint, task, output), overrides=overrides)
+
+
+def describe_changes(stored: RunSettings, settings: RunSettings, *, local: bool) -> list[str]:
+    """Return notes on what a resumed run does differently; ``local`` if it starts local peers."""
+    notes, manager = [], stored.launch.on
+    if found := _changes(stored.dump(), settings):
+        changed = ", ".join(f"{key} = {now!r} (was {before!r})" for key, before, now in found)
+        notes.append(f"changed in this attempt: {changed}")
+    if local and manager != "local":
+        advice = f"to use {manager} again, add --on {manager} and its options"
+        notes.append(f"this run continues on this machine: {advice}")
+    return notes
+
+
+def _changes(stored: Mapping[str, object], settings: RunSettings) -> list[tuple[str, Any, Any]]:
+    """Return (key, old, new) for each changed key, except for the `RunSettings.LOCATION_KEYS`."""
+    before, now = flatten(stored), flatten(settings.dump())
+    return [
+        (key, before.get(key), now.get(key))
+        for key in sorted(before.keys() | now.keys())
+        if before.get(key) != now.get(key) and not re.match(settings.LOCATION_KEYS, key)
+    ]
+
+
+def _without_defaults(cluster: Mapping[str, object]) -> dict[str, object]:
     """Return the stored cluster keys that differ from their defaults, so derived defaults can adapt."""
     whole, kept = ClusterConfig.model_validate(cluster), dict(cluster)
     for key in cluster:

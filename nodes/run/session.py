@@ -15,12 +15,11 @@ from nodes.run.advice import explain_speed
 from nodes.run.peers import (
     Launch,
     Peers,
-    RunSettings,
     peer_config,
 )
 from nodes.run.remote_output import RemoteOutput
-from nodes.run.settings import CheckpointConfig, TrackingConfig
-from nodes.run.tracking import create_trackers
+from nodes.run.resume import flatten
+from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
 from paramserver.base.line_writer import nonblocking_echo
 from paramserver.base.wording import echo
 from paramserver.checkpoint.rows import MappedRows
@@ -38,7 +37,9 @@ from paramserver.monitor.events.event_log import EventLog
 from paramserver.monitor.events.history import History
 from paramserver.monitor.events.progress import ProgressDisplay
 from paramserver.monitor.planning.throughput import is_predictable
-from paramserver.monitor.tracking.tracker import Tracker
+from paramserver.monitor.tracking.mlflow_writer import MlflowWriter
+from paramserver.monitor.tracking.tensorboard_writer import TensorBoardWriter
+from paramserver.monitor.tracking.tracker import Tracker, Writer
 from paramserver.peer.launch.managers import create_launcher
 from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
 from paramserver.training.driver.plan import Plan, needs_storage
@@ -138,8 +139,19 @@ class Session(ABC, Generic[T]):
         self._launched = Launch(peers, launcher, launcher.connect())
 
     def _track(self, config: TrackingConfig, settings: Mapping[str, object]) -> None:
-        """Create the trackers; ``settings`` are the hyperparameters that they record."""
-        self._trackers = create_trackers(config, settings, self.result.run, self._checkpoint)
+        """Create the trackers; ``settings`` are the hyperparameters that they record.
+
+        Raises:
+            NotReady: An extra is not installed.
+            ConfigurationError: MLflow has no tracking URI.
+        """
+        run, checkpoint, writers = self.result.run, self._checkpoint, list[Writer]()
+        if config.tensorboard is not None:
+            steps = int(checkpoint.run["steps"]) if checkpoint is not None else 0
+            writers.append(TensorBoardWriter(config.tensorboard / run, steps))
+        if config.mlflow is not None:
+            writers.append(MlflowWriter(config.mlflow, run, flatten(settings)))
+        self._trackers = [Tracker(writer) for writer in writers]
         for tracker in self._trackers:  # closed last: a slow one must not hold on to the peers
             self._exit_stack.callback(tracker.close)
 

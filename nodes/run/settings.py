@@ -2,32 +2,58 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Iterable
+from operator import attrgetter
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Self, TypeVar
 
-from pydantic import Field, ValidationInfo, field_validator
+from pydantic import Field, ValidationInfo, field_validator, model_validator
 
+from paramserver.config.launch import LaunchConfig
+from paramserver.config.loading import LoadedConfig
 from paramserver.config.sections import (
+    MAX_MICROBATCHES,
+    ClusterConfig,
+    DeviceConfig,
     FilePath,
     PositiveInt,
     Seconds,
     Section,
+    StatusConfig,
+    field_error,
 )
+from paramserver.config.spec.rates import MAX_SAFE_INTEGER
 from paramserver.config.spec.run import (
+    MAX_LOCAL_STEPS,
     DilocoSpec,
+    Mode,
 )
 from paramserver.config.spec.slicing import MAX_SLICES
 from paramserver.config.spec.table import (
+    DEFAULT_DENSITY,
+    CodecName,
+    Compression,
     Optimizer,
 )
+from paramserver.errors import ConfigurationError
 
 DEFAULT_DILOCO_STEPS = 100
 
-TOP_K_IN_DILOCO = '"top_k" trains badly in mode "diloco": use "int4", and more train.local_steps'
-"""Workers repeat the progress that top-k has withheld, and the outer momentum amplifies that."""
+AUTH_FILE = "cluster.zookeeper.auth_file"
+COMMAND_KEYS = (
+    "launch.slurm.setup",
+    "launch.slurm.options",
+    "launch.spark.conf",
+    "launch.spark.master",
+    "launch.ray.address",
+    "launch.kubernetes.image",
+    "launch.kubernetes.pod_template",
+)
+"""The keys that select code to run, or a server whose messages the driver would deserialize."""
 
 
 class CheckpointConfig(Section):
-    """The `checkpoint` section of a recipe. A final checkpoint is also written when the run ends.
+    """The `checkpoint` section. A final checkpoint is also written when the run ends.
 
     Attributes:
         every: The interval between checkpoints, in seconds.
@@ -42,7 +68,7 @@ class CheckpointConfig(Section):
 
 
 class TrackingConfig(Section):
-    """The `tracking` section of a recipe: where else the learning curves go. `""` unsets a key.
+    """The `tracking` section: where else the learning curves go. `""` unsets a key.
 
     Attributes:
         tensorboard: TensorBoard's log directory, on the driver's machine. Each run writes to a
@@ -67,7 +93,7 @@ class TrackingConfig(Section):
 
 
 class DilocoConfig(Section):
-    """The `diloco` section of a recipe, for the mode `"diloco"`. `train` has the inner optimizer.
+    """The `diloco` section, for the mode `"diloco"`. `train` has the inner optimizer.
 
     Attributes:
         learning_rate: The rate of the outer optimizer, which applies the mean change of the workers'
@@ -102,3 +128,133 @@ class DilocoConfig(Section):
     def build_spec(self) -> DilocoSpec:
         """Return how the workers synchronize."""
         return DilocoSpec(**self.model_dump(include=set(DilocoSpec.model_fields)))
+
+
+class RunTrainConfig(Section):
+    """The keys of the `train` section that a script's run has, too.
+
+    Attributes:
+        microbatches: The number of microbatches per step, unless the script sets it.
+        local_steps: In the mode `"diloco"`, the steps of the fastest worker between two
+            synchronizations of each weight, 100 by default.
+        compression: Compresses the workers' pushes and pulls, as in a recipe.
+        top_k_density: The fraction of the elements that `"top_k"` sends.
+        max_restarts: The number of automatic restarts from the latest checkpoint, as in a recipe.
+    """
+
+    microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None
+    local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
+    compression: CodecName | None = None
+    top_k_density: Annotated[float, Field(ge=1e-4, le=0.5)] = DEFAULT_DENSITY
+    max_restarts: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] | None = None
+
+    def build_compression(self) -> Compression | None:
+        """Return the specification of the compression, if any."""
+        codec = self.compression
+        return None if codec is None else Compression(codec=codec, density=self.top_k_density)
+
+
+class RunSettings(Section):
+    """The base of a recipe and of a script's settings. A checkpoint stores them, for a resume.
+
+    Attributes:
+        mode: What workers push.
+        train: Microbatches, local steps, compression and restarts.
+        diloco: The outer optimizer and the rounds of the mode `"diloco"`.
+        cluster: The peers, replication and timeouts.
+        launch: The cluster manager that starts the peers, and their resources.
+        device: The OpenCL device.
+        status: The status page.
+        checkpoint: The checkpoint interval and retention.
+        tracking: TensorBoard and MLflow.
+    """
+
+    LOCATION_KEYS: ClassVar[str] = r"(cluster|launch|device|status|tracking)\."
+    """Matches the keys that say where a run trains. A resumed run may change them without notice."""
+    MUTABLE_KEYS: ClassVar[str] = r"(checkpoint|diloco)\.|train\.max_restarts$"
+    """Matches the other keys that a resumed run may change. It reports such changes."""
+
+    mode: Mode = "gradient"
+    train: RunTrainConfig = Field(default_factory=RunTrainConfig)
+    diloco: DilocoConfig = Field(default_factory=DilocoConfig)
+    cluster: ClusterConfig = Field(default_factory=ClusterConfig)
+    launch: LaunchConfig = Field(default_factory=LaunchConfig)
+    device: DeviceConfig = Field(default_factory=DeviceConfig)
+    status: StatusConfig = Field(default_factory=StatusConfig)
+    checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
+    tracking: TrackingConfig = Field(default_factory=TrackingConfig)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_local_steps(cls, values: Any) -> Any:
+        is_diloco = isinstance(values, dict) and values.get("mode") == "diloco"
+        if is_diloco and isinstance(train := values.get("train", {}), dict):
+            return {**values, "train": {"local_steps": DEFAULT_DILOCO_STEPS, **train}}
+        return values
+
+    @model_validator(mode="after")
+    def _check_shared_keys(self) -> Self:
+        self.__dict__["status"] = self.status.with_default_host(self.cluster)
+        if self.train.top_k_density != DEFAULT_DENSITY and self.train.compression != "top_k":
+            raise field_error("train.top_k_density", 'requires train.compression = "top_k"')
+        if self.mode != "diloco":
+            for key in self.diloco.model_dump(exclude_defaults=True):
+                raise field_error(f"diloco.{key}", f'requires mode "diloco", not "{self.mode}"')
+        elif self.train.compression == "top_k":
+            # Workers repeat the progress that top-k has withheld, and the outer momentum amplifies
+            # that.
+            raise field_error(
+                "train.compression",
+                '"top_k" trains badly in mode "diloco": use "int4", and more train.local_steps',
+            )
+        return self
+
+    def dump(self) -> dict[str, Any]:
+        """Return the settings as JSON-serializable values that ``model_validate`` accepts."""
+        return self.model_dump(mode="json")
+
+    def with_absolute_paths(self) -> Self:
+        """Return the settings with absolute paths, because a run may resume in another directory."""
+        cluster, files = self.cluster, ("ca_file", "cert_file", "key_file")
+        update: dict[str, object] = {
+            "zookeeper": make_absolute(cluster.zookeeper, ("auth_file", *files)),
+            "tls": make_absolute(cluster.tls, files),
+        }
+        if (shared := cluster.shared_cache) and not shared.startswith("~") and ":/" not in shared:
+            update["shared_cache"] = str(Path(shared).absolute())
+        sections = {
+            "cluster": make_absolute(cluster, ["secret_file"]).model_copy(update=update),
+            "tracking": make_absolute(self.tracking, ["tensorboard"]),
+            "status": make_absolute(self.status, ["token_file"]),
+        }
+        return self.model_copy(update=sections)
+
+
+Settings = TypeVar("Settings", bound=RunSettings)
+_AnySection = TypeVar("_AnySection", bound=Section)
+
+
+def make_absolute(section: _AnySection, keys: Iterable[str]) -> _AnySection:
+    """Return a section in which the paths under ``keys`` are absolute, if they are set."""
+    paths = {key: path.absolute() for key in keys if (path := getattr(section, key)) is not None}
+    return section.model_copy(update=paths)
+
+
+def check_protected_keys(loaded: LoadedConfig[Any], name: str) -> None:
+    """Raise ConfigurationError if the recipe file `name` sets a key that only its user may set.
+
+    An untrusted recipe could otherwise send any local file to a server of its choice, as ZooKeeper
+    credentials, or run commands on a cluster.
+    """
+    for key in COMMAND_KEYS:
+        value = attrgetter(key)(loaded.config)
+        if value and name in (by for one, by in loaded.provenance.items() if one.startswith(key)):
+            raise ConfigurationError(
+                f"{name}: {key}: for security, a recipe file cannot set what runs commands: "
+                f"use --set {key}=…"
+            )
+    if loaded.provenance[AUTH_FILE] == name and loaded.config.cluster.zookeeper.auth_file:
+        raise ConfigurationError(
+            f"{name}: {AUTH_FILE}: for security, a recipe file cannot set the ZooKeeper credentials: "
+            f"use --set {AUTH_FILE}=FILE"
+        )

@@ -141,10 +141,6 @@ class LaunchConfig(Section):
 
     Attributes:
         on: The cluster manager: "local" (child processes), "ray", "spark", "slurm" or "kubernetes".
-        max_peers: The number of peers to request. The run starts as soon as ``cluster.peers`` of
-            them are ready, and grows as the others arrive. ``--peers 2:8`` sets both keys.
-        cpus: CPU cores per peer. Defaults to 1 on a cluster manager, and to an equal share of this
-            machine for local peers.
         gpus: GPUs per worker: 0, 1, or a fraction if the cluster manager can share a GPU. With 0, a
             worker on a cluster manager computes on its CPU cores.
         memory: Memory to reserve per peer on a cluster manager, in bytes or with a binary unit: "4G".
@@ -157,8 +153,6 @@ class LaunchConfig(Section):
     """
 
     on: ManagerName = "local"
-    max_peers: Annotated[int, Field(gt=0, le=1024)] | None = None
-    cpus: Annotated[int, Field(gt=0, le=4096)] | None = None
     gpus: Annotated[float, Field(ge=0), BeforeValidator(_check_gpus)] = 0.0
     memory: Annotated[int, BeforeValidator(_parse_memory)] | None = None
     queue_timeout: Seconds = 86_400.0

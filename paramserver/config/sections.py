@@ -197,8 +197,8 @@ class ClusterConfig(Section):
 
     Attributes:
         name: The cluster's name; peers and clients must agree on it.
-        peers: The number of local peers to start, each both a shard and a worker. Defaults to 2
-            unless ``workers`` is given.
+        peers: The number of peers to start, each both a shard and a worker. A script's peer is two
+            processes. Defaults to 2 unless ``workers`` is given.
         shards: The number of dedicated local shards. Requires ``workers``, and then defaults to 1.
         workers: The number of dedicated local workers.
         replicas: The number of replicas of each slice, each on a different peer.
@@ -208,7 +208,9 @@ class ClusterConfig(Section):
         min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
             by default 500 kB or more. Smaller slices spread a small model over more shards.
         min_workers: The number of workers that a run waits for before it starts.
-        max_workers: The most workers that a run gets on a standing cluster; by default no limit.
+        max_workers: The most workers that a run gets. A run that starts its own peers requests this
+            many, begins as soon as ``peers`` or ``workers`` of them are ready, and grows as the others
+            arrive; ``--peers 2:8`` sets both keys. On a standing cluster the default is no limit.
         shard_memory: The memory that a shard offers for slices, in bytes or with a binary unit: "4G".
             A run that would exceed it is queued. Defaults to 80 % of the machine's or container's.
         timeout: How long a request may go without progress.
@@ -333,7 +335,8 @@ class DeviceConfig(Section):
     Attributes:
         select: "auto", a device index, a substring of a device name, a type ("cpu", "gpu"), or "numpy".
             "all" starts one worker per GPU.
-        cores: The number of CPU cores per worker. Defaults to an equal share of the machine.
+        cores: The number of CPU cores per worker (``--cpus``). Defaults to an equal share of the
+            machine. A cluster manager reserves this many for each peer, by default 1.
         memory: The limit for one worker's arrays on an OpenCL device: in bytes, or as a fraction of
             the device's memory if at most 1.
         target_cpu: The CPU that PoCL compiles for: an LLVM CPU name, or "native". Defaults to this

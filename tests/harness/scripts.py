@@ -17,7 +17,7 @@ from typing import Any
 from unittest import mock
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.driver.config import load_script_config
+from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.task import ScriptTask
 from nodes.frameworks.worker.compute import ScriptBackend
 from paramserver.base.identity import new_identity
@@ -57,7 +57,7 @@ def train_with_faults(directory: Path, script: Path, *arguments: str) -> dict[st
         The result of the resumed run.
     """
     gate, command = Gate(directory / "gate", 4), (str(script), *arguments)
-    options = ("--json", *THREADS, "--peers", "3", "--shards", "2", "--output", "disturbed")
+    options = ("--json", *THREADS, "--workers", "3", "--shards", "2", "--output", "disturbed")
     with Running("paramserver", "run", *options, *command, cwd=directory, **gate.env) as running:
 
         def advance(step: int, *, crawl: bool = False) -> None:
@@ -113,7 +113,7 @@ def in_process(output: Path, *sets: str) -> Iterator[LocalRun]:
     ``sets`` are the run's settings, as for ``--set``.
     """
     settings = load_script_config(sets, {})
-    compression, rounds = settings.train.build_compression(), settings.build_rounds()
+    diloco = settings.mode == "diloco"
     output.mkdir(exist_ok=True)
     record = LocalRun(Result("script", "script", output=str(output)))
     threads: list[threading.Thread] = []
@@ -128,7 +128,7 @@ def in_process(output: Path, *sets: str) -> Iterator[LocalRun]:
             worker = Peer(config, new_identity("worker"), b"", join=shard.address, role=role)
             peer = Peer(config, new_identity("driver"), b"", join=shard.address, candidate=False)
             async with worker.running(), peer.running():
-                task = ScriptTask(description, config.cluster, None, compression, rounds)
+                task = ScriptTask(description, settings)
                 plan = Plan(task, "script", 600, 1)
                 spec = plan.spec(workers=1, min_workers=1, min_shards=1)
                 driver = Driver(plan, spec, peer, output, EventStream(record.events.append))
@@ -159,7 +159,7 @@ def in_process(output: Path, *sets: str) -> Iterator[LocalRun]:
     try:
         with (
             mock.patch("nodes.frameworks.worker.loop.join_run", join_run),
-            mock.patch("nodes.frameworks.worker.loop.uses_diloco", return_value=rounds is not None),
+            mock.patch("nodes.frameworks.worker.loop.uses_diloco", return_value=diloco),
         ):
             yield record
     finally:

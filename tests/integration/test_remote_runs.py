@@ -205,7 +205,7 @@ def test_run_on_in_memory_data_is_usable_elsewhere(
 def test_a_scripts_run_is_uploaded_tracked_and_resumed(minio: Minio, tmp_path: Path) -> None:
     pytest.importorskip("tensorboard")
     url, env = f"s3://{BUCKET}/script", {**minio.environment, "PARAMSERVER_DEVICE__SELECT": "numpy"}
-    options = ("run", "--json", "--peers", "1", "--shards", "1", "--set", "tracking.tensorboard=tb")
+    options = ("run", "--json", "--peers", "1", "--set", "tracking.tensorboard=tb")
     for location, epochs in (("--output", 2), ("--resume", 3)):
         arguments = (*options, location, url, regression.__file__, "--epochs", str(epochs))
         with Running("paramserver", *arguments, cwd=tmp_path, **env) as running:

@@ -24,7 +24,7 @@ from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.errors import DataError
 from nodes.run.locations import ARRAYS_FILE, FRAME_FILES
 from nodes.run.peers import count_flags
-from nodes.run.resume import TOPOLOGY
+from nodes.run.resume import without_counts
 from paramserver.base.wording import did_you_mean
 from paramserver.config.fields import list_keys, section_at
 from paramserver.config.layers import COMMAND_LINE
@@ -39,7 +39,7 @@ SHORTHANDS = {
     "shards": "cluster.shards",
     "workers": "cluster.workers",
     "on": "launch.on",
-    "cpus": "launch.cpus",
+    "cpus": "device.cores",
     "gpus": "launch.gpus",
     "memory": "launch.memory",
 }
@@ -179,9 +179,8 @@ def open_recipe(
 def _as_document(recipe: Recipe, flags: Mapping[str, object]) -> dict[str, object]:
     """Return a recipe as a plain dict; peer counts in ``flags`` replace the recipe's."""
     document = recipe.model_dump(mode="json", exclude_unset=True)
-    if any(f"cluster.{key}" in flags for key in TOPOLOGY):
-        for key in TOPOLOGY:
-            document.get("cluster", {}).pop(key, None)
+    if "cluster" in document:
+        document["cluster"] = without_counts(document["cluster"], flags)
     return document
 
 

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import os
-import re
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from pydantic import ValidationError
-
 from nodes.builtin.data.blocks.manifest import Manifest
-from nodes.builtin.data.config import PATH_KEYS, SOURCE_KEYS
+from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_model, read_tabular_schema
@@ -22,11 +18,10 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import (
     ENV_ALIASES,
     check_momentum_is_used,
-    check_protected_keys,
     with_absolute_paths,
 )
 from nodes.run.locations import SAVED_DATA_FILES
-from nodes.run.resume import TOPOLOGY, _non_default_keys, flatten
+from nodes.run.resume import load_resume, restore_settings, stored_settings
 from paramserver.checkpoint.runs.files import (
     MANIFEST,
     MODEL_FILE,
@@ -34,26 +29,15 @@ from paramserver.checkpoint.runs.files import (
     Checkpoint,
 )
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
-from paramserver.config.loading import load
 from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.training.driver.directory import owning_directory
-from paramserver.training.driver.plan import Plan, Resume
+from paramserver.training.driver.plan import Plan
 
 DERIVED_FIELDS = (
     *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),
     *("diloco", "examples", "test_examples", "validation_examples"),
 )
 """Fields of `RunSpec` that follow from the recipe and the data, and are checked against them."""
-LOCATION_KEYS = re.compile(
-    rf"(cluster|launch|device|status|tracking)\.|data\.({'|'.join(PATH_KEYS)})$"
-)
-MUTABLE_KEYS = re.compile(
-    r"(checkpoint|diloco|early_stopping)\.|staleness$"
-    r"|pretrain\.(learning_rate|momentum)$"
-    r"|train\.(epochs|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon|weight_decay"
-    r"|l1|reset_every|pull_every|clip_value|clip_norm|max_restarts)(\.|$)"
-)
-"""The recipe keys that may change when a run is resumed."""
 
 
 def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) -> Plan[RecipeTask]:
@@ -78,7 +62,7 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
         raise BadCheckpoint(
             f"{where}: it has {spec.table.size:,} parameters, the recipe's model {task.model.size:,}"
         )
-    saved = Recipe.model_validate(_recipe(checkpoint))
+    saved = stored_recipe(checkpoint)
     expected = RecipeTask(saved, task.dataset).spec(spec.name, 1, spec.table.microbatches)
     # A resumed run keeps its slices, whatever its recipe asks of a new run.
     table = expected.table.model_copy(update={"min_slice_bytes": spec.table.min_slice_bytes})
@@ -88,19 +72,13 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
             raise BadCheckpoint(
                 f"{where}: {MANIFEST} is corrupt: its {key} does not match its recipe and data"
             )
-    resume = Resume.load(checkpoint, task, output)
-    overrides = tuple(
-        f"{key}={new if isinstance(new, str) else json.dumps(new)}"
-        for key, _, new in _changes(saved.dump(), task.recipe)
-        if new is not None
-    )
+    resume = load_resume(checkpoint, task, output, saved, task.recipe)
     # Otherwise keep the checkpoint's, which `paramserver set` may have changed.
     if task.recipe.train.batch_size != saved.train.batch_size:
         resume = replace(resume, batch_size=task.recipe.train.batch_size)
     # Data passed as arrays lacks the column and class names that the saved model has.
     dataset = replace(task.dataset, schema=_schema(checkpoint))
     task = RecipeTask(task.recipe, dataset)
-    resume = replace(resume, overrides=overrides)
     return replace(plan, task=task, resume=resume, model_info=task.model_info)
 
 
@@ -121,9 +99,8 @@ def tabular_schema(checkpoint: Checkpoint) -> Schema | None:
 def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, object]) -> Recipe:
     """Return a checkpoint's recipe with the overrides from the command line and the environment.
 
-    Seed, data, model, mode, optimizer and microbatches cannot change. Requesting local peers drops
-    the
-    recipe's ZooKeeper settings.
+    Seed, data, model, mode, optimizer and microbatches cannot change. See
+    `nodes.run.resume.restore_settings`.
 
     Args:
         checkpoint: The checkpoint to resume from.
@@ -134,46 +111,23 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         BadCheckpoint: Its recipe is corrupt.
         ConfigurationError: An immutable key was overridden; one line per key.
     """
-    stored = _recipe(checkpoint)
+    stored = stored_recipe(checkpoint).dump()
     if (rate := checkpoint.run["learning_rate"]) is not None:  # from `paramserver set`
         stored["train"] |= {"learning_rate": rate, "warmup": 0}
-    cluster = _non_default_keys(stored["cluster"])
-    if any(flags.get(f"cluster.{key}") is not None for key in TOPOLOGY):
-        cluster = {key: cluster[key] for key in cluster if key not in (*TOPOLOGY, "zookeeper")}
-    name = str(checkpoint.directory / MANIFEST)
-    loaded = load(
-        Recipe,
-        # A checkpoint may come from someone else, and must not choose what runs where.
-        document={
-            **stored,
-            "data": _with_moved_data(checkpoint, stored["data"]),
-            "cluster": cluster,
-            "launch": {},
-        },
-        name=name,
-        aliases=ENV_ALIASES,
-        sets=sets,
-        flags=flags,
-    )
-    check_protected_keys(loaded, name)
-    check_momentum_is_used(loaded, name)
+    stored["data"] = _with_moved_data(checkpoint, stored["data"])
+    loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, ENV_ALIASES)
+    check_momentum_is_used(loaded, str(checkpoint.directory / MANIFEST))
     recipe = loaded.config
-    faults = [
-        f"{key}: cannot change when resuming (it is {before!r}): start a new run instead"
-        for key, before, _ in _changes(stored, recipe)
-        if not MUTABLE_KEYS.match(key)
-    ]
-    if (
-        recipe.pretrain.method is not None
-        and recipe.train.batch_size != stored["train"]["batch_size"]
-    ):
-        faults.append(
-            "train.batch_size: cannot change in a run with pretraining, whose schedule counts updates"
-        )
-    if recipe.train.solver is not None and recipe.train.batch_size != stored["train"]["batch_size"]:
-        faults.append("train.batch_size: cannot change when resuming a run with train.solver")
-    if faults:
-        raise ConfigurationError("\n".join(faults))
+    if recipe.train.batch_size != stored["train"]["batch_size"]:
+        if recipe.pretrain.method is not None:
+            raise ConfigurationError(
+                "train.batch_size: cannot change in a run with pretraining, whose schedule counts "
+                "updates"
+            )
+        if recipe.train.solver is not None:
+            raise ConfigurationError(
+                "train.batch_size: cannot change when resuming a run with train.solver"
+            )
     return with_absolute_paths(recipe)
 
 
@@ -193,51 +147,21 @@ def _with_moved_data(checkpoint: Checkpoint, data: Mapping[str, Any]) -> dict[st
     return moved
 
 
-def manager_note(checkpoint: Checkpoint) -> list[str]:
-    """Return the note for a run that resumes on local peers, if it ran on a cluster manager before."""
-    manager = _recipe(checkpoint)["launch"]["on"]
-    advice = f"to use {manager} again, add --on {manager} and its options"
-    return [f"this run continues on this machine: {advice}"] if manager != "local" else []
+def stored_recipe(checkpoint: Checkpoint) -> Recipe:
+    """Return a checkpoint's own recipe.
 
-
-def changes(checkpoint: Checkpoint, recipe: Recipe) -> str:
-    """Describe how a recipe differs from a checkpoint's, ignoring paths and cluster settings."""
-    found = _changes(_recipe(checkpoint), recipe)
-    return ", ".join(f"{key} = {now!r} (was {before!r})" for key, before, now in found)
-
-
-def _changes(stored: Mapping[str, object], recipe: Recipe) -> list[tuple[str, Any, Any]]:
-    """Return (key, old, new) for each changed key, ignoring paths and cluster settings."""
-    before, now = flatten(stored), flatten(recipe.dump())
-    return [
-        (key, before.get(key), now.get(key))
-        for key in sorted(before.keys() | now.keys())
-        if before.get(key) != now.get(key) and not LOCATION_KEYS.match(key)
-    ]
-
-
-def _recipe(checkpoint: Checkpoint) -> dict[str, Any]:
-    """Return a checkpoint's validated recipe, with all defaults filled in."""
+    Raises:
+        BadCheckpoint: It has none, or a corrupt one.
+    """
     if checkpoint.spec.runs_script:
-        command = [
-            "paramserver",
-            "run",
-            "--resume",
-            str(owning_directory(checkpoint) or checkpoint.directory),
-        ]
+        home = shlex.quote(str(owning_directory(checkpoint) or checkpoint.directory))
         raise BadCheckpoint(
-            f"checkpoint {checkpoint.directory} is a script's: use `{shlex.join(command)} SCRIPT ARGS`"
+            f"checkpoint {checkpoint.directory} is a script's: use "
+            f"`paramserver run --resume {home} SCRIPT ARGS`"
         )
     if "model" not in checkpoint.spec.recipe:
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory} has no recipe: if a custom Task wrote it, "
             "resume it from that program"
         )
-    try:
-        return Recipe.model_validate(checkpoint.spec.recipe).dump()
-    except ValidationError as error:
-        first = error.errors(include_url=False)[0]
-        place = ".".join(str(part) for part in ("recipe", *first["loc"]))
-        raise BadCheckpoint(
-            f"checkpoint {checkpoint.directory}: {MANIFEST} is corrupt: {place}: {first['msg']}"
-        ) from None
+    return stored_settings(Recipe, checkpoint, checkpoint.spec.recipe)

@@ -6,9 +6,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from nodes.builtin.data import Dataset, load_dataset
+from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.remote.shared_cache import SharedCache
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.driver.resume import changes, manager_note, resume_plan, tabular_schema
+from nodes.builtin.driver.resume import resume_plan, stored_recipe, tabular_schema
 from nodes.builtin.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_tabular_schema
@@ -23,6 +24,7 @@ from nodes.run.peers import (
     plan_peers,
     with_peer_per_gpu,
 )
+from nodes.run.resume import describe_changes
 from nodes.run.session import Session
 from nodes.run.settings import TrackingConfig
 from paramserver.base.files import write_atomic
@@ -92,7 +94,7 @@ class TrainingSession(Session[RecipeTask]):
         if self._checkpoint is None:
             self._write_recipe(recipe)
         if self._remote is not None:
-            self._remote.link_saved_data(recipe)
+            self._remote.link_saved_data(getattr(recipe.data, key) for key in SOURCE_KEYS)
         if self._launched is None and self.outlives:
             plan = replace(plan, pause_timeout=recipe.cluster.pause_timeout)
         self._commit(plan, recipe.checkpoint)
@@ -182,9 +184,7 @@ class TrainingSession(Session[RecipeTask]):
             plan = replace(plan, weights=weights, rows=matching_rows(model, recipe.model.weights))
         if checkpoint is not None:
             plan = resume_plan(checkpoint, plan, self.directory)
-            changed = changes(checkpoint, recipe)
-            notes += [f"changed in this attempt: {changed}"] if changed else []
-            notes += manager_note(checkpoint) if local else []
+            notes += describe_changes(stored_recipe(checkpoint), recipe, local=local)
         if info is not None:
             result.device = info.label
             echo(f"device: {info}")
@@ -233,7 +233,7 @@ class TrainingSession(Session[RecipeTask]):
                 plan = replace(plan, inheritable=lambda: [submitted])
             async with existing_cluster(recipe, self._join, page) as peer, standing_by(peer, plan):
                 await train_on_cluster(
-                    peer, plan, result, self.directory, stream, self._on_driver, page
+                    peer, recipe, plan, result, self.directory, stream, self._on_driver, page
                 )
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:

@@ -20,7 +20,7 @@ from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker.class_weights import resolve_class_weights
 from nodes.errors import DataError, ModelError
-from nodes.run.peers import count_options, resume_options
+from nodes.run.options import resume_options
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.runs.files import Checkpoint
 from paramserver.config.sections import MAX_MICROBATCHES
@@ -72,17 +72,13 @@ class RecipeTask:
 
     def plan(self, run: str, join: str | None = None) -> Plan[RecipeTask]:
         """Return the plan of a new run; ``join`` is the coordinator's address, if one was given."""
-        options = resume_options(self.recipe, join)
-        cluster, launch = self.recipe.cluster, self.recipe.launch
-        if launch.max_peers and join is None and cluster.zookeeper.address is None:
-            options += count_options(cluster, launch.max_peers)  # a checkpoint has only the minimum
         checkpoint = self.recipe.checkpoint
         return Plan(
             self,
             run,
             checkpoint.every,
             checkpoint.keep,
-            cluster_options=options,
+            cluster_options=resume_options(self.recipe, join),
             restores_best=self.recipe.early_stopping.restore_best,
             model_info=self.model_info,
         )

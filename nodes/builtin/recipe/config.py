@@ -1,14 +1,14 @@
 """The schema of a recipe: the complete configuration of one training run.
 
 The sections `data`, `model` and `pretrain` are defined in `nodes.builtin.data.config`,
-`nodes.builtin.models.config` and `nodes.builtin.models.pretraining.config`. The sections `cluster`,
-`device` and `status` also configure peers, and are defined in `paramserver.config.sections`.
+`nodes.builtin.models.config` and `nodes.builtin.models.pretraining.config`. The sections that a
+script's run has, too, are in `nodes.run.settings`.
 """
 
 from __future__ import annotations
 
 from numbers import Real
-from typing import Annotated, Any, Literal, Self, get_args
+from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 
@@ -17,25 +17,16 @@ from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.pretraining.config import PretrainConfig
 from nodes.run.settings import (
-    DEFAULT_DILOCO_STEPS,
-    TOP_K_IN_DILOCO,
-    CheckpointConfig,
-    DilocoConfig,
-    TrackingConfig,
+    RunSettings,
+    RunTrainConfig,
 )
 from paramserver.base.identity import Consistency
-from paramserver.config.launch import LaunchConfig
 from paramserver.config.sections import (
-    MAX_MICROBATCHES,
-    ClusterConfig,
-    DeviceConfig,
     PositiveInt,
     Seconds,
     Section,
-    StatusConfig,
     field_error,
 )
-from paramserver.config.spec.rates import MAX_SAFE_INTEGER
 from paramserver.config.spec.run import (
     MAX_EPOCHS,
     MAX_LOCAL_STEPS,
@@ -45,9 +36,6 @@ from paramserver.config.spec.run import (
 )
 from paramserver.config.spec.slicing import MAX_SLICES
 from paramserver.config.spec.table import (
-    DEFAULT_DENSITY,
-    CodecName,
-    Compression,
     Hyperparameters,
     Limit,
     Optimizer,
@@ -127,7 +115,7 @@ ClassWeights = Annotated[
 ]
 
 
-class TrainConfig(Section, Hyperparameters):
+class TrainConfig(RunTrainConfig, Hyperparameters):
     """The `train` section of a recipe.
 
     Schedules count updates applied by the shards, not epochs. In the mode `"diloco"` they count the
@@ -196,12 +184,8 @@ class TrainConfig(Section, Hyperparameters):
     """
 
     batch_size: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = DEFAULT_BATCH_SIZE
-    microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
-    local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
-    compression: CodecName | None = None
-    top_k_density: Annotated[float, Field(ge=1e-4, le=0.5)] = DEFAULT_DENSITY
     gradient_chunks: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
     class_weights: ClassWeights = None
     optimizer: OptimizerName = "momentum"
@@ -210,7 +194,6 @@ class TrainConfig(Section, Hyperparameters):
     clip_value: Limit | None = None
     clip_norm: Limit | None = None
     row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = DEFAULT_ROW_SLICES
-    max_restarts: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] | None = None
 
     @model_validator(mode="after")
     def _check(self) -> TrainConfig:
@@ -233,11 +216,6 @@ class TrainConfig(Section, Hyperparameters):
             )
         return self
 
-    def build_compression(self) -> Compression | None:
-        """Return the specification of the compression, if any."""
-        codec = self.compression
-        return None if codec is None else Compression(codec=codec, density=self.top_k_density)
-
     def build_optimizer(self) -> Optimizer:
         """Return the specification of the optimizer and its schedule, for shards and workers."""
         hyperparameters = {key: getattr(self, key) for key in Hyperparameters.model_fields}
@@ -251,7 +229,18 @@ def _check_mode(value: object) -> object:
     return value
 
 
-class Recipe(Section):
+class _LeadingKeys(Section):
+    """The keys of `Recipe` that are listed and saved first; pydantic orders fields by base class."""
+
+    name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")] = "recipe"
+    seed: Annotated[int, Field(ge=0, le=2**63 - 1)] = 0
+    consistency: Consistency = "bsp"
+    staleness: Annotated[int, Field(ge=0, le=1_000_000)] = 4
+    model: ModelConfig
+    data: DataConfig
+
+
+class Recipe(RunSettings, _LeadingKeys):
     """The complete configuration of one training run, as returned by `load_recipe`.
 
     Attributes:
@@ -284,23 +273,17 @@ class Recipe(Section):
         tracking: TensorBoard and MLflow.
     """
 
-    name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")] = "recipe"
-    seed: Annotated[int, Field(ge=0, le=2**63 - 1)] = 0
-    consistency: Consistency = "bsp"
-    staleness: Annotated[int, Field(ge=0, le=1_000_000)] = 4
+    LOCATION_KEYS: ClassVar[str] = rf"{RunSettings.LOCATION_KEYS}|data\.({'|'.join(PATH_KEYS)})$"
+    MUTABLE_KEYS: ClassVar[str] = (
+        rf"{RunSettings.MUTABLE_KEYS}|early_stopping\.|staleness$|pretrain\.(learning_rate|momentum)$"
+        r"|train\.(epochs|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon"
+        r"|weight_decay|l1|reset_every|pull_every|clip_value|clip_norm)(\.|$)"
+    )
+
     mode: Annotated[Mode, BeforeValidator(_check_mode)] = "gradient"
-    model: ModelConfig
-    data: DataConfig
     train: TrainConfig = Field(default_factory=TrainConfig)
-    diloco: DilocoConfig = Field(default_factory=DilocoConfig)
     pretrain: PretrainConfig = Field(default_factory=PretrainConfig)
-    cluster: ClusterConfig = Field(default_factory=ClusterConfig)
-    launch: LaunchConfig = Field(default_factory=LaunchConfig)
-    device: DeviceConfig = Field(default_factory=DeviceConfig)
-    status: StatusConfig = Field(default_factory=StatusConfig)
-    checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
     early_stopping: EarlyStoppingConfig = Field(default_factory=EarlyStoppingConfig)
-    tracking: TrackingConfig = Field(default_factory=TrackingConfig)
 
     @model_validator(mode="before")
     @classmethod
@@ -321,17 +304,10 @@ class Recipe(Section):
         train = values.get("train", {})
         if alias == "sandblaster" and isinstance(train, dict):
             values["train"] = {"solver": "lbfgs", **train}
-        if alias == "diloco" and isinstance(train, dict):
-            values["train"] = {"local_steps": DEFAULT_DILOCO_STEPS, **train}
         return values
 
     @model_validator(mode="after")
     def _check(self) -> Recipe:
-        self.__dict__["status"] = self.status.with_default_host(self.cluster)
-        if (most := self.launch.max_peers) is not None and most < self.cluster.worker_count:
-            raise field_error(
-                "launch.max_peers", f"{most} is below the minimum of {self.cluster.worker_count}"
-            )
         if self.model.reads_ids:
             self._check_sparse()
             data = self.data
@@ -387,13 +363,7 @@ class Recipe(Section):
                 "train.solver" if self.train.solver else 'mode "average": use "delta" or "diloco"'
             )
             raise field_error("train.compression", f"cannot be combined with {what}")
-        if self.train.top_k_density != DEFAULT_DENSITY and self.train.compression != "top_k":
-            raise field_error("train.top_k_density", 'requires train.compression = "top_k"')
-        for key in self.diloco.model_dump(exclude_defaults=True) if self.mode != "diloco" else ():
-            raise field_error(f"diloco.{key}", f'requires mode "diloco", not "{self.mode}"')
         if self.mode == "diloco":
-            if self.train.compression == "top_k":
-                raise field_error("train.compression", TOP_K_IN_DILOCO)
             unsupported = {
                 "pretrain.method": self.pretrain.method,
                 "train.reset_every": self.train.reset_every,
@@ -420,10 +390,6 @@ class Recipe(Section):
         ):
             if value is not None:
                 raise field_error(key, "cannot be combined with sparse layers: remove it")
-
-    def dump(self) -> dict[str, object]:
-        """Return the recipe as JSON-serializable values that `Recipe.model_validate` accepts."""
-        return self.model_dump(mode="json")
 
     def dump_for_model(self) -> dict[str, object]:
         """Return the keys that determine the weights, for storing in the model file.

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import resources
-from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -24,29 +23,18 @@ from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.file import read_recipe
 from nodes.builtin.recipe.config import Recipe
 from nodes.run.locations import RECIPE_FILE, parse_path, sanitize_name
+from nodes.run.settings import check_protected_keys, make_absolute
 from paramserver.base.files import open_file
 from paramserver.base.wording import did_you_mean
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.config.documents import parse_document, read_document, to_toml
 from paramserver.config.layers import DEFAULT
 from paramserver.config.loading import LoadedConfig, load
-from paramserver.config.sections import Section
 from paramserver.config.spec.table import MOMENTUM_OPTIMIZERS
 from paramserver.errors import ConfigurationError
 
 ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}
 SUFFIXES = (".toml", ".json")
-AUTH_FILE = "cluster.zookeeper.auth_file"
-COMMAND_KEYS = (
-    "launch.slurm.setup",
-    "launch.slurm.options",
-    "launch.spark.conf",
-    "launch.spark.master",
-    "launch.ray.address",
-    "launch.kubernetes.image",
-    "launch.kubernetes.pod_template",
-)
-"""The keys that select code to run, or a server whose messages the driver would deserialize."""
 RECIPE_HEADER = "# The recipe of run "
 """The start of a generated recipe file. A file without it belongs to the user and is not
 overwritten.
@@ -178,26 +166,6 @@ def _imported_data_keys(weights: Path) -> dict[str, object]:
     return {key: data[key] for key in ("example_shape", *DataConfig.UNSCALED) if key in data}
 
 
-def check_protected_keys(loaded: LoadedConfig[Recipe], name: str) -> None:
-    """Raise ConfigurationError if the recipe file `name` sets a key that only its user may set.
-
-    An untrusted recipe could otherwise send any local file to a server of its choice, as ZooKeeper
-    credentials, or run commands on a cluster.
-    """
-    for key in COMMAND_KEYS:
-        value = attrgetter(key)(loaded.config)
-        if value and name in (by for one, by in loaded.provenance.items() if one.startswith(key)):
-            raise ConfigurationError(
-                f"{name}: {key}: for security, a recipe file cannot set what runs commands: "
-                f"use --set {key}=…"
-            )
-    if loaded.provenance[AUTH_FILE] == name and loaded.config.cluster.zookeeper.auth_file:
-        raise ConfigurationError(
-            f"{name}: {AUTH_FILE}: for security, a recipe file cannot set the ZooKeeper credentials: "
-            f"use --set {AUTH_FILE}=FILE"
-        )
-
-
 def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:
     """Raise ConfigurationError if an override sets a momentum that the optimizer would ignore.
 
@@ -324,41 +292,17 @@ def with_absolute_paths(recipe: Recipe) -> Recipe:
 
     Paths under `data.root` stay relative, because another machine may have another root.
     """
-
-    def resolved(section: Section, keys: Iterable[str]) -> dict[str, Path]:
-        paths = {key: getattr(section, key) for key in keys}
-        return {key: path.absolute() for key, path in paths.items() if path is not None}
-
-    data, zookeeper, tls = recipe.data, recipe.cluster.zookeeper, recipe.cluster.tls
+    data = recipe.data
     path_keys = [
         key
         for key in PATH_KEYS
         if key == "root" or not _is_under_root(data.root, getattr(data, key))
     ]
-    files = resolved(zookeeper, ("auth_file", "ca_file", "cert_file", "key_file"))
-    shared = recipe.cluster.shared_cache
-    relative = shared is not None and not shared.startswith("~") and ":/" not in shared
-    cluster = recipe.cluster.model_copy(
-        update={
-            **({"shared_cache": str(Path(str(shared)).absolute())} if relative else {}),
-            **resolved(recipe.cluster, ("secret_file",)),
-            "zookeeper": zookeeper.model_copy(update=files),
-            "tls": tls.model_copy(update=resolved(tls, ("ca_file", "cert_file", "key_file"))),
-        }
-    )
-    model = recipe.model.model_copy(update=resolved(recipe.model, ("weights",)))
-    data = data.model_copy(update=resolved(data, path_keys))
-    tracking = recipe.tracking.model_copy(update=resolved(recipe.tracking, ("tensorboard",)))
-    status = recipe.status.model_copy(update=resolved(recipe.status, ("token_file",)))
-    return recipe.model_copy(
-        update={
-            "data": data,
-            "cluster": cluster,
-            "model": model,
-            "tracking": tracking,
-            "status": status,
-        }
-    )
+    sections = {
+        "data": make_absolute(data, path_keys),
+        "model": make_absolute(recipe.model, ["weights"]),
+    }
+    return recipe.with_absolute_paths().model_copy(update=sections)
 
 
 def _is_under_root(root: Path | None, path: Path | None) -> bool:

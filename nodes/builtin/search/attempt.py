@@ -58,8 +58,8 @@ def place(recipe: Recipe, slot: int, slots: int) -> tuple[Recipe, set[int]]:
     }
     local = recipe.launch.on == "local"
     cores = partition_cores(slots)[slot] if local else set()
-    if local and not cores and recipe.launch.cpus is None:  # more trials than cores
-        update["launch"] = recipe.launch.model_copy(update={"cpus": 1})
+    if local and not cores and recipe.device.cores is None:  # more trials than cores
+        update["device"] = recipe.device.model_copy(update={"cores": 1})
     return recipe.model_copy(update=update), cores
 
 

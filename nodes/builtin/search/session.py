@@ -28,7 +28,8 @@ from nodes.builtin.search.variants import (
     with_validation,
 )
 from nodes.run.locations import parse_path
-from nodes.run.peers import count_options, launch_options, with_peer_per_gpu
+from nodes.run.options import count_options, resume_options
+from nodes.run.peers import with_peer_per_gpu
 from paramserver.base.extras import import_optional
 from paramserver.base.files import write_atomic
 from paramserver.base.wording import echo, pluralize
@@ -125,7 +126,7 @@ class SearchSession:
         chosen, count = choose_sampler(space, sampler, trials)
         _check_recipe(recipe, space)
         recipe = with_validation(with_peer_per_gpu(recipe))
-        workers = recipe.launch.max_peers or recipe.cluster.worker_count
+        workers = recipe.cluster.max_workers or recipe.cluster.worker_count
         variants = TrialRecipes(recipe, workers)
         size = count_points(space)
         every = (grid_point(space, index) for index in range(count))
@@ -235,10 +236,9 @@ class SearchSession:
         trials = ranked(self._journal.trials.values(), maximize=variants.maximize)
         result.trials = list(map(row_of, trials))
         if self._ended < settings.trials:
-            counts = count_options(recipe.cluster, recipe.launch.max_peers)
             words = ["paramserver", "search", "--resume", str(self.directory)]
-            words += ["--parallel", str(self._parallel), *counts]
-            result.resume = shlex.join([*words, *launch_options(recipe.launch)])
+            words += ["--parallel", str(self._parallel), *count_options(recipe.cluster)]
+            result.resume = shlex.join([*words, *resume_options(recipe)])
         try:
             if trials:
                 result.table_file = self._write(TABLE_FILE, format_csv(result).encode())

@@ -15,7 +15,7 @@ from nodes.builtin.recipe.config import OPERATIONAL_KEYS, Recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.search.space import Point, format_point
 from nodes.errors import InvalidPoint
-from nodes.run.resume import TOPOLOGY, flatten
+from nodes.run.resume import flatten, restorable_keys
 from paramserver.base.wording import echo, mute_notes
 from paramserver.config.layers import COMMAND_LINE
 from paramserver.config.spec.rates import CosineDecay
@@ -81,12 +81,8 @@ def resumed_recipe(
     Raises:
         ConfigurationError: The recipe is invalid, or an override would change the trials' results.
     """
-    before = load_recipe({**stored, "launch": {}}, environ={}).config
-    document = document_of(before)
-    if any(flags.get(f"cluster.{key}") is not None for key in TOPOLOGY):
-        cluster = document.get("cluster", {})
-        document["cluster"] = {key: cluster[key] for key in cluster if key not in TOPOLOGY}
-    recipe = load_recipe(document, sets=sets, flags=flags).config
+    before = load_recipe(stored, environ={}).config
+    recipe = load_recipe(restorable_keys(document_of(before), flags), sets=sets, flags=flags).config
     old, new = flatten(before.dump_for_model()), flatten(recipe.dump_for_model())
     for key in sorted(old.keys() | new.keys()):
         if old.get(key) != new.get(key):

@@ -14,30 +14,30 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.driver.config import ScriptConfig
-from nodes.frameworks.driver.peers import plan_copies
 from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.driver.service import CHECK_INTERVAL, CopyService
 from nodes.frameworks.messages import Line, ScriptEnd
+from nodes.frameworks.settings import LISTENER_KEYS, ScriptConfig, stored_script_config
 from nodes.frameworks.task import ScriptTask, description_of
 from nodes.run.advice import check_rounds
-from nodes.run.joined import existing_cluster, join_options
+from nodes.run.joined import existing_cluster
 from nodes.run.launched import LaunchedPeers, new_cluster
+from nodes.run.options import join_options, non_default_keys, resume_options, to_options
+from nodes.run.peers import plan_peers
+from nodes.run.resume import describe_changes, load_resume
 from nodes.run.session import Session
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import echo, pluralize
 from paramserver.checkpoint.runs.files import MANIFEST
 from paramserver.config.address import is_loopback, split_address
 from paramserver.config.sections import TlsConfig
-from paramserver.config.spec.rates import MAX_SAFE_INTEGER
-from paramserver.config.spec.run import SCRIPT_TASK, RunSpec
 from paramserver.errors import BadCheckpoint, InvalidDocument, ParamserverError, TryAgain, UserError
 from paramserver.monitor.events.run_page import RunPage
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.local_runs import LocalRun
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.driver.plan import Plan, Resume
+from paramserver.training.driver.plan import Plan
 from paramserver.training.events import EVENTS_FILE, EventStream
 
 log = logging.getLogger(__name__)
@@ -50,7 +50,6 @@ class ScriptSession(Session[ScriptTask]):
         self,
         config: ScriptConfig,
         script: Sequence[str],
-        options: Sequence[str],
         show: Callable[[Line], None],
         parent: int | None = None,
     ) -> None:
@@ -59,17 +58,15 @@ class ScriptSession(Session[ScriptTask]):
         Args:
             config: The run's settings.
             script: The script's path and arguments.
-            options: The options that a resume command must repeat.
             show: Writes one of the script's lines, or a traceback, for the user; may block.
             parent: If the parent process is the only copy, the pipe on which it awaits the run's
                 address and secret; see `nodes.frameworks.worker.standalone`.
 
         Raises:
-            UserError: The script does not exist, or the checkpoint is not that of a script.
+            UserError: The script does not exist, or the checkpoint is corrupt.
             NotReady: The cluster manager is unreachable, or the extra of a tracker is not installed.
         """
-        self._config, self._script, self._options, self._show = config, script, options, show
-        self._parent = parent
+        self._config, self._script, self._show, self._parent = config, script, show, parent
         elsewhere = parent is not None or config.launch.on == "kubernetes"  # a notebook, an image
         if not elsewhere and not os.path.isfile(script[0]):
             raise UserError(f"{script[0]}: no such file: pass the path of a Python script")
@@ -81,8 +78,6 @@ class ScriptSession(Session[ScriptTask]):
         }
         self._track(config.tracking, parameters)
         self._joined = self._joins(config)
-        if self._joined and "shards" in config.cluster.model_fields_set:
-            raise UserError("--shards starts a new cluster: omit it, or --join and --zookeeper")
         if not self._joined:  # a run's own cluster has a secret instead of certificates
             cluster = config.cluster.model_copy(update={"tls": TlsConfig()})
             if not (is_loopback(cluster.host) or cluster.secret_file or cluster.insecure):
@@ -90,9 +85,9 @@ class ScriptSession(Session[ScriptTask]):
                     "--listen needs --secret-file: cluster.tls is for standing clusters"
                 )
             config = self._config = config.model_copy(update={"cluster": cluster})
-        join = None if not self._joined else ["--join", self._join] if self._join else []
-        self.result.settings = {"script": list(script), **config.model_dump(mode="json")}
-        peers = plan_copies(config, self.result.run, self.directory, script, join)
+        join = to_options({"--join": self._join}) if self._joined else None
+        self.result.settings = {"script": list(script), **config.dump()}
+        peers = plan_peers(config, self.result.run, self.directory, script=script, join=join)
         if parent is not None:
             shards = {name: peers.job.commands[name] for name in sorted(peers.shards)}
             peers = replace(peers, job=replace(peers.job, commands=shards))
@@ -104,53 +99,18 @@ class ScriptSession(Session[ScriptTask]):
         if (checkpoint := self._checkpoint) is None:
             return None
         where, spec = f"checkpoint {checkpoint.directory}", checkpoint.spec
-        if spec.task != SCRIPT_TASK:
-            raise BadCheckpoint(f"{where} is not a script's: use `paramserver train --resume`")
-        if self._config.train.microbatches not in (None, spec.table.microbatches):
-            raise UserError(
-                f"--microbatches cannot change when resuming: it is {spec.table.microbatches}"
-            )
-        self._check_same_method(spec)
         try:
             saved = description_of(spec)
         except InvalidDocument as error:
             raise BadCheckpoint(f"{where}: {MANIFEST} is corrupt: {error}") from None
-        expected = self._make_task(saved, None).spec(spec.name, 1, None)
+        expected = ScriptTask(saved, self._config).spec(spec.name, 1, None)
         sizes = [
-            (one.table.size, one.table.state, one.examples, one.validation_examples)
+            (one.mode, one.table.size, one.table.state, one.examples, one.validation_examples)
             for one in (spec, expected)
         ]
         if sizes[0] != sizes[1]:
             raise BadCheckpoint(f"{where}: {MANIFEST} is corrupt: its sizes contradict each other")
         return saved
-
-    def _check_same_method(self, spec: RunSpec) -> None:
-        """Refuse to resume with another mode or codec, so that neither is on without its option."""
-        config, codec = self._config, spec.table.compression
-        rounds = config.build_rounds()
-        settings: dict[str, tuple[object, object]] = {"mode": (config.mode, spec.mode)}
-        if spec.diloco is not None:
-            settings["train.local_steps"] = rounds and rounds.local_steps, spec.local_steps
-        settings["train.compression"] = config.train.compression, codec and codec.codec
-        if codec is not None:
-            settings["train.top_k_density"] = config.train.top_k_density, codec.density
-        if spec.diloco is not None:  # these may change, but not by being forgotten
-            final = spec.table.optimizer.hyperparameters_at(MAX_SAFE_INTEGER)
-            for key, value in zip(("learning_rate", "momentum"), final, strict=False):
-                if key not in config.diloco.model_fields_set:
-                    settings[f"diloco.{key}"] = getattr(config.diloco, key), value
-        sets = [
-            f"--set {key}={'none' if saved is None else saved}"
-            for key, (given, saved) in settings.items()
-            if given != saved
-        ]
-        if sets:
-            raise UserError(f"a run resumes with its own settings: pass {' '.join(sets)}")
-
-    def _make_task(self, description: Description, microbatches: int | None) -> ScriptTask:
-        config = self._config
-        compression, rounds = config.train.build_compression(), config.build_rounds()
-        return ScriptTask(description, config.cluster, microbatches, compression, rounds)
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:
         config, result, launch = self._config, self.result, self._launched
@@ -206,10 +166,10 @@ class ScriptSession(Session[ScriptTask]):
     async def _make_plan(self, description: Description, peer: Peer) -> Plan[ScriptTask]:
         """Plan the run of the script that the copies have described, and print a summary."""
         config, checkpoint, run = self._config, self._checkpoint, self.result.run
-        microbatches = config.train.microbatches
+        microbatches = None
         if checkpoint is not None and not checkpoint.spec.elastic_microbatches:
             microbatches = checkpoint.spec.table.microbatches
-        task = self._make_task(description, microbatches)
+        task = ScriptTask(description, config, microbatches, standalone=self._parent is not None)
         assert self._launched is not None
         workers = len(self._launched.peers.workers)
         spec = task.spec(run, workers, None)  # raises for microbatches that do not fit the script
@@ -218,11 +178,17 @@ class ScriptSession(Session[ScriptTask]):
             run,
             config.checkpoint.every,
             config.checkpoint.keep,
-            cluster_options=tuple(self._options),
+            cluster_options=self._resume_options(),
             script=tuple(self._script),
         )
         if checkpoint is not None:
-            resume = await asyncio.to_thread(Resume.load, checkpoint, task, self.directory)
+            stored = stored_script_config(checkpoint)
+            resume = await asyncio.to_thread(
+                load_resume, checkpoint, task, self.directory, stored, config
+            )
+            local = config.launch.on == "local" and not self._joined
+            for note in describe_changes(stored, config, local=local):
+                echo(note)
             plan = replace(plan, resume=resume)
         plan = self._commit(plan, config.checkpoint)
         steps = description.epochs * description.data.steps
@@ -253,6 +219,11 @@ class ScriptSession(Session[ScriptTask]):
         if (limit := task.explain_worker_limit(workers)) is not None:
             echo(limit)
         return plan
+
+    def _resume_options(self) -> tuple[str, ...]:
+        keys = non_default_keys("cluster", self._config.cluster)
+        listener = {name: keys.get(name) for name in (f"cluster.{key}" for key in LISTENER_KEYS)}
+        return (*resume_options(self._config, self._join), *to_options(listener))
 
     def _invitation(self, peer: Peer) -> str:
         """Say where and how another copy can be started."""

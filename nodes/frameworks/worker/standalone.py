@@ -75,10 +75,8 @@ def train_standalone(description: Description, backend: ScriptBackend) -> None:
 
 def _start_driver(script: list[str]) -> tuple[subprocess.Popen[bytes], LocalRun]:
     read, write = os.pipe()
-    options = ["--peers=1", "--shards=1", "--progress=lines", "--set=status.linger=0"]
-    options += [
-        "--set=mode=gradient"
-    ]  # the script is past `prepare`, whatever the environment says
+    options = ["--peers=1", "--progress=lines", "--set=status.linger=0"]
+    options += ["--set=mode=gradient"]  # `prepare` has returned, whatever the environment says
     options += [f"--set=cluster.recovery_timeout={PATIENCE}", f"--parent={write}"]
     with open(read, "rb") as pipe:
         try:

@@ -64,6 +64,7 @@ class LaunchJob:
         config: The cluster manager's settings, and the resources per peer.
         directory: The run's directory on this machine, which exists.
         advertise: This machine's address as the peers see it, if the user set ``cluster.advertise``.
+        cpus: The CPU cores to reserve for each peer.
     """
 
     name: str
@@ -72,11 +73,7 @@ class LaunchJob:
     config: LaunchConfig
     directory: Path
     advertise: str | None = None
-
-    @property
-    def cpus(self) -> int:
-        """The CPU cores to reserve for each peer."""
-        return self.config.cpus or 1
+    cpus: int = 1
 
 
 @dataclass(frozen=True, slots=True)

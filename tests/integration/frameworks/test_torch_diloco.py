@@ -216,7 +216,7 @@ def test_a_killed_worker_and_a_late_joiner_follow_the_schedule(tmp_path: Path) -
     (tmp_path / "script.py").write_text(SCRIPT)
     gate, own = Gate(tmp_path / "gate", 100), Gate(tmp_path / "joiner", 0)
     sets = [f"--set={x}" for x in (*DILOCO, "train.compression=int4", "cluster.timeout=30")]
-    options = ("--json", *THREADS, "--peers", "2", "--shards", "2", "--output", "run", *sets)
+    options = ("--json", *THREADS, "--peers", "2", "--output", "run", *sets)
     with Running("paramserver", "run", *options, "script.py", cwd=tmp_path, **gate.env) as running:
         running.wait_until(lambda: bool(gate.arrived()), PATIENCE)
         os.kill(gate.arrived()[0], signal.SIGKILL)

@@ -92,11 +92,12 @@ def launched(
     spark: Any,
     commands: Mapping[str, PeerCommand],
     bootstrap: BootstrapInfo = BOOTSTRAP,
+    cpus: int = 1,
     **config: Any,
 ) -> Iterator[SparkLauncher]:
     """Start some commands; afterwards, wait until their jobs are gone."""
     launcher = SparkLauncher(
-        LaunchJob("test", commands, 1, LaunchConfig(on="spark", **config), Path())
+        LaunchJob("test", commands, 1, LaunchConfig(on="spark", **config), Path(), cpus=cpus)
     )
     try:
         launcher.connect()

@@ -22,7 +22,7 @@ from tests.harness.process import Running, children_of, environment, run, wait_f
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 ENV = {"PARAMSERVER_DEVICE__SELECT": "numpy"}
-SMALL = ("--peers", "1", "--shards", "1", "--output", "out")
+SMALL = ("--peers", "1", "--output", "out")
 STEPS_PER_EPOCH = regression.EXAMPLES // regression.BATCH_SIZE
 
 
@@ -66,7 +66,7 @@ def assert_trained(home: Path, epochs: int = regression.EPOCHS, tolerance: float
 def test_killed_copies_are_replaced_in_and_after_the_loop(home: Path) -> None:
     (home / "slow").touch()
     (home / "finish").touch()
-    with start(home, "--shards", "1", "--output", "out", "code/fit.py", "--children") as running:
+    with start(home, "--workers", "2", "--output", "out", "code/fit.py", "--children") as running:
         running.wait_until(lambda: bool(events(home, "epoch")))
         victim = running.children()["worker-1"]
         forked = [pid for pid, words in children_of(victim).items() if "--name" in words]
@@ -90,7 +90,7 @@ def test_killed_copies_are_replaced_in_and_after_the_loop(home: Path) -> None:
     assert "in step 399\n" in "".join(log.read_text() for log in home.glob("out/worker-*.log"))
 
 
-def test_diloco_resumes_only_with_its_settings(home: Path) -> None:
+def test_a_resumed_run_keeps_its_settings(home: Path) -> None:
     sets = "mode=diloco", "train.compression=bf16", "diloco.learning_rate=1", "diloco.momentum=0"
     options = [f"--set={text}" for text in sets]
     done = complete(home, *SMALL, *options, "code/fit.py", "--epochs", "2")
@@ -99,14 +99,12 @@ def test_diloco_resumes_only_with_its_settings(home: Path) -> None:
     assert "but DiLoCo needs dozens" in done.stderr
     assert "steps, diloco with bf16\n" in done.stderr
     assert "local_steps" not in done.stdout, "more would leave even fewer rounds"
-    refused = complete(home, "--resume", "out", "code/fit.py")
+    refused = complete(home, "--resume", "out", "--set", "train.compression=int8", "code/fit.py")
     assert refused.returncode == 2
-    assert (
-        "pass --set mode=diloco --set train.local_steps=100 --set train.compression=bf16 "
-        "--set diloco.momentum=0.0\n"
-    ) in refused.stderr
-    done = complete(home, *SMALL[:4], "--resume", "out", *options, "code/fit.py", "--epochs", "4")
+    assert "train.compression: cannot change when resuming" in refused.stderr
+    done = complete(home, "--resume", "out", "code/fit.py", "--epochs", "4")
     assert done.returncode == 0, done.stderr
+    assert "steps, diloco with bf16\n" in done.stderr
     assert_trained(home, 4, tolerance=0.01)
 
 
@@ -151,7 +149,7 @@ def test_a_script_that_always_fails_is_given_up_and_resumes_once_fixed(home: Pat
 def test_a_mistake_gets_one_line_and_no_retry(
     home: Path, arguments: str, shown: str, error: str
 ) -> None:
-    done = complete(home, "--shards", "1", "--json", "code/fit.py", *arguments.split())
+    done = complete(home, "--workers", "2", "--json", "code/fit.py", *arguments.split())
     assert done.returncode == 2, done.stderr
     assert re.match(rf"paramserver: worker-\d: .*{error}", done.stderr.splitlines()[-1]), (
         done.stderr

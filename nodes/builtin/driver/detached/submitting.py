@@ -12,8 +12,8 @@ from pathlib import Path
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
-from nodes.run.joined import join_options
 from nodes.run.locations import RECIPE_FILE
+from nodes.run.options import join_options
 from nodes.run.peers import peer_config
 from nodes.run.progress_bar import Progress
 from paramserver.base.wording import echo

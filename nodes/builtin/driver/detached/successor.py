@@ -114,5 +114,12 @@ class SuccessorSession(TrainingSession):
     async def _drive(self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage) -> None:
         async with self._connect_peer(plan, page) as peer:
             await train_on_cluster(
-                peer, plan, self.result, self.directory, stream, self._on_driver, page
+                peer,
+                plan.task.recipe,
+                plan,
+                self.result,
+                self.directory,
+                stream,
+                self._on_driver,
+                page,
             )

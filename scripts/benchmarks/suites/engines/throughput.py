@@ -40,7 +40,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         data, description = prepare_data(directory, quick=settings.quick)
         reporter.note(f"data: {description}")
         keys = {"train.batch_size": BATCH, "train.learning_rate": 0.01}
-        job = Job("lenet", {**data_keys(data), **keys, "cluster.peers": PEERS, "launch.cpus": 1})
+        job = Job("lenet", {**data_keys(data), **keys, "cluster.peers": PEERS, "device.cores": 1})
         local = SteadyRun(directory, settings, cores, job, PERIODS)
         pairings = [
             Pairing(CASES[name], EngineRun(name, directory, settings, cores, job), "local", local)

@@ -7,9 +7,9 @@ import pytest
 from safetensors.numpy import load_file
 
 from nodes.frameworks.description import DataInfo, Description, TensorInfo
+from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.step_counts import count_changes, set_skipped_steps, skipped_steps
 from nodes.frameworks.task import ScriptTask, description_of
-from paramserver.config.sections import ClusterConfig
 from paramserver.config.spec.table import Optimizer
 from paramserver.errors import BadCheckpoint
 
@@ -29,7 +29,7 @@ def task(shape: tuple[int, ...] = (2, 3)) -> ScriptTask:
         data=DataInfo(length=10, batch_size=4),
         epochs=1,
     )
-    return ScriptTask(description, ClusterConfig())
+    return ScriptTask(description, ScriptConfig())
 
 
 def test_round_trip(tmp_path: Path) -> None:

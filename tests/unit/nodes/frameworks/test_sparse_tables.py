@@ -4,8 +4,8 @@ from typing import Any
 from unittest import mock
 
 from nodes.frameworks.description import DataInfo, Description, TensorInfo
+from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.task import ScriptTask
-from paramserver.config.sections import ClusterConfig
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
 from paramserver.config.spec.table import Optimizer
 from paramserver.training.driver.plan import Plan
@@ -38,7 +38,7 @@ def test_copies_must_agree_but_a_resumed_run_may_change_hyperparameters() -> Non
 
 def test_each_table_has_its_own_seed_which_a_resumed_run_keeps() -> None:
     first, other = (
-        ScriptTask(described(seed, optimizer=FASTER), ClusterConfig()) for seed in (0, 1)
+        ScriptTask(described(seed, optimizer=FASTER), ScriptConfig()) for seed in (0, 1)
     )
     specs = [task.spec("r", 1, None) for task in (first, other)]
     assert len({rows.seed for spec in specs for rows in spec.table.rows.values()}) == 4

@@ -3,8 +3,8 @@
 from typing import Any
 
 from nodes.frameworks.description import DataInfo, Description, TensorInfo
+from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.task import ScriptTask
-from paramserver.config.sections import ClusterConfig
 from paramserver.config.spec.table import Optimizer
 
 
@@ -17,7 +17,7 @@ def task(option: int | None = None, **fields: Any) -> ScriptTask:
         epochs=1,
         **fields,
     )
-    return ScriptTask(description, ClusterConfig(), option)
+    return ScriptTask(description, ScriptConfig(), option)
 
 
 def test_the_limit_is_that_of_the_run() -> None:

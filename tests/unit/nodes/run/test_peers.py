@@ -12,10 +12,10 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.run import peers
 from nodes.run.launched import driver_config
+from nodes.run.options import resume_options
 from nodes.run.peers import (
     check_reserved_gpus,
     count_flags,
-    launch_options,
     max_local_peers,
     plan_peers,
     with_peer_per_gpu,
@@ -76,7 +76,7 @@ def test_gpu_that_is_selected_but_not_reserved_gets_a_warning() -> None:
 
 def test_range_requests_the_maximum_and_needs_the_minimum(tmp_path: Path) -> None:
     flags = {**count_flags("workers", "2:4"), "launch.on": "slurm", "launch.gpus": 1}
-    recipe = load_recipe("digits", sets=["launch.cpus=3"], flags=flags, environ={}).config
+    recipe = load_recipe("digits", sets=["device.cores=3"], flags=flags, environ={}).config
     job = plan_peers(recipe, "run", tmp_path).job
     assert {name: command.gpus for name, command in job.commands.items()} == {
         "shard-0": 0,
@@ -84,6 +84,13 @@ def test_range_requests_the_maximum_and_needs_the_minimum(tmp_path: Path) -> Non
     }
     assert job.min_peers == 3
     assert job.commands["worker-3"].environment["POCL_MAX_PTHREAD_COUNT"] == "3"
+
+
+@pytest.mark.parametrize("text", ["4:2", "2:2000"])
+def test_impossible_range_is_rejected(text: str, tmp_path: Path) -> None:
+    recipe = load_recipe("digits", flags=count_flags("peers", text), environ={}).config
+    with pytest.raises(ConfigurationError, match="^cluster.max_workers: must be from"):
+        plan_peers(recipe, "run", tmp_path)
 
 
 @pytest.mark.parametrize("text", ["", "two", "2:", ":4", "2-8", "1:2:3"])
@@ -95,7 +102,6 @@ def test_malformed_range_is_rejected(text: str) -> None:
 @pytest.mark.parametrize(
     ("setting", "message"),
     [
-        ("launch.max_peers=1", "1 is below the minimum of 2"),
         ("launch.gpus=2", "a peer computes on one GPU"),
         ("launch.memory=4096", "at least 100M; give a unit"),
         ("launch.memory=lots", "not a size such as"),
@@ -115,13 +121,13 @@ def test_memory_units_are_binary(text: str, size: int) -> None:
 
 
 def test_resume_options_reproduce_the_launch_settings() -> None:
-    sets = ("on=slurm", "cpus=4", "gpus=1", "memory=1.5G", "slurm.partition=7")
-    recipe = digits(*(f"launch.{one}" for one in sets))
-    options = launch_options(recipe.launch)
+    sets = ("on=slurm", "gpus=1", "memory=1.5G", "slurm.partition=7")
+    recipe = digits(*(f"launch.{one}" for one in sets), "device.cores=4")
+    options = resume_options(recipe)
     assert " ".join(options) == (
-        "--on slurm --cpus 4 --gpus 1 --memory 1536M --set launch.slurm.partition=7"
+        "--on slurm --gpus 1.0 --memory 1536M --cpus 4 --set launch.slurm.partition=7"
     )
-    assert launch_options(digits().launch) == ()
+    assert resume_options(digits()) == ()
 
 
 @pytest.mark.parametrize(
@@ -129,8 +135,10 @@ def test_resume_options_reproduce_the_launch_settings() -> None:
     [("peers", "1:3", "--peers 1:3"), ("workers", "2:4", "--workers 2:4 --shards 1")],
 )
 def test_resume_options_repeat_a_range(key: str, count: str, options: str) -> None:
-    recipe = load_recipe("digits", flags=count_flags(key, count), environ={}).config
-    assert " ".join(plan_of(recipe).cluster_options) == options
+    recipe = load_recipe(
+        "digits", sets=["launch.on=ray"], flags=count_flags(key, count), environ={}
+    ).config
+    assert " ".join(plan_of(recipe).cluster_options) == f"--on ray {options}"
 
 
 def test_manager_does_not_change_the_model_file() -> None:

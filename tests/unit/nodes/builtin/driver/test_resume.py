@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from nodes.builtin.driver.resume import changes, manager_note, recipe_of
+from nodes.builtin.driver.resume import recipe_of, stored_recipe
 from nodes.builtin.recipe.loading import load_recipe
+from nodes.run.resume import describe_changes
 from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import latest_resume
@@ -40,11 +41,11 @@ def test_training_keys_may_change_and_are_reported() -> None:
     ]
     recipe = recipe_of(stored(), sets, {})
     assert (recipe.train.batch_size, recipe.train.learning_rate) == (64, 0.5)
-    description = changes(stored(), recipe)
+    (description,) = describe_changes(stored_recipe(stored()), recipe, local=True)
     for one in ("train.batch_size = 64 (was 32)", "staleness = 2 (was 4)", "checkpoint.every"):
         assert one in description
     assert "timeout" not in description, "cluster settings are not training changes"
-    assert changes(stored(), recipe_of(stored(), [], {})) == ""
+    assert not describe_changes(stored_recipe(stored()), recipe_of(stored(), [], {}), local=True)
 
 
 def test_operators_learning_rate_replaces_the_schedule_unless_overridden() -> None:
@@ -64,10 +65,18 @@ def test_local_peers_override_stored_zookeeper() -> None:
 
 def test_manager_is_not_taken_from_a_checkpoint_but_named() -> None:
     given = stored()
-    assert manager_note(given) == []
+    given.spec.recipe["cluster"]["max_workers"], given.spec.recipe["device"]["cores"] = 8, 16
+    local = recipe_of(given, [], {})
+    assert (local.cluster.max_workers, local.device.cores) == (8, 16)
+    assert recipe_of(given, [], {"cluster.peers": 3}).cluster.max_workers is None
     given.spec.recipe["launch"]["on"] = "slurm"
-    assert recipe_of(given, [], {}).launch.on == "local"
-    (note,) = manager_note(given)
+    recipe = recipe_of(given, [], {})
+    assert (recipe.launch.on, recipe.cluster.max_workers, recipe.device.cores) == (
+        "local",
+        None,
+        None,
+    )
+    (note,) = describe_changes(stored_recipe(given), recipe, local=True)
     assert "add --on slurm" in note
 
 

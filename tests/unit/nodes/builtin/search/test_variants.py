@@ -109,7 +109,7 @@ def test_simultaneous_trials_get_their_own_cores_and_ports(monkeypatch: pytest.M
     recipe = iris("status.port=8000")
     assert [place(recipe, slot, 2)[1] for slot in (0, 1)] == [{2, 3}, {6, 7}]
     crowded, cores = place(recipe, 4, 5)
-    assert (cores, crowded.launch.cpus) == (set(), 1)
+    assert (cores, crowded.device.cores) == (set(), 1)
     assert (crowded.status.port, crowded.cluster.port) == (8004, 0)
     assert place(iris("launch.on=ray"), 0, 2)[1] == set()
 

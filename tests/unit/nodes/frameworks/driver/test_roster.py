@@ -9,11 +9,11 @@ from typing import Any, cast
 import pytest
 
 from nodes.frameworks.description import DataInfo, Description, TensorInfo
-from nodes.frameworks.driver.config import load_script_config
-from nodes.frameworks.driver.peers import plan_copies
 from nodes.frameworks.driver.roster import HEALTHY_AFTER, MAX_FAILURES, Roster
 from nodes.frameworks.messages import Line, ReportCopy, ScriptEnd
+from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.worker.output import Output
+from nodes.run.peers import plan_peers
 from paramserver.config.spec.table import Optimizer
 from paramserver.errors import UserError
 from paramserver.scheduler.run_document import RunDocument
@@ -125,17 +125,16 @@ def test_copies_share_the_visible_gpus_and_options_precede_the_script(
 ) -> None:
     monkeypatch.setitem(os.environ, "CUDA_VISIBLE_DEVICES", "5,7")
     script = ["a.py", "--name", "--"]
-    config = load_script_config([], {"cluster.workers": 3, "launch.gpus": 0.5})
-    peers = plan_copies(config, "r", tmp_path, script, None)
+    config = load_script_config([], {"cluster.peers": 3, "launch.gpus": 0.5})
+    peers = plan_peers(config, "r", tmp_path, script=script)
     copies = [peers.job.commands[name] for name in sorted(peers.workers)]
     assert [one.environment["CUDA_VISIBLE_DEVICES"] for one in copies] == ["5", "5", "7"]
     assert copies[0].with_options("--lifeline", "3")[-6:] == ["--lifeline", "3", "--", *script]
     assert len(peers.shards) == 3
     with pytest.raises(UserError, match="need 3 GPUs, and this machine offers 2"):
-        plan_copies(
+        plan_peers(
             load_script_config(["cluster.workers=3", "launch.gpus=1"], {}),
             "r",
             tmp_path,
-            script,
-            None,
+            script=script,
         )

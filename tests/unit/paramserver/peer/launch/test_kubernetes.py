@@ -24,13 +24,13 @@ from paramserver.peer.launch.managers.kubernetes.statuses import (
 from tests.harness.process import ROOT
 
 
-def job(**launch: object) -> LaunchJob:
+def job(cpus: int = 1, **launch: object) -> LaunchJob:
     names = ("peer-0", "peer-1")
     commands = {
         name: PeerCommand("paramserver", ("--name", name, "$(X)"), gpus=1) for name in names
     }
     config = LaunchConfig.model_validate({"kubernetes": {"image": "mine"}, **launch})
-    return LaunchJob("run", commands, 2, config, Path())
+    return LaunchJob("run", commands, 2, config, Path(), cpus=cpus)
 
 
 def pod_of(peers: list[str], template: dict[str, Any]) -> Any:

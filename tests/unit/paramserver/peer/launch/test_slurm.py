@@ -49,20 +49,18 @@ def test_allocation_and_gpus_are_parsed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "room"),
-    [(LaunchConfig(cpus=3), 3), (LaunchConfig(memory="3G"), 6), (LaunchConfig(gpus=1), 2)],
+    ("config", "cpus", "room"),
+    [(LaunchConfig(), 3, 3), (LaunchConfig(memory="3G"), 1, 6), (LaunchConfig(gpus=1), 1, 2)],
 )
-def test_capacity_counts_whole_peers_per_node(config: LaunchConfig, room: int) -> None:
-    nodes = [
-        SlurmNode("a", "a", 8, 8192, 2),
-        SlurmNode("b", "b", 4, 1, 0),
-    ]  # b's memory is not managed
+def test_capacity_counts_whole_peers_per_node(config: LaunchConfig, cpus: int, room: int) -> None:
+    # The memory of b is not managed.
+    nodes = [SlurmNode("a", "a", 8, 8192, 2), SlurmNode("b", "b", 4, 1, 0)]
     commands = {
         f"peer-{index}": PeerCommand("paramserver", (), gpus=config.gpus) for index in range(9)
     }
-    check_capacity(LaunchJob("run", commands, room, config, Path()), nodes, "it")
+    check_capacity(LaunchJob("run", commands, room, config, Path(), cpus=cpus), nodes, "it")
     with pytest.raises(NotReady, match=f"^it has room for {room} peers with "):
-        check_capacity(LaunchJob("run", commands, room + 1, config, Path()), nodes, "it")
+        check_capacity(LaunchJob("run", commands, room + 1, config, Path(), cpus=cpus), nodes, "it")
 
 
 def test_enclosing_job_is_hidden_from_commands(monkeypatch: pytest.MonkeyPatch) -> None:

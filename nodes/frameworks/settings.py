@@ -1,0 +1,77 @@
+"""The settings of a script's run: all but what the script itself decides."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Literal, Self
+
+from pydantic import model_validator
+
+from nodes.run.resume import restore_settings, stored_settings
+from nodes.run.settings import RunSettings
+from paramserver.checkpoint.runs.files import Checkpoint
+from paramserver.config.loading import load
+from paramserver.config.sections import field_error
+from paramserver.errors import BadCheckpoint
+
+LISTENER_KEYS = ("host", "port", "advertise", "insecure")
+"""The keys of ``cluster`` that open a script's run to other machines, which no checkpoint may do."""
+
+
+class ScriptConfig(RunSettings):
+    """The settings of ``paramserver run``. The sections are those of a recipe.
+
+    Attributes:
+        mode: `"gradient"`: the shards run the script's optimizer, in BSP. `"diloco"`: each worker runs
+            it, and the shards merge the workers' changes in rounds.
+        train: Microbatches, local steps, compression and restarts.
+        diloco: The outer optimizer and the rounds of the mode `"diloco"`.
+        cluster: The peers, replication and timeouts. Each worker runs the script.
+        launch: The cluster manager that starts the peers, and their resources.
+        device: The device on which the shards apply updates, by default the CPU; and each worker's
+            `cores`.
+        status: The status page.
+        checkpoint: The checkpoint interval and retention.
+        tracking: TensorBoard and MLflow.
+    """
+
+    mode: Literal["gradient", "diloco"] = "gradient"
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.mode != "diloco" and self.train.local_steps != 1:
+            raise field_error("train.local_steps", f'requires mode "diloco", not "{self.mode}"')
+        if self.mode == "diloco" and self.train.microbatches is not None:
+            raise field_error(
+                "train.microbatches",
+                'cannot be combined with mode "diloco": pass microbatches= to prepare()',
+            )
+        return self
+
+
+def load_script_config(
+    sets: Sequence[str], flags: Mapping[str, object], checkpoint: Checkpoint | None = None
+) -> ScriptConfig:
+    """Return the settings from the command line and the environment, over those of a checkpoint.
+
+    Raises:
+        ConfigurationError: They are invalid, or differ from the checkpoint's in a key that must stay.
+        BadCheckpoint: The checkpoint is corrupt, or is not that of a script.
+    """
+    if checkpoint is None:
+        loaded = load(ScriptConfig, name="defaults", sets=sets, flags=flags)
+    else:
+        stored = stored_script_config(checkpoint).dump()
+        for key in LISTENER_KEYS:
+            del stored["cluster"][key]
+        loaded = restore_settings(ScriptConfig, checkpoint, stored, sets, flags)
+    return loaded.config.with_absolute_paths()
+
+
+def stored_script_config(checkpoint: Checkpoint) -> ScriptConfig:
+    """Return a checkpoint's own settings; see `load_script_config` for the errors."""
+    if not checkpoint.spec.runs_script:
+        raise BadCheckpoint(
+            f"checkpoint {checkpoint.directory} is not a script's: use `paramserver train --resume`"
+        )
+    return stored_settings(ScriptConfig, checkpoint, checkpoint.spec.recipe.get("settings"))

@@ -1,0 +1,70 @@
+"""Turns settings into command-line options: for the peers of a run, and for commands that it prints."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from nodes.run.settings import AUTH_FILE, RunSettings
+from paramserver.config.documents import toml_value
+from paramserver.config.sections import ClusterConfig, Section
+
+
+def to_options(values: Mapping[str, object]) -> list[str]:
+    """Return the words of a command line.
+
+    Args:
+        values: By the name of an option, such as "--join", or by a key for ``--set``, such as
+            "cluster.name". None is omitted, and an option whose value is a Boolean is a flag.
+    """
+    words = []
+    for key, value in values.items():
+        if value is None:
+            continue
+        text = toml_value(value) if isinstance(value, bool | list | dict) else str(value)
+        if not key.startswith("--"):
+            words += ["--set", f"{key}={text}"]
+        elif value is not False:
+            words += [key] if value is True else [key, text]
+    return words
+
+
+def non_default_keys(name: str, section: Section) -> dict[str, object]:
+    """Return the values in the section ``name`` that differ from their defaults, by dotted key."""
+    found: dict[str, object] = {}
+    for key, value in section.model_dump(mode="json", exclude_defaults=True).items():
+        if isinstance(inner := getattr(section, key), Section):
+            found |= non_default_keys(f"{name}.{key}", inner)
+        else:
+            found[f"{name}.{key}"] = value
+    return found
+
+
+def join_options(cluster: ClusterConfig, join: str | None) -> list[str]:
+    """Return the options with which a peer joins the cluster at ``join``, or at its ZooKeeper."""
+    address = {"--join": join} if join else {"--zookeeper": cluster.zookeeper.address}
+    needed = ("cluster.name", "cluster.secret_file", "cluster.tls.")
+    keys = non_default_keys("cluster", cluster)
+    return to_options(address | {key: keys[key] for key in keys if key.startswith(needed)})
+
+
+def count_options(cluster: ClusterConfig) -> list[str]:
+    """Return the options for the number of peers, such as ``--peers 2:8``."""
+    count = ":".join(str(n) for n in (cluster.worker_count, cluster.max_workers) if n is not None)
+    name = "--workers" if cluster.dedicated else "--peers"
+    return to_options({name: count, "--shards": cluster.shards})
+
+
+def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str, ...]:
+    """Return the options that a resume command needs, because a checkpoint does not supply them.
+
+    See `nodes.run.resume.restorable_keys`.
+    """
+    cluster, launch = settings.cluster, non_default_keys("launch", settings.launch)
+    values: dict[str, object] = {"--join": join, AUTH_FILE: cluster.zookeeper.auth_file}
+    if (size := settings.launch.memory) and not size % (1 << 20):
+        launch["launch.memory"] = f"{size >> 20}M" if size % (1 << 30) else f"{size >> 30}G"
+    values |= {f"--{key}": launch.pop(f"launch.{key}", None) for key in ("on", "gpus", "memory")}
+    if settings.launch.on == "local":
+        return tuple(to_options(values | launch))
+    counts = count_options(cluster) if cluster.max_workers is not None else []
+    return (*to_options(values | {"--cpus": settings.device.cores} | launch), *counts)

@@ -1,0 +1,54 @@
+"""A script's run refuses settings without an effect, and keeps the others when it resumes."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from nodes.frameworks.settings import load_script_config
+from paramserver.errors import ConfigurationError
+
+
+@pytest.mark.parametrize(
+    ("sets", "message"),
+    [
+        (["train.local_steps=5"], 'train.local_steps.*requires mode "diloco"'),
+        (["diloco.grace=9"], 'diloco.grace.*requires mode "diloco"'),
+        (["train.compression=int8", "train.top_k_density=0.2"], "requires train.compression"),
+        (["mode=diloco", "train.microbatches=2"], "pass microbatches= to prepare"),
+        (["cluster.peers=2", "cluster.shards=1"], "either peers, or shards and workers"),
+        (["mode=average"], "mode.*diloco"),
+    ],
+)
+def test_settings_without_an_effect_are_refused(sets: list[str], message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message):
+        load_script_config(sets, {})
+
+
+def checkpoint_with(*sets: str) -> Any:
+    recipe = {"settings": load_script_config(sets, {}).dump()}
+    return SimpleNamespace(spec=SimpleNamespace(recipe=recipe, runs_script=True), directory=Path())
+
+
+def test_settings_survive_a_resume() -> None:
+    sets = ("mode=diloco", "diloco.momentum=0.2", "checkpoint.every=5", "cluster.workers=3")
+    assert load_script_config([], {}, checkpoint_with(*sets)) == load_script_config(sets, {})
+    changed = load_script_config(["diloco.grace=9"], {"cluster.peers": 1}, checkpoint_with(*sets))
+    assert (changed.diloco.momentum, changed.diloco.grace) == (0.2, 9)
+    assert changed.cluster.worker_count == 1
+
+
+@pytest.mark.parametrize(
+    "change", ["mode=diloco", "train.compression=int8", "train.microbatches=2"]
+)
+def test_the_method_cannot_change_on_resume(change: str) -> None:
+    with pytest.raises(ConfigurationError, match=f"{change.partition('=')[0]}: cannot change"):
+        load_script_config([change], {}, checkpoint_with())
+
+
+def test_a_checkpoint_cannot_open_the_run_to_other_machines() -> None:
+    stored = checkpoint_with("cluster.host=0.0.0.0", "cluster.insecure=true", "launch.on=ray")
+    config = load_script_config([], {}, stored)
+    assert (config.cluster.host, config.cluster.insecure) == ("127.0.0.1", False)
+    assert config.launch.on == "local"
