@@ -79,7 +79,7 @@ def main():
         optimizer.step()
         scheduler.step()
 
-    # Only one copy of the script gets here, with the final weights.
+    # Only one worker gets here, with the final weights.
     model.save_pretrained(args.save_to)
     tokenizer.save_pretrained(args.save_to)
 

@@ -49,7 +49,7 @@ def main():
         loss, grads = loss_and_grads(run.params, batch, run.key)
         run.push(loss, grads)
 
-    # Only one copy of the script gets here, with the final parameters.
+    # Only one worker gets here, with the final parameters.
     predictions = predict(run.params, x[1437:]).argmax(axis=1)
     print(f"accuracy {(predictions == y[1437:]).mean():.3f}")
 

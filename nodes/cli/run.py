@@ -53,7 +53,7 @@ def run(
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help="Let copies on other machines join at this address; needs --secret-file.",
+            help="Let workers on other machines join at this address; needs --secret-file.",
             rich_help_panel=options.PEERS_PANEL,
         ),
     ] = None,
@@ -65,7 +65,7 @@ def run(
     set_: Sets = None,
     parent: Lifeline = None,
 ) -> None:
-    """Train with copies of a PyTorch or JAX script as the workers. Options go before the script."""
+    """Train with workers that run a PyTorch or JAX script. Options go before the script."""
     from nodes.frameworks.driver.session import ScriptSession
     from nodes.frameworks.settings import load_script_config
     from paramserver.training.driver.plan import new_run_name

@@ -48,7 +48,7 @@ def worker(
         list[str] | None,
         typer.Argument(
             metavar="SCRIPT ARGS",
-            help="Add a copy of this script to its run, instead of a built-in worker.",
+            help="Run this script as a worker of its run, instead of a built-in worker.",
         ),
     ] = None,
     join: Join = None,

@@ -1,4 +1,4 @@
-"""What a script trains: all that the driver knows about it, and all that its copies must share."""
+"""What a script trains: all that the driver knows about it, and all that its workers must share."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ class Description(FrozenModel):
         rows: The sparse tables by name. `sparse_tables` adds their seeds.
         row_slices: The number of the table's slices, if it has sparse tables.
         counts_steps: True if the table records how many steps each parameter has skipped.
-        settings: Further settings on which the copies must agree, such as parameter groups.
+        settings: Further settings on which the workers must agree, such as parameter groups.
         data: The training set.
         validation: The validation set, if any.
         epochs: The number of epochs.
@@ -149,7 +149,7 @@ class Description(FrozenModel):
         microbatches: Microbatches per step; None means one per worker, and in DiLoCo one.
         uses_batch_statistics: True if a step's result depends on how it is split.
         early_stopping: When to stop before the last epoch.
-        seed: Seeds the shuffling and each microbatch's random numbers. The first copy decides it.
+        seed: Seeds the shuffling and each microbatch's random numbers. The first worker decides it.
     """
 
     framework: Name
@@ -242,7 +242,7 @@ class Description(FrozenModel):
         }
 
     def first_difference(self, other: Description, resuming: bool = False) -> str | None:
-        """Describe the first thing in which this copy differs from the run; None if there is none.
+        """Describe the first thing in which this worker differs from the run; None if there is none.
 
         Args:
             other: The run's description.

@@ -1,4 +1,4 @@
-"""Messages from a script's copies to their driver. Kinds 244 to 247, 252 and 253. None has code."""
+"""Messages from a script's workers to their driver. Kinds 244 to 247, 252 and 253. None has code."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Line(NamedTuple):
 
 
 class ScriptEnd(NamedTuple):
-    """How a copy's script ended.
+    """How a worker's script ended.
 
     Attributes:
         exit_code: 0 after the code that follows the loop; 2 for a mistake that a restart repeats.
@@ -41,16 +41,16 @@ class ScriptEnd(NamedTuple):
 
 
 @message(245)
-class CopyDirective:
-    """Reply to `ReportCopy`.
+class ScriptDirective:
+    """Reply to `ReportScript`.
 
     Attributes:
         run: The run's name.
         action: "wait" until further notice, "train", "finish" (fetch the final weights and run the
             code after the loop), or "exit".
         exit_code: For "exit".
-        reason: Why the copy must exit, unless ``exit_code`` is 0.
-        diloco: True if the script's own optimizer takes local steps. A copy first hears "wait".
+        reason: Why the worker must exit, unless ``exit_code`` is 0.
+        diloco: True if the script's own optimizer takes local steps. A worker first hears "wait".
     """
 
     run: str
@@ -61,8 +61,8 @@ class CopyDirective:
 
 
 @message(244)
-class ReportCopy(RequestMessage[CopyDirective]):
-    """A copy's periodic report. Once the script reaches its loop, the body is its description in JSON.
+class ReportScript(RequestMessage[ScriptDirective]):
+    """A worker's periodic report. Once the script is in its loop, the body is its JSON description.
 
     Attributes:
         run: The run that it wants to join; None for any.
@@ -108,7 +108,7 @@ class ModelFilePart:
         path: The file's absolute path on the driver's machine.
         size: Its size in bytes.
         inode: Its inode number.
-        modified: Its modification time in nanoseconds. With the other two, it tells a copy whether
+        modified: Its modification time in nanoseconds. With the other two, it tells a worker whether
             it sees the same file at that path.
     """
 

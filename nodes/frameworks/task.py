@@ -49,7 +49,7 @@ class ScriptTask:
     buffers, and int64 counters. It lacks the frozen tensors. The driver adds the sparse tables.
 
     Args:
-        description: From the first copy of the script.
+        description: From the first worker.
         settings: The run's settings.
         microbatches: Fixes the number of microbatches per step, in place of ``train.microbatches``.
         standalone: True if the script has started the run itself. Its settings for the cluster and the
@@ -140,7 +140,7 @@ class ScriptTask:
         )
 
     def blobs(self) -> Mapping[str, Path]:
-        """Return no files: each copy of the script loads its own data."""
+        """Return no files: each worker loads its own data."""
         return {}
 
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:

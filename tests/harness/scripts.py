@@ -108,7 +108,7 @@ class LocalRun:
 
 @contextlib.contextmanager
 def in_process(output: Path, *sets: str) -> Iterator[LocalRun]:
-    """Let the calling thread be the only copy of a script, with real peers in another thread.
+    """Let the calling thread be the only worker of a script, with real peers in another thread.
 
     ``sets`` are the run's settings, as for ``--set``.
     """

@@ -1,1 +1,1 @@
-"""The driver of a run whose workers are copies of a training script. It never imports the script."""
+"""The driver of a run whose workers run a training script. It never imports the script."""

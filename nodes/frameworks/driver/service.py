@@ -1,4 +1,4 @@
-"""Serves the copies of a script, and waits for them before and after training."""
+"""Serves a script's workers, and waits for them before and after training."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from nodes.frameworks.messages import (
     FinalWeights,
     Line,
     ModelFilePart,
-    ReportCopy,
+    ReportScript,
     ScriptEnd,
 )
 from paramserver.base.arrays import Floats
@@ -41,14 +41,14 @@ EXIT_TIMEOUT = 30.0
 _STYLES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
-class CopyService:
-    """The driver's side of the copies of a script.
+class ScriptService:
+    """The driver's side of a script's workers.
 
     Args:
         roster: Their state.
         run: The run's name.
         peer: The driver's running peer, which gets this service's handlers.
-        supervisor: Restarts the launched copies.
+        supervisor: Restarts the launched workers.
         launched: Their names.
         show: Writes a line for the user; may block.
 
@@ -78,8 +78,8 @@ class CopyService:
     def _now(self) -> float:
         return self._clock.read(self._loop.time())
 
-    @handles(ReportCopy)
-    async def _report(self, request: Request[ReportCopy]) -> Response:
+    @handles(ReportScript)
+    async def _report(self, request: Request[ReportScript]) -> Response:
         if request.message.run not in (None, self._run):
             raise Unsupported(f"this peer does not drive run {request.message.run!r}")
         description = _parse(request.body) if request.body else None
@@ -105,7 +105,7 @@ class CopyService:
         return await asyncio.to_thread(_read_part, self._model_file, request.message)
 
     def _record_fetch(self) -> None:
-        """Count a download as a heartbeat: the copy does not report meanwhile."""
+        """Count a download as a heartbeat: the worker does not report meanwhile."""
         if (finisher := self._roster.finisher) is not None:
             finisher.seen_at = self._now()
 
@@ -127,7 +127,7 @@ class CopyService:
         if not self._launched <= gone.keys():
             return
         live = self._roster.live(self._now(), self._peer.config.cluster.timeout)
-        if all(copy.report.name in self._launched for copy in live):
+        if all(worker.report.name in self._launched for worker in live):
             last = [error for name, error in gone.items() if name in self._launched][-1]
             raise self._roster.last_failure or last
 
@@ -135,18 +135,18 @@ class CopyService:
         await asyncio.sleep(CHECK_INTERVAL)
         await self._flush()
 
-    async def wait_for_description(self, copies: int) -> Description:
-        """Wait until this many copies have reached their loop, for as long as they live.
+    async def wait_for_description(self, workers: int) -> Description:
+        """Wait until this many workers have reached their loop, for as long as they live.
 
         Raises:
-            ParamserverError: A copy or a shard failed, or two copies differ.
+            ParamserverError: A worker or a shard failed, or two workers differ.
         """
         roster, started = self._roster, self._now()
         notice_at = started + FIRST_NOTICE_AFTER
         while True:
             self.check()
             self._supervisor.check()
-            if roster.description is not None and roster.ready >= copies:
+            if roster.description is not None and roster.ready >= workers:
                 return roster.description
             now = self._now()
             slow = [one.report for one in roster.live(now) if one.accepted_at is None]
@@ -163,15 +163,15 @@ class CopyService:
     async def finish(
         self, weights: Floats, model_file: Path, on_chosen: Callable[[str], None]
     ) -> None:
-        """Let one copy run the code after the loop, and wait for as long as it lives.
+        """Let one worker run the code after the loop, and wait for as long as it lives.
 
         Args:
             weights: The final weights, float32 [table size].
             model_file: The final model, which has the rows.
-            on_chosen: Called with the name of that copy, and of each one that takes over.
+            on_chosen: Called with the name of that worker, and of each one that takes over.
 
         Raises:
-            ParamserverError: That code failed, or no copy is left to run it.
+            ParamserverError: That code failed, or no worker is left to run it.
         """
         roster, self._weights, self._model_file = self._roster, weights, model_file
         limit, alive_at = self._peer.config.cluster.recovery_timeout, self._now()
@@ -182,17 +182,19 @@ class CopyService:
                 alive_at = now
             if roster.choose_finisher(now) and roster.finisher is not None:
                 on_chosen(roster.finisher.report.name)
-            if (copy := roster.finisher) is None:
+            if (worker := roster.finisher) is None:
                 if now - alive_at > 2 * limit:
                     raise TryAgain(
-                        f"no copy was left to run the code after the loop for {2 * limit:g} s"
+                        f"no worker was left to run the code after the loop for {2 * limit:g} s"
                     )
-            elif now - copy.seen_at > limit:
-                roster.presume_dead(copy, f"was silent for {limit:g} s (cluster.recovery_timeout)")
-            elif now - copy.seen_at > POLL_INTERVAL / 2 and await has_exited(
-                self._peer.pool, copy.report.name, copy.report.address
+            elif now - worker.seen_at > limit:
+                roster.presume_dead(
+                    worker, f"was silent for {limit:g} s (cluster.recovery_timeout)"
+                )
+            elif now - worker.seen_at > POLL_INTERVAL / 2 and await has_exited(
+                self._peer.pool, worker.report.name, worker.report.address
             ):
-                roster.presume_dead(copy, "has died")
+                roster.presume_dead(worker, "has died")
             await self._pause()
         roster.dismiss(ScriptEnd(0))
         assert roster.finisher is not None
@@ -201,7 +203,7 @@ class CopyService:
             await self._pause()
 
     async def dismiss(self, end: ScriptEnd) -> None:
-        """Tell the copies to exit, and wait briefly until all have heard that."""
+        """Tell the workers to exit, and wait briefly until all have heard that."""
         roster = self._roster
         roster.dismiss(end)
         await self.changes.until(lambda: not roster.live(self._now()), LEAVE_TIMEOUT)

@@ -1,4 +1,4 @@
-"""One run of a script, from starting its copies to the end of the code after its loop."""
+"""One run of a script, from starting its workers to the end of the code after its loop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.driver.roster import Roster
-from nodes.frameworks.driver.service import CHECK_INTERVAL, CopyService
+from nodes.frameworks.driver.service import CHECK_INTERVAL, ScriptService
 from nodes.frameworks.messages import Line, ScriptEnd
 from nodes.frameworks.settings import LISTENER_KEYS, ScriptConfig, stored_script_config
 from nodes.frameworks.task import ScriptTask, description_of
@@ -59,7 +59,7 @@ class ScriptSession(Session[ScriptTask]):
             config: The run's settings.
             script: The script's path and arguments.
             show: Writes one of the script's lines, or a traceback, for the user; may block.
-            parent: If the parent process is the only copy, the pipe on which it awaits the run's
+            parent: If the parent process is the only worker, the pipe on which it awaits the run's
                 address and secret; see `nodes.frameworks.worker.standalone`.
 
         Raises:
@@ -128,7 +128,9 @@ class ScriptSession(Session[ScriptTask]):
             peers = LaunchedPeers(
                 config, launch, peer, bootstrap, roster.review, own=not self._joined
             )
-            copies = CopyService(roster, result.run, peer, peers.supervisor, launched, self._show)
+            service = ScriptService(
+                roster, result.run, peer, peers.supervisor, launched, self._show
+            )
             if self._parent is not None:
                 run = LocalRun(result.run, config.cluster.name, peer.address, bootstrap.secret)
                 os.write(self._parent, f"{json.dumps(asdict(run))}\n".encode())
@@ -136,21 +138,21 @@ class ScriptSession(Session[ScriptTask]):
             page.waits_for = lambda: peers.supervisor.waits_for or "the script to reach its loop"
             async with peers.running(result):
                 try:
-                    description = await copies.wait_for_description(config.cluster.worker_count)
+                    description = await service.wait_for_description(config.cluster.worker_count)
                     plan = await self._make_plan(description, peer)
-                    async with self._stopping_on_failure(copies):
+                    async with self._stopping_on_failure(service):
                         await peers.train(
                             plan, result, self.directory, on_state, self._on_driver, page
                         )
                     if result.status == "done":
-                        await self._finish(plan.task, copies)
+                        await self._finish(plan.task, service)
                 except ParamserverError as error:
                     if not isinstance(error, UserError):  # which says it all, without the logs
                         self._directory.keep()
                     raise
                 finally:
                     over = ScriptEnd(TryAgain.exit_code, f"run {result.run} has stopped")
-                    await copies.dismiss(over)
+                    await service.dismiss(over)
 
     @contextlib.asynccontextmanager
     async def _cluster(self, page: RunPage) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
@@ -158,13 +160,13 @@ class ScriptSession(Session[ScriptTask]):
         assert self._launched is not None
         if self._joined:
             async with existing_cluster(config, self._join, page) as peer:
-                yield peer, BootstrapInfo("", "")  # the copies' options name the cluster
+                yield peer, BootstrapInfo("", "")  # the workers' options name the cluster
         else:
             async with new_cluster(config, run, self._launched.host, page, shared=True) as cluster:
                 yield cluster
 
     async def _make_plan(self, description: Description, peer: Peer) -> Plan[ScriptTask]:
-        """Plan the run of the script that the copies have described, and print a summary."""
+        """Plan the run of the script that the workers have described, and print a summary."""
         config, checkpoint, run = self._config, self._checkpoint, self.result.run
         microbatches = None
         if checkpoint is not None and not checkpoint.spec.elastic_microbatches:
@@ -226,7 +228,7 @@ class ScriptSession(Session[ScriptTask]):
         return (*resume_options(self._config, self._join), *to_options(listener))
 
     def _invitation(self, peer: Peer) -> str:
-        """Say where and how another copy can be started."""
+        """Say where and how another worker can be started."""
         cluster, options = self._config.cluster, ["--run", self.result.run]
         shared = self._joined or cluster.secret_file is not None or cluster.insecure
         if shared:
@@ -237,7 +239,7 @@ class ScriptSession(Session[ScriptTask]):
         return f"on {'any' if anywhere else 'this'} machine with: {command}"
 
     @contextlib.asynccontextmanager
-    async def _stopping_on_failure(self, copies: CopyService) -> AsyncIterator[None]:
+    async def _stopping_on_failure(self, service: ScriptService) -> AsyncIterator[None]:
         """Stop the run gracefully if its script has failed for good, so that it has a checkpoint."""
         failures: list[ParamserverError] = []
 
@@ -245,7 +247,7 @@ class ScriptSession(Session[ScriptTask]):
             while True:
                 await asyncio.sleep(CHECK_INTERVAL)
                 try:
-                    copies.check()
+                    service.check()
                 except ParamserverError as error:
                     failures[:] = failures or [error]
                     if self._driver is not None and self._driver.started:
@@ -270,8 +272,8 @@ class ScriptSession(Session[ScriptTask]):
             self.result.stopped_because = None
             raise failures[0]
 
-    async def _finish(self, task: ScriptTask, copies: CopyService) -> None:
-        """Let one copy run the code after the loop. A request to stop cancels that."""
+    async def _finish(self, task: ScriptTask, service: ScriptService) -> None:
+        """Let one worker run the code after the loop. A request to stop cancels that."""
         result, self._driver = self.result, None
 
         def on_chosen(name: str) -> None:
@@ -284,7 +286,7 @@ class ScriptSession(Session[ScriptTask]):
                 assert result.model_file is not None
                 model_file = Path(result.model_file)
                 weights = await asyncio.to_thread(task.load, model_file)
-                await copies.finish(weights, model_file, on_chosen)
+                await service.finish(weights, model_file, on_chosen)
                 return
         except asyncio.CancelledError:
             if not self._stop_requested or self._task is None:

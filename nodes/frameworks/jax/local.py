@@ -59,7 +59,7 @@ class OptaxOptimizer:
     belong to this worker's state, and so count its own steps.
 
     Attributes:
-        summary: What the copies of a script must agree on.
+        summary: What a script's workers must agree on.
 
     Raises:
         UserError: A schedule counts something other than steps.
@@ -114,7 +114,7 @@ class BuiltinOptimizer:
     """A `paramserver.Optimizer` and its state, with the formulas of the shards.
 
     Attributes:
-        summary: What the copies of a script must agree on.
+        summary: What a script's workers must agree on.
 
     Raises:
         UserError: It resets its state.

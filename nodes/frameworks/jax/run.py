@@ -275,7 +275,7 @@ class JaxRun(ScriptRun[Any]):
         self._state.load(weights, self._description.buffers, span)
 
     def _compute(self, sampler: Sampler, batch: Batch, out: Floats | None) -> Iterator[Any]:
-        """Run the loop's body; for this copy's first microbatch, twice."""
+        """Run the loop's body; for this worker's first microbatch, twice."""
         loaded = self._datasets[0].load(sampler.indices(batch), batch.seed)
         spare, self._repeated = None if self._repeated else duplicate(loaded), True
         yield from self._iterate(loaded, batch, out)

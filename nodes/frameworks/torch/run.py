@@ -30,7 +30,7 @@ from paramserver.errors import UserError
 from paramserver.training.task import MicrobatchInfo, StepResult
 
 EARLY_CHECKSUMS, CHECKSUM_PERIOD = (10, 100), 1000
-"""The tensors are hashed around these microbatches of a copy, and one in this many from the first."""
+"""The tensors are hashed around these microbatches of a worker, and one in this many from the first."""
 STATELESS = (
     "the global random generators instead of your own, one DataLoader, and the model's buffers for "
     "tensors that carry over"

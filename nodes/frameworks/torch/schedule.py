@@ -13,7 +13,7 @@ import xxhash
 from paramserver.errors import UserError
 
 COMPARED_UPDATES = 1000
-"""The copies of a script compare the first scheduled values, up to this number."""
+"""A script's workers compare the first scheduled values, up to this number."""
 
 Key = tuple[int, str, int | None]
 """A hyperparameter: its group, its name, and its index if it is in a tuple, like ``betas``."""
@@ -134,7 +134,7 @@ class Schedule:
         }
 
     def settings(self, steps: int) -> dict[str, str]:
-        """Return what the copies of a script that trains for ``steps`` steps must agree on."""
+        """Return what the workers of a script that trains for ``steps`` steps must agree on."""
         settings = self._initial_settings()
         if self._scheduler is not None:
             self.seek(min(steps - 1, (COMPARED_UPDATES - 1) * self._interval))

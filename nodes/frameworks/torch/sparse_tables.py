@@ -19,7 +19,7 @@ from paramserver.errors import UserError
 from paramserver.training.task import RowGradient
 
 COMPARED_ROWS = 256
-"""The copies of a script compare about this many rows of a frozen module."""
+"""A script's workers compare about this many rows of a frozen module."""
 
 
 class SparseTables:
@@ -33,7 +33,7 @@ class SparseTables:
 
     Attributes:
         specs: The sparse tables of the trained modules, by name.
-        settings: What the copies must agree on about the frozen modules.
+        settings: What the workers must agree on about the frozen modules.
 
     Raises:
         UserError: A module cannot be trained as the script has set it up.

@@ -69,7 +69,7 @@ class ScriptBackend:
     """Implements `Backend`, `SparseCompute` and `InPlaceCompute` by passing on each call.
 
     Args:
-        description: What this copy of the script trains.
+        description: What this worker trains.
         device: The display name of its device.
         kind: Identifies devices that compute bit-identical results.
 
@@ -139,7 +139,7 @@ class ScriptBackend:
     def build(
         self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
     ) -> tuple[Compute, str]:
-        """Check that the run trains what this copy has described; see `Backend.build`."""
+        """Check that the run trains what this worker has described; see `Backend.build`."""
         if (difference := self._description.first_difference(description_of(spec))) is not None:
             raise UserError(f"this script does not match run {spec.name}: {difference}")
         self._seed = spec.seed

@@ -1,4 +1,4 @@
-"""A copy's client of its driver."""
+"""A worker's client of its driver."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from typing import TypeVar
 from nodes.frameworks.messages import (
     MAX_BYTES_PER_FETCH,
     MAX_WEIGHTS_PER_FETCH,
-    CopyDirective,
     FetchFinalWeights,
     FetchModelFile,
     ModelFilePart,
-    ReportCopy,
+    ReportScript,
+    ScriptDirective,
     ScriptEnd,
 )
 from nodes.frameworks.worker.output import Output
@@ -37,7 +37,7 @@ class DriverLink:
     """Finds the driver of a script's run, and reports to it.
 
     Args:
-        peer: The copy's running peer.
+        peer: The worker's running peer.
         run: The run's name; None for the first run of a script that is found.
         output: The script's lines, which go with the reports.
 
@@ -51,8 +51,8 @@ class DriverLink:
         self._address = ""
         self._loop = asyncio.get_running_loop()
 
-    async def connect(self) -> CopyDirective:
-        """Ask the cluster's drivers until one accepts this copy, and return its reply.
+    async def connect(self) -> ScriptDirective:
+        """Ask the cluster's drivers until one accepts this worker, and return its reply.
 
         Raises:
             NotReady: None did within ``cluster.timeout``.
@@ -82,14 +82,16 @@ class DriverLink:
                 )
             await asyncio.sleep(POLL_INTERVAL / 4)
 
-    def _report(self, end: ScriptEnd | None) -> ReportCopy:
+    def _report(self, end: ScriptEnd | None) -> ReportScript:
         peer, output = self._peer, self._output
         lines = output.peek()
         where = socket.gethostname(), peer.address
         end = end if len(lines) == len(output) else None  # the driver reads nothing after it
-        return ReportCopy(self.run, *peer.me, *where, output.sent, lines, output.status, end)
+        return ReportScript(self.run, *peer.me, *where, output.sent, lines, output.status, end)
 
-    async def report(self, description: bytes = b"", end: ScriptEnd | None = None) -> CopyDirective:
+    async def report(
+        self, description: bytes = b"", end: ScriptEnd | None = None
+    ) -> ScriptDirective:
         """Send the script's new lines, and its description or its end, if given.
 
         Raises:

@@ -35,12 +35,12 @@ _SUMS: TypeAdapter[Mapping[str, float]] = TypeAdapter(Sums)
 
 
 class ScriptRun(ABC, Generic[T]):
-    """A copy of a script's view of its run. The subclasses adapt it to a framework.
+    """One worker's view of its run. The subclasses adapt it to a framework.
 
     Attributes:
         step: The global step of the current microbatch, from 0. A step may come several times, and
             after a failure an earlier one may come again. In DiLoCo it numbers the minibatches of all
-            workers, so one copy sees only some steps.
+            workers, so one worker sees only some steps.
         epoch: Its epoch, from 0.
         microbatch: Its index within the step, from 0.
     """
@@ -56,10 +56,10 @@ class ScriptRun(ABC, Generic[T]):
         self._backend: ScriptBackend
 
     def batches(self, epochs: int | None = None, *, max_steps: int | None = None) -> Iterator[T]:
-        """Join the run, and iterate over the microbatches that it assigns to this copy.
+        """Join the run, and iterate over the microbatches that it assigns to this worker.
 
-        One loop covers all epochs. When training is done, the loop ends in exactly one copy of the
-        script, which then has the final weights. The other copies exit.
+        One loop covers all epochs. When training is done, the loop ends in exactly one worker,
+        which then has the final weights. The other workers exit.
 
         Args:
             epochs: The number of passes over the dataset.
@@ -68,7 +68,7 @@ class ScriptRun(ABC, Generic[T]):
 
         Raises:
             UserError: The script does something that a run cannot reproduce, or does not match the
-                other copies. The message says what.
+                other workers. The message says what.
         """
         if self._started:
             raise UserError(

@@ -1,4 +1,4 @@
-"""How a copy of a script finds its cluster: through its launcher, its options, or a local run."""
+"""How a script's worker finds its cluster: through its launcher, its options, or a local run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paramserver.peer.launch.local_runs import find_local_run
 
 
 class Membership(NamedTuple):
-    """How a copy joins its run.
+    """How a worker joins its run.
 
     Attributes:
         config: Its peer's configuration.

@@ -12,7 +12,7 @@ from nodes.frameworks.messages import MAX_LINE_CHARS, MAX_LINES, Line
 
 MAX_QUEUED_LINES = 100_000
 MAX_QUEUED_CHARS = 16 << 20
-"""Beyond either limit, lines are only in the copy's own output."""
+"""Beyond either limit, lines are only in the worker's own output."""
 MAX_REPORT_CHARS = 100_000
 """With one more line and a traceback, and 4 bytes per character, a report stays below 1 MiB."""
 MAX_STATUS_CHARS = 100

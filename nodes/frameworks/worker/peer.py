@@ -1,6 +1,6 @@
-"""The peer of one copy of a script. It runs in a background thread, from before the script starts.
+"""The peer of a script's worker. It runs in a background thread, from before the script starts.
 
-A run therefore knows that a slow copy is on its way, and sees its output and its errors.
+A run therefore knows that a slow worker is on its way, and sees its output and its errors.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.messages import CopyDirective, ScriptEnd
+from nodes.frameworks.messages import ScriptDirective, ScriptEnd
 from nodes.frameworks.worker.compute import ScriptBackend
 from nodes.frameworks.worker.link import DriverLink
 from nodes.frameworks.worker.membership import Membership
@@ -104,7 +104,7 @@ class _ScriptRole(WorkerRole):
             self._pending.resolve(None)
 
 
-class Copy:
+class WorkerPeer:
     """Connects the script in this process to its run. Call the methods from the script's thread.
 
     Args:
@@ -271,7 +271,7 @@ class Copy:
         await peer.drain()
         self._dismiss(end)
 
-    async def _follow(self, directive: CopyDirective, link: DriverLink) -> None:
+    async def _follow(self, directive: ScriptDirective, link: DriverLink) -> None:
         backend, description = self.backend, self._description
         if directive.action == "exit":
             self._dismiss(ScriptEnd(directive.exit_code, directive.reason))

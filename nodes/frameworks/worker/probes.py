@@ -1,4 +1,4 @@
-"""Summarizes some examples of a dataset, so that copies with different data can be told apart."""
+"""Summarizes some examples of a dataset, so that workers with different data can be told apart."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
 from nodes.frameworks.worker.compute import ScriptBackend
 from nodes.frameworks.worker.membership import Membership
-from nodes.frameworks.worker.peer import EXIT_TIMEOUT, LEFT_LOOP, Copy, exit_within
+from nodes.frameworks.worker.peer import EXIT_TIMEOUT, LEFT_LOOP, WorkerPeer, exit_within
 from nodes.frameworks.worker.standalone import train_standalone
 from paramserver.base.loop import TERMINATION_SIGNALS
 from paramserver.base.wording import echo
@@ -53,15 +53,15 @@ def join_run(description: Description, backend: ScriptBackend) -> None:
 
 
 def uses_diloco() -> bool:
-    """Return True if this process is a copy of a script in a run with the mode "diloco"."""
+    """Return True if this process is a worker in a run with the mode "diloco"."""
     return _process is not None and _process.diloco
 
 
 def exit_if_spare() -> None:
-    """Exit at once if the run is complete, and another copy has run the code after the loop.
+    """Exit at once if the run is complete, and another worker has run the code after the loop.
 
     A `SystemExit` would run the script's ``finally`` blocks. One that saves the model would then
-    overwrite the other copy's file with older weights.
+    overwrite the other worker's file with older weights.
     """
     if _process is not None:
         _process.exit_if_spare()
@@ -74,10 +74,10 @@ def run_script(membership: Membership, script: str, arguments: Sequence[str]) ->
         ParamserverError: The run cannot be joined.
     """
     global _process
-    copy = Copy(membership)
-    run = copy.start()
+    worker = WorkerPeer(membership)
+    run = worker.start()
     echo(f"{membership.me.name} has joined run {run}")
-    _process = process = _Process(copy, script)
+    _process = process = _Process(worker, script)
     if not os.path.isfile(script):
         error = (
             f"{script} does not exist on {socket.gethostname()}: put it on a shared file system, "
@@ -88,7 +88,7 @@ def run_script(membership: Membership, script: str, arguments: Sequence[str]) ->
     _add_to_path(Path(script).resolve().parent)
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    copy.output.install()
+    worker.output.install()
     adapters = logging.getLogger(__package__)  # their warnings are part of the script's output
     adapters.addHandler(logging.StreamHandler(sys.stderr))
     adapters.propagate = False
@@ -110,11 +110,11 @@ def _add_to_path(directory: Path) -> None:
 
 
 class _Process:
-    """The process-wide state of a copy: signal handlers, forks and the exit."""
+    """The process-wide state of a worker: signal handlers, forks and the exit."""
 
-    def __init__(self, copy: Copy, script: str) -> None:
-        self._copy, self._script, self._pid = copy, script, os.getpid()
-        self.diloco = copy.diloco
+    def __init__(self, worker: WorkerPeer, script: str) -> None:
+        self._worker, self._script, self._pid = worker, script, os.getpid()
+        self.diloco = worker.diloco
         self._handlers: dict[signal.Signals, Any] = {}
         self._requests = SignalDebouncer()
         self._signal: signal.Signals | None = None
@@ -125,9 +125,9 @@ class _Process:
     def enter_loop(self, description: Description, backend: ScriptBackend) -> None:
         if os.getpid() != self._pid:
             raise UserError("run.batches() must be called in the script's own process")
-        if self._copy.backend is not None:
+        if self._worker.backend is not None:
             raise UserError("a script can have only one loop over run.batches(): split the script")
-        self._copy.enter_loop(description, backend)
+        self._worker.enter_loop(description, backend)
         if threading.current_thread() is threading.main_thread():
             for number in TERMINATION_SIGNALS:
                 if (handler := signal.getsignal(number)) not in (signal.SIG_IGN, None):
@@ -135,9 +135,9 @@ class _Process:
                     signal.signal(number, self._on_signal)
 
     def exit_if_spare(self) -> None:
-        if os.getpid() != self._pid or self._copy.dismissal != ScriptEnd(0):
+        if os.getpid() != self._pid or self._worker.dismissal != ScriptEnd(0):
             return
-        self._copy.end(None)
+        self._worker.end(None)
         atexit._run_exitfuncs()
         for file in [one for one in gc.get_objects() if type(one) in _BUFFERED_FILES]:
             with contextlib.suppress(OSError, ValueError):
@@ -146,7 +146,7 @@ class _Process:
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         """Drain inside the loop. After it, behave as the script would without this package."""
-        backend = self._copy.backend
+        backend = self._worker.backend
         if backend is not None and backend.state != "training" and self._signal is None:
             self._restore_handlers()
             signal.raise_signal(number)
@@ -154,7 +154,7 @@ class _Process:
             if self._signal is not None:
                 exit_by_signal(self._signal)
             self._signal = signal.Signals(number)
-            self._copy.leave(128 + number)
+            self._worker.leave(128 + number)
 
     def _restore_handlers(self) -> None:
         while self._handlers:
@@ -169,34 +169,36 @@ class _Process:
         It has inherited the peer's sockets, which would hide this process's death from the run.
         Linux watches the thread that forked, and only the main thread lives as long as the process.
         """
-        self._copy.output.recording = False
+        self._worker.output.recording = False
         self._restore_handlers()
         if self._forked_from_main and os.getppid() == self._pid:
             die_with_parent()
 
     def conclude(self, error: BaseException | None) -> int:
         """Handle the script's end, by ``error`` or by returning; return the process's exit code."""
-        copy = self._copy
+        worker = self._worker
         if os.getpid() != self._pid:
             raise error or SystemExit(0)
-        if copy.backend is not None:
-            copy.backend.close()  # the script may still refer to its iterator
+        if worker.backend is not None:
+            worker.backend.close()  # the script may still refer to its iterator
         if isinstance(error, KeyboardInterrupt):
             self._signal = self._signal or signal.SIGINT
-        if copy.dismissal is None and self._signal is None:
-            end = describe_end(error, self._script, copy.backend.state if copy.backend else None)
+        if worker.dismissal is None and self._signal is None:
+            end = describe_end(
+                error, self._script, worker.backend.state if worker.backend else None
+            )
             return self.fail(end) if end.exit_code else 0
-        copy.end(None)
+        worker.end(None)
         if self._signal is not None:
             exit_by_signal(self._signal)
-        assert copy.dismissal is not None
-        if copy.dismissal.error:
-            echo(f"paramserver: {copy.dismissal.error}")
-        return copy.dismissal.exit_code
+        assert worker.dismissal is not None
+        if worker.dismissal.error:
+            echo(f"paramserver: {worker.dismissal.error}")
+        return worker.dismissal.exit_code
 
     def fail(self, end: ScriptEnd) -> int:
         """Report a failure to the driver and in this process's own output; return its exit code."""
-        self._copy.end(end)
+        self._worker.end(end)
         echo(f"{end.traceback}paramserver: {end.error}")
         exit_within(EXIT_TIMEOUT, ScriptEnd(end.exit_code))
         return end.exit_code
@@ -204,7 +206,7 @@ class _Process:
     def _at_exit(self) -> None:
         """Report success, now that the script's threads and exit handlers have ended too."""
         if os.getpid() == self._pid:
-            self._copy.end(ScriptEnd(0))
+            self._worker.end(ScriptEnd(0))
 
 
 def describe_end(error: BaseException | None, script: str, state: str | None) -> ScriptEnd:

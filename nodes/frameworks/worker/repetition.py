@@ -1,4 +1,4 @@
-"""Detects a loop with state of its own: each copy computes its first microbatch twice. No I/O."""
+"""Detects a loop with state of its own: each worker computes its first microbatch twice. No I/O."""
 
 from __future__ import annotations
 

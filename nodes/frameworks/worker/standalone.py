@@ -1,4 +1,4 @@
-"""``python script.py``: this process is the only copy, and its driver is a child process.
+"""``python script.py``: this process is the only worker, and its driver is a child process.
 
 Nothing restarts the script, and its exceptions are its own, so debuggers and notebooks work.
 """
@@ -18,7 +18,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.messages import ScriptEnd
 from nodes.frameworks.worker.compute import ScriptBackend
 from nodes.frameworks.worker.membership import Membership
-from nodes.frameworks.worker.peer import LEFT_LOOP, Copy
+from nodes.frameworks.worker.peer import LEFT_LOOP, WorkerPeer
 from paramserver.base.identity import new_identity
 from paramserver.base.package_names import safe_path
 from paramserver.base.wording import echo
@@ -47,24 +47,26 @@ def train_standalone(description: Description, backend: ScriptBackend) -> None:
     driver, run = _start_driver(sys.argv if is_script else ["script.py"])
     config = PeerConfig(cluster=ClusterConfig(name=run.cluster, recovery_timeout=PATIENCE))
     secret = bytes.fromhex(run.secret)
-    copy = Copy(Membership(config, new_identity(WORKER), secret, run.address, run.run), owned=False)
+    worker = WorkerPeer(
+        Membership(config, new_identity(WORKER), secret, run.address, run.run), owned=False
+    )
     try:
-        copy.start()
+        worker.start()
     except BaseException:
         driver.kill()
         driver.wait()
         raise
-    copy.enter_loop(description, backend)
+    worker.enter_loop(description, backend)
     stop_working = backend.on_close
 
     def on_close() -> None:
         stop_working()
         completed = backend.final_weights is not None
-        if not completed and copy.dismissal is None:
+        if not completed and worker.dismissal is None:
             driver.terminate()  # it saves a checkpoint
             if is_script:
                 atexit.register(_fail_after_break, os.getpid())
-        copy.end(ScriptEnd(0) if completed else None)
+        worker.end(ScriptEnd(0) if completed else None)
         with contextlib.suppress(subprocess.TimeoutExpired):
             driver.wait(SAVE_TIMEOUT)
 

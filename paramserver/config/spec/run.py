@@ -36,7 +36,7 @@ Attempt = Annotated[int, Field(ge=0, le=MAX_ATTEMPTS)]
 RECIPE_TASK = "recipe"
 """The kind of task that ``paramserver train`` submits and ``paramserver worker`` computes."""
 SCRIPT_TASK = "script"
-"""The kind of task that ``paramserver run`` submits, and that only copies of its script compute."""
+"""The kind of task that ``paramserver run`` submits, and that only its script's workers compute."""
 TaskKind = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_-]{0,39}$")]
 
 
@@ -276,7 +276,7 @@ class RunSpec(FrozenModel):
 
     @property
     def runs_script(self) -> bool:
-        """True if the workers are copies of a user's script, which owns the optimizer and the data."""
+        """True if the workers run a user's script, which owns the optimizer and the data."""
         return self.task == SCRIPT_TASK
 
     @property

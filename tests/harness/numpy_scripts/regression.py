@@ -1,7 +1,7 @@
 """A user's script that fits a linear model. Files in its directory make it slow or faulty.
 
 ``slow`` delays each microbatch from step 5 on. ``start`` and ``finish`` hold it before and after the
-loop. While ``bug`` exists, step 20 raises. Each copy that passes the loop adds its PID to ``passed``,
+loop. While ``bug`` exists, step 20 raises. Each worker that passes the loop adds its PID to ``passed``,
 and each that runs the loop's ``finally`` block to ``unwound``.
 """
 

@@ -65,7 +65,7 @@ def prepare(**changes: Any) -> paramserver.jax.JaxRun:
 
 
 def train_elastic(run: paramserver.jax.JaxRun, epochs: int = 5) -> Any:
-    """Train as one copy of a run, and return the final parameters."""
+    """Train as one worker of a run, and return the final parameters."""
     for batch in run.batches(epochs):
         gate(run.step)
         loss, grads = loss_and_grads(run.params, batch, run.key)

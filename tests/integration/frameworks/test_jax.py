@@ -67,7 +67,7 @@ def test_a_run_matches_optax_and_is_bit_identical_under_faults(
     assert np.array_equal(np.load(tmp_path / "final.npy"), final)
 
 
-def test_a_copy_with_one_thread_sums_alike_on_any_number_of_cores(tmp_path: Path) -> None:
+def test_a_worker_with_one_thread_sums_alike_on_any_number_of_cores(tmp_path: Path) -> None:
     """XLA splits only large sums among its threads, so the MLP above would not show this."""
     (tmp_path / "sums.py").write_text(
         "import jax, numpy as np, paramserver.jax\n"

@@ -450,7 +450,7 @@ DIFFERENCES: dict[str | None, Callable[[Problem], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("message", DIFFERENCES)
-def test_the_first_difference_between_copies_is_named(message: str | None) -> None:
+def test_the_first_difference_between_workers_is_named(message: str | None) -> None:
     mine, theirs = build(mlp), build(mlp)
     for problem in (mine, theirs):
         problem.model[0].bias.requires_grad_(False)

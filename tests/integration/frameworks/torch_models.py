@@ -105,7 +105,7 @@ def build(create: Callable[[], Problem]) -> Problem:
 
 
 def train_elastic(problem: Problem, **options: Any) -> None:
-    """Train as one copy of a run."""
+    """Train as one worker of a run."""
     model, optimizer, scheduler = problem.model, problem.optimizer, problem.scheduler
     run = paramserver.torch.prepare(
         model,

@@ -1,4 +1,4 @@
-"""The copy that runs the code after a script's loop maps the final rows, on any machine."""
+"""The worker that runs the code after a script's loop maps the final rows, on any machine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from nodes.frameworks.driver.roster import Roster
-from nodes.frameworks.driver.service import CopyService
+from nodes.frameworks.driver.service import ScriptService
 from nodes.frameworks.messages import MAX_BYTES_PER_FETCH, FetchModelFile
 from nodes.frameworks.worker import link
 from nodes.frameworks.worker.output import Output
@@ -35,12 +35,12 @@ async def test_rows_are_mapped_in_place_or_downloaded(
     add_rows(path, {"t": coalesce(ids, weights)})
     async with cluster(both=1) as running:
         host, unused = running.host, mock.Mock()
-        service = CopyService(Roster("r", (), "here"), "r", host, unused, frozenset(), print)
+        service = ScriptService(Roster("r", (), "here"), "r", host, unused, frozenset(), print)
         service._model_file = path
-        copy = link.DriverLink(running.peers[0], "r", Output())
-        copy._address = host.address
+        worker = link.DriverLink(running.peers[0], "r", Output())
+        worker._address = host.address
         with pytest.raises(BadMessage, match="has only"):
-            await copy._request(FetchModelFile(1 << 30, 1))
+            await worker._request(FetchModelFile(1 << 30, 1))
 
         def elsewhere(name: str, *arguments: Any) -> Any:
             """Another machine has an unrelated file at that path."""
@@ -48,9 +48,9 @@ async def test_rows_are_mapped_in_place_or_downloaded(
 
         with monkeypatch.context() as patch:
             patch.setattr(link, "open", elsewhere, raising=False)
-            downloaded = await copy.fetch_rows()
+            downloaded = await worker.fetch_rows()
         assert not is_mapped(path)
-        shared = await copy.fetch_rows()
+        shared = await worker.fetch_rows()
         assert is_mapped(path)
     for rows in (downloaded, shared):
         np.testing.assert_array_equal(rows["t"].lookup(ids), weights)

@@ -1,4 +1,4 @@
-"""`paramserver run`, with a NumPy script: its copies, their failures, and the code after the loop."""
+"""`paramserver run`, with a NumPy script: its workers, their failures, and the code after the loop."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def assert_trained(home: Path, epochs: int = regression.EPOCHS, tolerance: float
     np.testing.assert_allclose(np.load(home / "weights.npy"), weights, rtol=tolerance)
 
 
-def test_killed_copies_are_replaced_in_and_after_the_loop(home: Path) -> None:
+def test_killed_workers_are_replaced_in_and_after_the_loop(home: Path) -> None:
     (home / "slow").touch()
     (home / "finish").touch()
     with start(home, "--workers", "2", "--output", "out", "code/fit.py", "--children") as running:
@@ -182,7 +182,7 @@ def test_an_error_after_the_loop_keeps_the_model_and_a_resume_repeats_that_code(
 
 
 @pytest.mark.long
-def test_copies_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
+def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
     (home / "slow").touch()
     with start(home, *SMALL, "code/fit.py") as running:
         running.wait_until(lambda: bool(events(home, "epoch")))
@@ -211,7 +211,7 @@ def test_copies_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_run_waits_for_a_slow_start_and_for_its_only_copys_replacement(home: Path) -> None:
+def test_a_run_waits_for_a_slow_start_and_for_its_only_workers_replacement(home: Path) -> None:
     (home / "slow").touch()
     (home / "start").touch()
     with start(home, *SMALL, "--set", "cluster.recovery_timeout=8", "code/fit.py") as running:
@@ -259,7 +259,7 @@ def test_a_standing_cluster_provides_the_shards_but_no_workers(home: Path) -> No
 
 
 @pytest.mark.long
-def test_a_copy_with_the_secret_joins_by_address(home: Path) -> None:
+def test_a_worker_with_the_secret_joins_by_address(home: Path) -> None:
     (home / "slow").touch()
     (home / "secret").touch(0o600)
     (home / "secret").write_text("a" * 64)

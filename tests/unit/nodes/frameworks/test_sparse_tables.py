@@ -26,7 +26,7 @@ def described(seed: int = 0, **users: Any) -> Description:
 FASTER = SparseOptimizer(learning_rate=1.0)
 
 
-def test_copies_must_agree_but_a_resumed_run_may_change_hyperparameters() -> None:
+def test_workers_must_agree_but_a_resumed_run_may_change_hyperparameters() -> None:
     assert described(seed=1).first_difference(described()) is None
     faster = described(optimizer=FASTER)
     difference = "learning_rate of users is 1.0, but 0.1 in the run"

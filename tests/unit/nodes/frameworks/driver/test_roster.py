@@ -1,4 +1,4 @@
-"""The driver's decisions about the copies of a script, and the commands that start them."""
+"""The driver's decisions about a script's workers, and the commands that start them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from nodes.frameworks.description import DataInfo, Description, TensorInfo
 from nodes.frameworks.driver.roster import HEALTHY_AFTER, MAX_FAILURES, Roster
-from nodes.frameworks.messages import Line, ReportCopy, ScriptEnd
+from nodes.frameworks.messages import Line, ReportScript, ScriptEnd
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.worker.output import Output
 from nodes.run.peers import plan_peers
@@ -29,8 +29,8 @@ OTHER = SCRIPT.model_copy(update={"epochs": 2})
 CRASH = ScriptEnd(1, "ValueError", 'Traceback:\n  File "a.py", line 3\nValueError\n')
 
 
-def report(name: str, incarnation: int = 1, host: str = "here", **fields: Any) -> ReportCopy:
-    return ReportCopy("r", name, incarnation, host, "h:1", **fields)
+def report(name: str, incarnation: int = 1, host: str = "here", **fields: Any) -> ReportScript:
+    return ReportScript("r", name, incarnation, host, "h:1", **fields)
 
 
 def progress(steps: int, **workers: int) -> RunDocument:
@@ -46,7 +46,7 @@ def training(*names: str) -> Roster:
     return roster
 
 
-def test_a_copy_started_by_hand_neither_defines_nor_fails_the_run() -> None:
+def test_a_worker_started_by_hand_neither_defines_nor_fails_the_run() -> None:
     roster = Roster("r", ["a", "b"], "here")
     assert roster.record(report("guest"), OTHER, 0).action == "wait"
     assert roster.record(report("a"), SCRIPT, 0).action == "train"
@@ -58,7 +58,7 @@ def test_a_copy_started_by_hand_neither_defines_nor_fails_the_run() -> None:
     assert isinstance(roster.error, UserError)
 
 
-def test_lines_are_shown_once_despite_copies_and_repeated_reports() -> None:
+def test_lines_are_shown_once_despite_workers_and_repeated_reports() -> None:
     roster = Roster("r", ["a", "b"], "here")
     same, own = Line("stdout", "loading"), Line("stderr", "no such file")
     for name in "aab":
@@ -85,7 +85,7 @@ def test_only_long_progress_forgives_exceptions(
     assert sum("Traceback" in line.text for line in roster.messages) == 1
 
 
-def test_a_death_is_forgiven_only_after_the_copys_own_work() -> None:
+def test_a_death_is_forgiven_only_after_the_workers_own_work() -> None:
     roster = training("a", "b")
     roster.observe(progress(5, a=1))
     assert [roster.review(name) for name in ("a", "a", "b", "shard-0")] == [
@@ -93,7 +93,7 @@ def test_a_death_is_forgiven_only_after_the_copys_own_work() -> None:
     ]
 
 
-def test_one_copy_finishes_and_a_replaced_one_is_fenced() -> None:
+def test_one_worker_finishes_and_a_replaced_one_is_fenced() -> None:
     roster = training("a", "b")
     roster.record(report("a", host="far"), None, 0)
     assert roster.choose_finisher(0)
@@ -103,7 +103,7 @@ def test_one_copy_finishes_and_a_replaced_one_is_fenced() -> None:
         return [roster.record(report(name), None, 0).action for name in "ab"]
 
     assert actions() == ["train", "finish"]
-    roster.presume_dead(roster.copies["b"], "was silent")
+    roster.presume_dead(roster.workers["b"], "was silent")
     assert roster.choose_finisher(0)
     assert actions() == ["finish", "exit"]
     roster.record(report("b", end=ScriptEnd(0)), None, 0)
@@ -120,16 +120,16 @@ def test_output_keeps_the_last_state_of_a_progress_bar() -> None:
     assert [line.text for line in output.peek()] == ["one", " 20%"]
 
 
-def test_copies_share_the_visible_gpus_and_options_precede_the_script(
+def test_workers_share_the_visible_gpus_and_options_precede_the_script(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setitem(os.environ, "CUDA_VISIBLE_DEVICES", "5,7")
     script = ["a.py", "--name", "--"]
     config = load_script_config([], {"cluster.peers": 3, "launch.gpus": 0.5})
     peers = plan_peers(config, "r", tmp_path, script=script)
-    copies = [peers.job.commands[name] for name in sorted(peers.workers)]
-    assert [one.environment["CUDA_VISIBLE_DEVICES"] for one in copies] == ["5", "5", "7"]
-    assert copies[0].with_options("--lifeline", "3")[-6:] == ["--lifeline", "3", "--", *script]
+    workers = [peers.job.commands[name] for name in sorted(peers.workers)]
+    assert [one.environment["CUDA_VISIBLE_DEVICES"] for one in workers] == ["5", "5", "7"]
+    assert workers[0].with_options("--lifeline", "3")[-6:] == ["--lifeline", "3", "--", *script]
     assert len(peers.shards) == 3
     with pytest.raises(UserError, match="need 3 GPUs, and this machine offers 2"):
         plan_peers(
