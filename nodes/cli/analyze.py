@@ -24,7 +24,8 @@ from paramserver.cli.options import Sets
 
 def analyze(
     data: Annotated[
-        str, typer.Argument(metavar="DATA", help="Table, image directory, .npz file or recipe.")
+        str,
+        typer.Argument(metavar="DATA", help="Tabular file, image directory, .npz file or recipe."),
     ],
     label: Annotated[
         str | None, typer.Option(help="Label column, by name or index. Default: the last.")

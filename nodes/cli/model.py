@@ -42,7 +42,7 @@ Header = Annotated[
     bool | None, typer.Option(help="Whether the CSV has a header row. Default: as in the recipe.")
 ]
 Sql = Annotated[
-    str | None, typer.Option(help="Query that derives the model's columns from the table `data`.")
+    str | None, typer.Option(help="Query that derives the model's columns from `data`.")
 ]
 Device = Annotated[str, typer.Option(help="auto, cpu, gpu, numpy, or a device index or name.")]
 HostOrDevice = Annotated[
@@ -56,7 +56,7 @@ def evaluate(
         Path | None,
         typer.Argument(
             metavar="DATA",
-            help="Table, .npz file or image directory. Default: the recipe's test set.",
+            help="Tabular file, .npz file or image directory. Default: the recipe's test set.",
         ),
     ] = None,
     json_: Annotated[bool, typer.Option("--json", help="Print the metrics as JSON.")] = False,
@@ -90,9 +90,7 @@ def predict(
     model: ModelArgument,
     data: Annotated[
         Path,
-        typer.Argument(
-            metavar="DATA", help="Table (.csv, .jsonl, .parquet), .npz, .npy or images."
-        ),
+        typer.Argument(metavar="DATA", help=".csv, .jsonl, .parquet, .npz, .npy or images."),
     ],
     output: Annotated[
         Path | None,

@@ -32,7 +32,7 @@ def summary(
     set_: Sets = None,
     json_: Annotated[bool, typer.Option("--json", help="Print the layers as JSON.")] = False,
 ) -> None:
-    """Show a model's layers with their shapes and parameter counts, after a table's pipeline."""
+    """Show a model's layers with their shapes and parameter counts, after any pipeline."""
     network, schema, tables = _load_model(model, set_, options.data_flags(data, label))
     rows = summarize(network, tables)
     if json_:

@@ -17,7 +17,7 @@ from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer
 from paramserver.errors import NonFinite, UserError
 from paramserver.shard.messages import Initialize, Push, PushSums
-from paramserver.shard.vectors.messages import MAX_TERMS, CombineVectors
+from paramserver.shard.vectors.messages import MAX_SUMMANDS, CombineVectors
 from tests.simulation.test_steps import SIZE, TIMEOUT, Rig, simulate
 
 ONES = np.ones(SIZE, np.float32)
@@ -131,7 +131,7 @@ def test_vectors() -> None:
             with rejected_before_sending(rig):
                 await vectors.compute({"h": {"g": 1.0}, "weights": {"g": np.nan}})
             with rejected_before_sending(rig):
-                await vectors.compute({f"v{i}": {"g": 1.0} for i in range(MAX_TERMS + 1)})
+                await vectors.compute({f"v{i}": {"g": 1.0} for i in range(MAX_SUMMANDS + 1)})
             await vectors.compute({"h": {"g": 1.0}, "weights": {"h": -1.0}})
         assert (await table.pull() == -1).all()
 

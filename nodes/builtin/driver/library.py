@@ -299,7 +299,7 @@ def evaluate(
             its recipe.
         label: The label column of a CSV file; defaults to the recipe's.
         header: Whether a CSV file has a header line; defaults to the recipe's setting.
-        sql: A query that derives the model's columns from the table, which it calls ``data``.
+        sql: A query that derives the model's columns from the tabular data, which it calls ``data``.
         device: "auto", "cpu", "gpu", a device index or name, or "numpy".
 
     Returns:

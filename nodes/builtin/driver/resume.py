@@ -89,7 +89,7 @@ def _schema(checkpoint: Checkpoint) -> Schema:
 
 
 def tabular_schema(checkpoint: Checkpoint) -> Schema | None:
-    """Return the schema of a checkpoint's model if that is trained on a table, otherwise None."""
+    """Return the schema of a checkpoint's model if that is trained on tabular data, otherwise None."""
     if checkpoint.stored is None:
         return read_tabular_schema(checkpoint.directory / MODEL_FILE)
     schema = _schema(checkpoint)

@@ -35,9 +35,9 @@ from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader, RunSolve
 if TYPE_CHECKING:
     from paramserver.training.context import PeerContext
 
-TABLES = ("classes", "confusion", "targets")
-MAX_TABLE_ROWS = 200
-"""Longer tables are omitted from a run's result; ``paramserver evaluate --json`` has them."""
+LISTS = ("classes", "confusion", "targets")
+MAX_LIST_ROWS = 200
+"""Longer lists are omitted from a run's result; ``paramserver evaluate --json`` has them."""
 APPLY_DELTA = Optimizer(name="sgd", learning_rate=1.0)
 """The shards' optimizer when workers train locally: it subtracts each push from the weights."""
 SOLVER_MICROBATCHES_PER_WORKER = 4
@@ -233,7 +233,7 @@ class RecipeTask:
             raise DataError(f"workers evaluated {state.rows:,} rows of {examples:,} test examples")
         metrics = compute_metrics(schema, state)
         warnings = find_warnings(schema, metrics, weighted=self.class_weights is not None)
-        return without_long_tables(metrics) | {"warnings": warnings}
+        return without_long_lists(metrics) | {"warnings": warnings}
 
     def solver(
         self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None
@@ -246,9 +246,9 @@ class RecipeTask:
         return RecipeSolver(self.recipe.train, self.model, spec, peer, checkpoint)
 
 
-def without_long_tables(metrics: dict[str, Any]) -> dict[str, Any]:
-    """Return ``metrics`` with None in place of each table of more than `MAX_TABLE_ROWS` rows."""
-    return metrics | {key: None for key in TABLES if len(metrics.get(key) or ()) > MAX_TABLE_ROWS}
+def without_long_lists(metrics: dict[str, Any]) -> dict[str, Any]:
+    """Return ``metrics`` with None in place of each list of more than `MAX_LIST_ROWS` rows."""
+    return metrics | {key: None for key in LISTS if len(metrics.get(key) or ()) > MAX_LIST_ROWS}
 
 
 def _balanced_batch_size(examples: int, limit: int) -> int:

@@ -20,7 +20,7 @@ Tensors. `<i>` is the layer's name or, if it has none, its index. A dense layer 
     input.factor        float64 [features], only if the data was standardized
 
 The first layer's input is `(raw - input.mean) * input.factor`, or `raw * scale` without those
-tensors; for a table it is the output of the pipeline. In a regression, the prediction is the last
+tensors; for tabular data it is the output of the pipeline. In a regression, the prediction is the last
 layer's output, or `output * std + mean` if the metadata has a `target`.
 In a classification, apply softmax to get probabilities.
 
@@ -33,7 +33,7 @@ Metadata (all values are strings):
         outputs      number of classes or targets
         class_names  empty if the classes are integers from 0
         scale        factor for raw features that are not standardized
-        tabular      null, or the training table's columns and their fitted pipeline: see
+        tabular      null, or the training data's columns and their fitted pipeline: see
                      nodes.builtin.data.schema.TabularSchema
         positions    targets per example: 1, or the sequence length
         extras       name, shape and state flag of the tensors that belong to no layer
@@ -334,7 +334,7 @@ def _check_pipeline(path: Path, tabular: TabularSchema, schema: Schema) -> None:
 
 
 def read_tabular_schema(path: Path) -> Schema | None:
-    """Return the schema of a model that was trained on a table; None for any other file.
+    """Return the schema of a model that was trained on tabular data; None for any other file.
 
     Raises:
         ModelError: It is such a model, but is corrupt.

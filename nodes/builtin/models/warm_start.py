@@ -37,7 +37,7 @@ Beyond it, the loaded weights would be extrapolating far outside their training 
 def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str:
     """Load the tensors of a file that match the model's by name and shape.
 
-    Classes, a language model's characters and a table's features are matched by name too. The
+    Classes, a language model's characters and the features of tabular data are matched by name too. The
     weights of a new feature start at 0, so that it does not disturb what was learned.
 
     If both the file's model and the new data use standardized features, the dense layers that read
@@ -162,11 +162,11 @@ def matching_rows(model: Model, path: Path) -> dict[str, MappedRows]:
 def _match_features(
     model: Model, path: Path, schema: Schema
 ) -> dict[str, tuple[npt.NDArray[np.intp], int]]:
-    """Match a table's features with those of a model file, by name.
+    """Match the features of tabular data with those of a model file, by name.
 
     Returns:
         For the weight of each dense layer that reads all features: the file's row for each feature,
-        or -1 for a new one, and the number of the file's rows. Empty unless both are tables.
+        or -1 for a new one, and the number of the file's rows. Empty unless both are tabular.
 
     Raises:
         ModelError: The features differ, and another kind of layer reads them by position.
@@ -190,7 +190,7 @@ def _match_features(
             matches[tensors[0].name] = rows, len(old) if shared else -1
         elif shared:
             raise ModelError(
-                f"model.weights: {path}: the table's features differ from that model's, and layer "
+                f"model.weights: {path}: the data's features differ from that model's, and layer "
                 f"{vertex.name} reads them by position: use the same columns and categories"
             )
     return matches

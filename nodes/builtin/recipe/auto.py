@@ -151,7 +151,7 @@ def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
 
 
 def _check_inferred_classes(config: DataConfig, dataset: Dataset) -> None:
-    """Raise DataError if only the first rows of a table, sorted by its target, looked like classes."""
+    """Raise DataError if only the first rows of a file, sorted by its target, looked like classes."""
     names = dataset.class_names
     if len(names) > MAX_INTEGER_CLASSES and all(isinstance(label_key(name), int) for name in names):
         raise DataError(
@@ -197,7 +197,7 @@ def _check_inherited_classes(model: dict[str, Any], base: Schema, schema: Schema
 
 @contextlib.contextmanager
 def _explain_plain_text(config: DataConfig) -> Iterator[None]:
-    """Add a hint to an error about a .txt file that was taken for a table."""
+    """Add a hint to an error about a .txt file that was taken for tabular data."""
     try:
         yield
     except DataError as error:
@@ -215,7 +215,7 @@ def _text_hint(config: DataConfig) -> str:
 
 
 def _infer_label_keys(config: DataConfig, given: Collection[str]) -> dict[str, object]:
-    """Return `data.label` and `data.task` for a table, and print the choices.
+    """Return `data.label` and `data.task` for tabular data, and print the choices.
 
     Raises:
         DataError: The label column is mostly numeric but has text values. The message names a line.

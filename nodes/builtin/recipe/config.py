@@ -144,7 +144,7 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             each chunk. Batch normalization uses the statistics of each chunk, which therefore needs
             at least 2 examples. Requires the mode `"gradient"`.
         class_weights: Weights each example's loss by its class: `"balanced"` (inversely to the
-            class's number of training rows), or a table by class name, such as `{ fraud = 20 }`, in
+            class's number of training rows), or a mapping by class name, such as `{ fraud = 20 }`, in
             which other classes have weight 1. The weights are scaled to a mean of 1 over the
             training rows. They apply to the training and validation losses, not to test metrics.
         optimizer: `"sgd"`, `"momentum"`, `"nesterov"`, `"adagrad"` (Duchi et al. 2011), `"rmsprop"`
@@ -152,7 +152,7 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             Hutter 2019). It runs on the shards, except in the modes `"delta"` and `"average"`.
             There it runs on the workers and its state is reset after each push, so that the result
             depends neither on the worker nor on resumes.
-        learning_rate: A number, a list of `[update, rate]` pairs, or a table with a `kind`:
+        learning_rate: A number, a list of `[update, rate]` pairs, or a mapping with a `kind`:
             `"step"` or `"exponential"` (with `start`, `factor`, `every`), or `"cosine"` (with
             `start`, `end`, `steps`).
         warmup: The number of updates over which the learning rate ramps up linearly.

@@ -21,7 +21,7 @@ BATCH_RANGE = (8, 256)
 LARGE_ROWS, LARGE_BATCH = 500_000, 1024
 MAX_EPOCHS, MIN_EPOCHS = 30, 2
 MIN_STEPS, MAX_TINY_EPOCHS = 400, 200
-"""A table of a few minibatches gets more epochs, to take this many steps."""
+"""A dataset of a few minibatches gets more epochs, to take this many steps."""
 MAX_EXAMPLES = 10_000_000
 """Large data gets fewer epochs, so that it trains on about this many examples."""
 PATIENCE = 10

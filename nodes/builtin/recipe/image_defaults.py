@@ -1,4 +1,4 @@
-"""The default network and training settings for images, alone or beside the columns of a table."""
+"""The default network and training settings for images, alone or beside other columns."""
 
 from __future__ import annotations
 

@@ -77,7 +77,7 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
     The rows of sparse layers are never loaded: each executor gets the model file, and maps it.
 
     Args:
-        path: The local directory or model file of any run on a table with column names.
+        path: The local directory or model file of any run on tabular data with column names.
         **params: The names of the output columns.
 
     Attributes:
@@ -85,7 +85,7 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
         result: The metrics and the history of its run, if it comes from ``fit``.
 
     Raises:
-        ModelError: The file is invalid, or is not a model of such a table.
+        ModelError: The file is invalid, or is not a model of such data.
     """
 
     def __init__(self, path: str | Path, **params: str) -> None:

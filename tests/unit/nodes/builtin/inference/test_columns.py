@@ -1,4 +1,4 @@
-"""A model trained on a table matches its columns in prediction inputs by name or position."""
+"""A model trained on tabular data matches its columns in prediction inputs by name or position."""
 
 import json
 import tracemalloc

@@ -8,7 +8,7 @@ import numpy as np
 
 from nodes.builtin.data import Schema
 from nodes.builtin.driver.notebook import result_as_html
-from nodes.builtin.driver.task import without_long_tables
+from nodes.builtin.driver.task import without_long_lists
 from nodes.builtin.inference.metrics_text import format_report, format_test_summary
 from paramserver.training.result import Result
 from tests.unit.nodes.builtin.inference.test_metrics import measure
@@ -87,7 +87,7 @@ def test_custom_metrics_are_shown() -> None:
 
 
 def test_long_tables_are_omitted_from_results() -> None:
-    metrics = without_long_tables(classification_metrics("".join(map(chr, range(200, 700)))))
+    metrics = without_long_lists(classification_metrics("".join(map(chr, range(200, 700)))))
     assert (metrics["classes"], metrics["confusion"], metrics["accuracy"]) == (None, None, 0.998)
-    metrics = without_long_tables(classification_metrics("abc"))
+    metrics = without_long_lists(classification_metrics("abc"))
     assert len(metrics["classes"]) == len(metrics["confusion"]) == 3
