@@ -8,10 +8,10 @@ from typing import Annotated, Any
 import typer
 
 from nodes.builtin.recipe.loading import load_recipe
-from paramserver.base.wording import echo
-from paramserver.cli.config import print_values
-from paramserver.cli.options import ConfigFile, Sets, load_peer
-from paramserver.config.loading import LoadedConfig
+from paramserver.base.wording import echo, format_columns
+from paramserver.cli.console import print_result
+from paramserver.cli.options import ConfigFile, Json, Sets, load_peer
+from paramserver.config.loading import LoadedConfig, list_values
 from paramserver.errors import UserError
 
 RecipeArgument = Annotated[
@@ -29,9 +29,14 @@ def check(recipe: RecipeArgument = None, config: ConfigFile = None, set_: Sets =
     echo("valid")
 
 
-def show(recipe: RecipeArgument = None, config: ConfigFile = None, set_: Sets = None) -> None:
+def show(
+    recipe: RecipeArgument = None, config: ConfigFile = None, set_: Sets = None, json_: Json = False
+) -> None:
     """Print every configuration key with its value and source."""
-    print_values(_load(recipe, config, set_))
+    loaded = _load(recipe, config, set_)
+    print_result(
+        loaded.config.model_dump(mode="json"), format_columns(list_values(loaded)), json_=json_
+    )
 
 
 def _load(recipe: str | None, config: Path | None, sets: list[str] | None) -> LoadedConfig[Any]:

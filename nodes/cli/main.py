@@ -8,7 +8,42 @@ from __future__ import annotations
 from paramserver.cli.commands import Command, Group, add_version_option
 from paramserver.cli.console import run_app
 
-TRAIN = {
+RUNS = {
+    "list": Command(
+        "nodes.cli.runs.listing:list_runs",
+        "List the runs in a directory or on a cluster.",
+        ("runs list", "runs list --join 127.0.0.1:7000"),
+    ),
+    "attach": Command(
+        "nodes.cli.runs.files:attach",
+        "Follow a detached run, or pick up a paused one.",
+        ("runs attach NAME --join 127.0.0.1:7000",),
+    ),
+    "logs": Command(
+        "nodes.cli.runs.files:logs",
+        "Print the output of a detached run.",
+        ("runs logs NAME --follow --join 127.0.0.1:7000",),
+    ),
+    "checkpoint": Command("nodes.cli.runs.control:checkpoint", "Save a checkpoint now."),
+    "set": Command(
+        "nodes.cli.runs.control:set_value",
+        "Change the batch size or learning rate; disable a worker.",
+        ("runs set train.batch_size=64", "runs set NAME train.learning_rate=0.01"),
+    ),
+    "stop": Command("nodes.cli.runs.control:stop", "Stop a run, and save its model."),
+    "download": Command("nodes.cli.runs.files:download", "Copy a detached run from its cluster."),
+    "upload": Command(
+        "nodes.cli.runs.files:upload",
+        "Copy a run to an object store.",
+        ("runs upload NAME s3://bucket/NAME",),
+    ),
+    "delete": Command(
+        "nodes.cli.runs.files:delete",
+        "Delete a run from a cluster's storage.",
+        ("runs delete NAME --join 127.0.0.1:7000",),
+    ),
+}
+TRAIN: dict[str, Command | Group] = {
     "train": Command(
         "nodes.cli.train:train",
         "Train a model, or resume a run.",
@@ -41,15 +76,12 @@ TRAIN = {
             "search --resume runs/NAME",
         ),
     ),
-    "runs": Command("nodes.cli.runs:runs", "List runs and how to resume them."),
-    "upload": Command("nodes.cli.upload:upload", "Copy a run to an object store."),
-    "attach": Command("nodes.cli.detached:attach", "Follow a detached run."),
-    "logs": Command("nodes.cli.detached:logs", "Print the output of a detached run."),
-    "download": Command("nodes.cli.detached:download", "Copy a detached run."),
-    "stop": Command("nodes.cli.detached:stop", "Stop a run on a cluster."),
-    "delete": Command("nodes.cli.detached:delete", "Delete a run from a cluster's storage."),
-    "checkpoint": Command("paramserver.cli.operate:checkpoint", "Save a checkpoint now."),
-    "set": Command("paramserver.cli.operate:set_value", "Change a setting of a run."),
+    "runs": Group(
+        "List, follow, control, copy and delete runs.",
+        {"Commands": RUNS},
+        ("runs", "runs stop NAME --join 127.0.0.1:7000"),
+        default="list",
+    ),
 }
 PREPARE = {
     "analyze": Command(
@@ -137,9 +169,11 @@ CLUSTER = {
 CONFIG = {
     "check": Command("nodes.cli.config:check", "Validate a recipe or a peer's configuration."),
     "show": Command("nodes.cli.config:show", "Print every key with its value and source."),
-    "get": Command("paramserver.cli.config:get", "Print the configuration of an active run."),
+    "get": Command(
+        "paramserver.cli.operate:get_config", "Print the configuration of an active run."
+    ),
 }
-DIAGNOSE = {
+DIAGNOSE: dict[str, Command | Group] = {
     "config": Group("Validate or print a configuration.", {"Commands": CONFIG}),
     "doctor": Command(
         "paramserver.cli.doctor:doctor", "Check this machine, or its links to a cluster."

@@ -5,6 +5,8 @@ from __future__ import annotations
 import csv
 import io
 import json
+import os
+import re
 import shlex
 import sys
 import time
@@ -22,7 +24,6 @@ from nodes.builtin.inference.metrics_text import format_report
 from nodes.builtin.inference.trained import TrainedModel, load
 from nodes.builtin.models.file import MODEL_FILE
 from nodes.builtin.recipe.loading import SUFFIXES, bundled_recipes, recipe_name
-from nodes.cli.runs import latest_run
 from nodes.run.locations import parse_path
 from paramserver.base.arrays import Floats
 from paramserver.base.files import open_atomic
@@ -30,6 +31,7 @@ from paramserver.base.wording import echo, escape_controls, pluralize
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import UserError
 from paramserver.monitor.events.progress_lines import RowProgress
+from paramserver.training.driver.directory import RUNS
 
 ModelArgument = Annotated[
     Path,
@@ -165,10 +167,18 @@ def load_run(model: Path) -> TrainedModel:
         return load(model)
     name = recipe_name(model)
     if (name in bundled_recipes() and not model.exists()) or model.suffix.lower() in SUFFIXES:
-        run = latest_run(name)
+        run = _latest_run(name)
         hint = f"its latest run is {run}" if run else f"run `paramserver train {model}` first"
         raise UserError(f"{model} is a recipe, not a run directory: {hint}")
     return load(model)
+
+
+def _latest_run(recipe: str) -> Path | None:
+    """Return the directory in ./runs with the recipe's newest model, or None."""
+    generated = re.compile(rf"{re.escape(recipe)}-\d{{8}}-\d{{6}}-[0-9a-f]+")
+    models = [run / MODEL_FILE for run in RUNS.glob("*/") if generated.fullmatch(run.name)]
+    newest = max(filter(os.path.exists, models), key=os.path.getmtime, default=None)
+    return newest.parent if newest is not None else None
 
 
 def _is_model(path: Path) -> bool:

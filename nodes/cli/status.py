@@ -12,7 +12,7 @@ from nodes.run.advice import format_shares
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import format_bytes, format_columns, pluralize
 from paramserver.cli.operate import connect_operator, resolve_cluster
-from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper, load_peer
+from paramserver.cli.options import ClusterOptions, Json, LocalRun
 from paramserver.cli.tables import TableDocument, describe
 from paramserver.config.secrets import read_status_token
 from paramserver.errors import RequestFailed, UserError
@@ -34,25 +34,21 @@ if TYPE_CHECKING:
 
 
 def status(
-    json_: Annotated[bool, typer.Option("--json", help="Print the status as JSON.")] = False,
+    cluster: ClusterOptions,
+    json_: Json = False,
     token: Annotated[
         bool, typer.Option("--token", help="Print only the token of the status pages.")
     ] = False,
     local: LocalRun = None,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
 ) -> None:
     """Show a cluster's health, peers, active runs and queue. Default: the run on this machine."""
     from paramserver.base.json_documents import encode_json
     from paramserver.client.operator import list_members
     from paramserver.cluster.listing import list_active, list_queued
 
-    target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
+    target = resolve_cluster(cluster, local)
     if token:
-        found = read_status_token(load_peer(config, set_, {}).config.status, target.secret)
+        found = read_status_token(cluster.load().status, target.secret)
         if found is None:
             raise UserError(
                 "there is neither a secret nor status.token_file: each peer prints its own token"
@@ -62,7 +58,7 @@ def status(
 
     async def fetch() -> dict[str, Any]:
         members = await list_members(target.cluster, target.join, target.secret)
-        async with connect_operator(target, [member.address for member in members]) as client:
+        async with connect_operator(target, members) as client:
             cluster_map, health = await client.cluster_map(), await client.health()
             tables = describe(cluster_map, health.rows)
             listed, queue = list_active(cluster_map, members), list_queued(cluster_map)

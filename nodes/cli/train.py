@@ -106,7 +106,7 @@ def train(
         if (recipe is None) == (resume is None):
             raise UserError("pass either a RECIPE or --resume with a run directory")
         if detach and output is not None:
-            raise UserError("--detach has no --output: `paramserver download` copies the run")
+            raise UserError("--detach has no --output: `paramserver runs download` copies the run")
         if detach:  # for a checkpoint that is downloaded; the run's own directory is the cluster's
             output = Path(command.stack.enter_context(tempfile.TemporaryDirectory()))
         target, checkpoint = command.open_run(output, resume)

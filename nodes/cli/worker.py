@@ -14,24 +14,8 @@ from paramserver.base.identity import name_on_host, new_identity
 from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
 from paramserver.base.wording import echo
 from paramserver.cli.console import start_logging
-from paramserver.cli.options import (
-    CLUSTER_PANEL,
-    Bootstrap,
-    ConfigFile,
-    Insecure,
-    Join,
-    Lifeline,
-    Listen,
-    Name,
-    Secret,
-    Sets,
-    Verbose,
-    ZooKeeper,
-    listener_flags,
-    load_listener,
-)
+from paramserver.cli.options import CLUSTER_PANEL, Lifeline, PeerOptions
 from paramserver.cli.signals import exit_by_signal
-from paramserver.config.address import check_join
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import UserError
@@ -44,6 +28,7 @@ if TYPE_CHECKING:
 
 
 def worker(
+    options: PeerOptions,
     script: Annotated[
         list[str] | None,
         typer.Argument(
@@ -51,8 +36,6 @@ def worker(
             help="Run this script as a worker of its run, instead of a built-in worker.",
         ),
     ] = None,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
     run: Annotated[
         str | None,
         typer.Option(
@@ -63,26 +46,17 @@ def worker(
     roles: Annotated[
         str, typer.Option(help="worker, or shard,worker to also store weights.")
     ] = "worker",
-    name: Name = None,
-    listen: Listen = None,
     device: Annotated[
         str | None,
         typer.Option(
             help="auto, all (a worker per GPU), cpu, gpu, numpy, or a device index or name."
         ),
     ] = None,
-    secret_file: Secret = None,
-    insecure: Insecure = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
-    verbose: Verbose = False,
-    lifeline: Lifeline = None,
-    bootstrap: Bootstrap = None,
     launcher: Lifeline = None,
     directory: Annotated[Path | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Start a worker, which computes gradients for a cluster until Ctrl-C or SIGTERM."""
-    for pipe in (lifeline, launcher):
+    for pipe in (options.lifeline, launcher):
         if pipe is not None:
             die_with_launcher(pipe)
     role_set = set(roles.split(","))
@@ -90,41 +64,36 @@ def worker(
         raise UserError(
             f"--roles {roles}: must be worker or shard,worker; for a shard, use `paramserver start`"
         )
-    flags = listener_flags(listen, secret_file, insecure, zookeeper)
-    loaded = load_listener(config, set_, {**flags, "device.select": device})
-    launched = lifeline is not None or bootstrap is not None
+    config = options.load({"device.select": device})
+    join, name, launched = options.join, options.name, options.launched
     if script and not launched and not os.path.isfile(script[0]):
         hint = "a cluster's address goes after --join"
         if script[0].isalpha():  # such as `node train`
             hint = "this command only starts a worker: see `paramserver --help` for the others"
         raise UserError(f"{script[0]}: no such script; {hint}")
-    start_logging(verbose, root=not script)
-    check_join(join)
+    start_logging(options.verbose, root=not script)
     if script:
         if "shard" in role_set or device is not None:
             raise UserError(
                 "a script chooses its device, and is no shard: omit --device and --roles"
             )
-        if join and zookeeper:
-            raise UserError("pass either --join or --zookeeper, not both")
         if directory is not None and (directory / script[0]).is_file():
             os.chdir(directory)  # the driver's, on a shared file system
         from nodes.frameworks.worker.membership import find_membership
         from nodes.frameworks.worker.process import run_script
 
         me = new_identity(name, "worker")
-        membership = find_membership(loaded.config, me, join, run, lifeline, bootstrap)
+        membership = find_membership(config, me, join, run, options.lifeline, options.bootstrap)
         raise typer.Exit(run_script(membership, script[0], script[1:]))
     if run is not None:
         raise UserError("--run selects the run of a script: add the script and its arguments")
-    secret = read_secret(loaded.config, join)
-    address = loaded.config.cluster.zookeeper.address
-    if (join and zookeeper) or not (join or address or launched):
+    secret = read_secret(config, join)
+    if not (join or config.cluster.zookeeper.address or launched):
         raise UserError(
             "specify one coordinator: --join HOST:PORT (a `paramserver start --embedded` peer) "
             "or --zookeeper HOST:PORT (cluster.zookeeper.address)"
         )
-    device_config = loaded.config.device
+    device_config = config.device
     if device_config.cores is not None:
         # PoCL reads this once, when devices are first enumerated.
         os.environ["POCL_MAX_PTHREAD_COUNT"] = str(device_config.cores)
@@ -132,34 +101,31 @@ def worker(
 
     kind = "peer" if "shard" in role_set else "worker"
     if selects_all(device_config.select):
-        options = {
+        shared = {
             "join": join,
-            "zookeeper": zookeeper,
+            "zookeeper": options.zookeeper,
             "roles": roles,
-            "secret-file": secret_file,
-            "config": config,
+            "secret-file": options.secret_file,
+            "config": options.config,
         }
-        common = [f"--{key}={value}" for key, value in options.items() if value is not None]
-        common += [f"--set={text}" for text in set_ or ()]
-        common += ["--insecure"] * bool(insecure) + ["--verbose"] * verbose
+        common = [f"--{key}={value}" for key, value in shared.items() if value is not None]
+        common += [f"--set={text}" for text in options.set_ or ()]
+        common += ["--insecure"] * bool(options.insecure) + ["--verbose"] * options.verbose
         found = select_all(device_config.target_cpu, echo)
-        _run_workers(worker_commands(found, name or name_on_host(kind), loaded.config, common))
+        _run_workers(worker_commands(found, name or name_on_host(kind), config, common))
     from nodes.builtin.worker.backend import RecipeBackend
     from paramserver.cli.run_peer import run_peer
     from paramserver.training.worker.role import WorkerRole
 
-    shared_cache = loaded.config.cluster.shared_cache
+    shared_cache = config.cluster.shared_cache
     backend = RecipeBackend(device_config, shared_cache, report_startup_progress)
     run_peer(
-        loaded.config,
+        config,
         secret,
+        options,
         me=new_identity(name, kind),
         shard="shard" in role_set,
         role=WorkerRole(backend, exit_on_failure=launched),
-        join=join,
-        listen=listen,
-        lifeline=lifeline,
-        bootstrap=bootstrap,
     )
 
 

@@ -33,3 +33,9 @@ def sanitize_name(name: str) -> str:
     """Return `name` as a valid recipe name: truncated, with invalid characters replaced by "-"."""
     chars = (c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in name[:64])
     return "".join(chars) or "recipe"
+
+
+RECIPE_HEADER = "# The recipe of run "
+"""The start of a generated recipe file. A file without it belongs to the user and is not
+overwritten.
+"""

@@ -204,7 +204,7 @@ def upload_run(directory: Path, location: Path, timeout: float) -> ObjectUrl:
 
 
 def _finish_upload(uploader: Uploader, directory: Path, url: ObjectUrl, timeout: float) -> None:
-    command = f"paramserver upload {shlex.quote(str(directory.absolute()))}"
+    command = f"paramserver runs upload {shlex.quote(str(directory.absolute()))}"
     again = f"`{command} {shlex.quote(str(url))}`"
     echo(f"uploading to {url}; if that is interrupted, finish it with {again}")
     try:

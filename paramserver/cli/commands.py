@@ -160,7 +160,8 @@ def _format_examples(prefix: str, examples: tuple[str, ...]) -> str | None:
 
 def _expand_option_groups(function: Callable[..., None]) -> Callable[..., None]:
     """Return ``function`` as Typer needs it: with a parameter for each field of its dataclasses."""
-    parameters, groups = [], {}
+    parameters: list[inspect.Parameter] = []
+    groups = {}
     for parameter in inspect.signature(function, eval_str=True).parameters.values():
         if isinstance(kind := parameter.annotation, type) and dataclasses.is_dataclass(kind):
             groups[parameter.name] = kind

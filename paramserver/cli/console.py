@@ -6,11 +6,12 @@ import atexit
 import codecs
 import contextlib
 import io
+import json
 import logging
 import os
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -170,6 +171,12 @@ def _fail(program: str, text: str, code: int) -> None:
     for line in text.splitlines():
         echo(f"{program}: {line}")
     raise SystemExit(code)
+
+
+def print_result(document: object, lines: Iterable[str], *, json_: bool) -> None:
+    """Print a command's result on stdout: ``document`` for ``--json``, and otherwise ``lines``."""
+    for line in [json.dumps(document)] if json_ else lines:
+        print(escape_controls(line), flush=True)
 
 
 def confirm_deletion(what: str, *, yes: bool) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
@@ -11,8 +10,9 @@ import typer
 
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import did_you_mean, echo, pluralize
+from paramserver.cli.console import print_result
 from paramserver.cli.operate import connect_operator, resolve_cluster
-from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
+from paramserver.cli.options import ClusterOptions, Json, LocalRun
 from paramserver.errors import UserError
 
 if TYPE_CHECKING:
@@ -20,14 +20,10 @@ if TYPE_CHECKING:
 
 
 def drain(
+    cluster: ClusterOptions,
     name: Annotated[str, typer.Argument(metavar="NAME", help="The peer, as `status` lists it.")],
-    json_: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
+    json_: Json = False,
     local: LocalRun = None,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
 ) -> None:
     """Move a peer's slices and work to other peers, and wait until it is empty.
 
@@ -35,13 +31,13 @@ def drain(
     """
     from paramserver.client.operator import list_members
 
-    target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
+    target = resolve_cluster(cluster, local)
 
     async def run() -> None:
         started = time.monotonic()
         members = await list_members(target.cluster, target.join, target.secret)
         peer = _find(name, members)
-        async with connect_operator(target, [member.address for member in members]) as client:
+        async with connect_operator(target, members) as client:
             before, after = await client.drain(peer, target.cluster.recovery_timeout, echo)
             cluster_map = await client.cluster_map()
         short = sorted(
@@ -54,24 +50,21 @@ def drain(
                 f"warning: {name} was the last worker: the run fails unless another one joins "
                 "within cluster.recovery_timeout"
             )
-        if json_:
-            document = {
-                "peer": name,
-                "slices": before.slices,
-                "schedulers": before.schedulers,
-                "safe_to_stop": not after.hosts_coordinator,
-                "under_replicated": short,
-                "seconds": time.monotonic() - started,
-            }
-            print(json.dumps(document))
-            return
+        document = {
+            "peer": name,
+            "slices": before.slices,
+            "schedulers": before.schedulers,
+            "safe_to_stop": not after.hosts_coordinator,
+            "under_replicated": short,
+            "seconds": time.monotonic() - started,
+        }
         advice = (
             "keep it running, because it hosts the coordinator"
             if after.hosts_coordinator
             else "it is safe to stop"
         )
         held = f", which held {pluralize(before.slices, 'slice')}" if before.slices else ""
-        print(f"drained {name}{held}: {advice}")
+        print_result(document, [f"drained {name}{held}: {advice}"], json_=json_)
 
     run_loop(run())
 

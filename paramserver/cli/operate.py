@@ -1,27 +1,17 @@
-"""The commands that control the active run: ``paramserver checkpoint`` and ``paramserver set``."""
+"""Finds the running cluster that a command's options select, and sends requests to it."""
 
 from __future__ import annotations
 
 import contextlib
-import re
-from collections.abc import AsyncIterator, Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 
 import typer
 
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo
-from paramserver.cli.options import (
-    ConfigFile,
-    Join,
-    LocalRun,
-    Secret,
-    Sets,
-    ZooKeeper,
-    check_single_cluster,
-    load_peer,
-)
+from paramserver.cli.options import ClusterOptions
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig, TlsConfig
 from paramserver.errors import NotReady, Rejected, RequestFailed, Unsupported, UserError
@@ -29,83 +19,9 @@ from paramserver.peer.launch.local_runs import find_local_run
 
 if TYPE_CHECKING:
     from paramserver.client.operator import Operator
+    from paramserver.cluster.coordination.members import MemberInfo
 
-SETTINGS = "train.batch_size=N, train.learning_rate=RATE or workers.NAME.enabled=true|false"
-
-
-def checkpoint(
-    local: LocalRun = None,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
-) -> None:
-    """Save a checkpoint of the active run now, and print its directory."""
-
-    async def request() -> str:
-        async with operator(local, join, zookeeper, secret_file, config, set_) as run:
-            echo(f"run {run.run}")
-            return await run.checkpoint(echo)
-
-    print(run_loop(request()))
-
-
-def set_value(
-    assignment: Annotated[
-        str,
-        typer.Argument(metavar="KEY=VALUE", help=f"One of {SETTINGS}."),
-    ],
-    local: LocalRun = None,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
-) -> None:
-    """Change the batch size or learning rate of the active run, or disable or enable a worker."""
-    key, _, text = assignment.partition("=")
-    value = _parse_setting(key, text)
-
-    async def change() -> None:
-        async with operator(local, join, zookeeper, secret_file, config, set_) as run:
-            name, start = run.run, " starting with the next step or assignment"
-            if isinstance(value, bool):
-                await run.set_worker_enabled(key.partition(".")[2].rpartition(".")[0], value)
-                start = ""
-            elif isinstance(value, int):
-                await run.set_batch_size(value)
-            elif (step := await run.set_learning_rate(value)) is not None:
-                start = f" starting with step {step}"
-            echo(f"run {name}: {key} = {text}{start}")
-
-    run_loop(change())
-
-
-def _parse_setting(key: str, text: str) -> bool | int | float:
-    """Return whether a worker is enabled, a batch size or a learning rate, depending on ``key``.
-
-    Raises:
-        UserError: The key cannot be set during a run, or the value is invalid.
-    """
-    from paramserver.config.spec.rates import MAX_RATE
-
-    if key == "train.batch_size":
-        if text.isascii() and text.isdigit() and int(text) > 0:
-            return int(text)
-        expected = "a positive integer"
-    elif key == "train.learning_rate":
-        with contextlib.suppress(ValueError):
-            if 0 <= float(text) <= MAX_RATE:
-                return float(text)
-        expected = f"a number from 0 to {MAX_RATE:g}"
-    elif re.fullmatch(r"workers\..+\.enabled", key):
-        if text in ("true", "false"):
-            return text == "true"
-        expected = "true or false"
-    else:
-        raise UserError(f"{key}: only {SETTINGS} can be set during a run")
-    raise UserError(f"{key}={text}: must be {expected}")
+T = TypeVar("T")
 
 
 class ClusterTarget(NamedTuple):
@@ -120,75 +36,46 @@ class ClusterTarget(NamedTuple):
     run: str | None = None
 
 
-def resolve_cluster(
-    local: str | None,
-    join: str | None,
-    zookeeper: str | None,
-    secret_file: Path | None,
-    config: Path | None,
-    sets: list[str] | None,
-) -> ClusterTarget:
-    """Return the cluster that the command line options select; by default, the local run's.
+def resolve_cluster(options: ClusterOptions, run: str | None = None) -> ClusterTarget:
+    """Return the cluster that the options select.
+
+    If they select none, that is the cluster of the local run called ``run``, or of the only one.
 
     Raises:
         UserError: The options conflict, or several local runs match.
         NotReady: No cluster is specified and no local run matches.
     """
-    check_single_cluster(join, zookeeper)
-    flags: dict[str, object] = {
-        "cluster.secret_file": secret_file,
-        "cluster.zookeeper.address": zookeeper,
-    }
-    loaded = load_peer(config, sets, flags)
-    cluster = loaded.config.cluster
-    configured, local_run = cluster.zookeeper.address is not None, None
-    if join is None and zookeeper is None and (local is not None or not configured):
+    config = options.load()
+    configured = config.cluster.zookeeper.address is not None
+    if options.join is None and options.zookeeper is None and (run is not None or not configured):
         try:
-            local_run = find_local_run(local)
+            local = find_local_run(run)
         except NotReady:
             if not configured:
                 raise
-    if local_run is None:
-        return ClusterTarget(cluster, read_secret(loaded.config, join), join, local)
-    named = cluster.model_copy(update={"name": local_run.cluster, "tls": TlsConfig()})
-    return ClusterTarget(named, bytes.fromhex(local_run.secret), local_run.address)
-
-
-@contextlib.asynccontextmanager
-async def operator(
-    local: str | None,
-    join: str | None,
-    zookeeper: str | None,
-    secret_file: Path | None,
-    config: Path | None,
-    sets: list[str] | None,
-) -> AsyncIterator[Operator]:
-    """Connect an `Operator` to the cluster that `resolve_cluster` selects."""
-    from paramserver.client.operator import list_members
-
-    target = resolve_cluster(local, join, zookeeper, secret_file, config, sets)
-    if target.join is not None:
-        addresses = [target.join]
-    else:
-        addresses = [one.address for one in await list_members(target.cluster, None, target.secret)]
-    async with connect_operator(target, addresses) as client:
-        yield client
+        else:
+            named = config.cluster.model_copy(update={"name": local.cluster, "tls": TlsConfig()})
+            return ClusterTarget(named, bytes.fromhex(local.secret), local.address)
+    return ClusterTarget(config.cluster, read_secret(config, options.join), options.join, run)
 
 
 @contextlib.asynccontextmanager
 async def connect_operator(
-    target: ClusterTarget, addresses: Sequence[str]
+    target: ClusterTarget, members: Sequence[MemberInfo] | None = None
 ) -> AsyncIterator[Operator]:
-    """Connect an `Operator` through the peers at ``addresses``.
+    """Connect an `Operator` through ``members``; by default, ask the coordinator for them.
 
     Raises:
         NotReady: A request failed or is unsupported.
         UserError: The cluster rejected a request.
     """
     from paramserver.client.connect import open_client
-    from paramserver.client.operator import Operator
+    from paramserver.client.operator import Operator, list_members
 
     cluster = target.cluster
+    if members is None and target.join is None:
+        members = await list_members(cluster, None, target.secret)
+    addresses = [str(target.join)] if members is None else [one.address for one in members]
     try:
         async with open_client(
             Operator,
@@ -204,3 +91,31 @@ async def connect_operator(
         raise NotReady(str(error)) from error
     except Rejected as error:
         raise UserError(str(error)) from error
+
+
+def operate(target: ClusterTarget, request: Callable[[Operator], Awaitable[T]]) -> T:
+    """Run ``request`` with the operator from `connect_operator`, and return its result."""
+
+    async def connected() -> T:
+        async with connect_operator(target) as operator:
+            return await request(operator)
+
+    return run_loop(connected())
+
+
+def get_config(
+    cluster: ClusterOptions,
+    run: Annotated[
+        str | None, typer.Argument(metavar="RUN", help="Run name. Omit it to list all runs.")
+    ] = None,
+) -> None:
+    """Print a run's configuration, as stored in the coordinator, as JSON."""
+    from paramserver.client.run_config import list_runs, read_run_config
+
+    config, secret, join, _ = resolve_cluster(cluster, run)
+    if run is not None:
+        print(json.dumps(run_loop(read_run_config(config, join, secret, run)), indent=2))
+    elif names := run_loop(list_runs(config, join, secret)):
+        print(*names, sep="\n")
+    else:
+        echo(f"cluster {config.name} has no runs")

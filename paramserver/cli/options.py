@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
@@ -47,7 +48,6 @@ ZooKeeper = Annotated[
         rich_help_panel=CLUSTER_PANEL,
     ),
 ]
-Name = Annotated[str | None, typer.Option(help="Peer name. Default: generated.")]
 LocalRun = Annotated[
     str | None,
     typer.Option(
@@ -63,16 +63,84 @@ Secret = Annotated[
         rich_help_panel=CLUSTER_PANEL,
     ),
 ]
-Listen = Annotated[
-    str | None,
-    typer.Option(metavar="HOST:PORT", help="Address to listen on. Default: a free loopback port."),
-]
 Insecure = Annotated[
     bool | None, typer.Option("--insecure", help="Accept remote connections without a secret.")
 ]
-Verbose = Annotated[bool, typer.Option("--verbose", help="Enable debug logging.")]
+Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 Lifeline = Annotated[int | None, typer.Option(hidden=True)]
-Bootstrap = Annotated[Path | None, typer.Option(hidden=True)]
+
+
+@dataclass(frozen=True)
+class ClusterOptions:
+    """The options that select a running cluster. A command takes them as one parameter."""
+
+    join: Join = None
+    zookeeper: ZooKeeper = None
+    secret_file: Secret = None
+    config: ConfigFile = None
+    set_: Sets = None
+
+    def flags(self) -> dict[str, object]:
+        """Return the configuration keys that these options set; None means unset."""
+        return {
+            "cluster.secret_file": self.secret_file,
+            "cluster.zookeeper.address": self.zookeeper,
+        }
+
+    def load(self, more: dict[str, object] | None = None, *, may_start: bool = False) -> PeerConfig:
+        """Load the configuration. If it listens beyond loopback, the secret file has a default.
+
+        Args:
+            more: The keys that the command's other options set.
+            may_start: True if the peer may start a new cluster, and so create the default secret
+                file. Otherwise that file must exist.
+
+        Raises:
+            UserError: The options conflict, or the configuration is invalid.
+        """
+        check_single_cluster(self.join, self.zookeeper)
+        file, sets, flags = self.config, self.set_, self.flags() | (more or {})
+        try:
+            return load_peer(file, sets, flags).config
+        except ConfigurationError:
+            # This raises every error again, except for the lack of a secret.
+            cluster = load_peer(file, sets, {**flags, "cluster.insecure": True}).config.cluster
+            default = default_secret_file(cluster.name)
+            if default is None or not (may_start or os.path.exists(default)):
+                raise
+        return load_peer(file, sets, {**flags, "cluster.secret_file": default}).config
+
+
+@dataclass(frozen=True)
+class PeerOptions(ClusterOptions):
+    """The options of the commands that start a peer: `start` and `worker`.
+
+    Attributes:
+        lifeline: The file descriptor of a pipe over which a launcher sends the cluster's address and
+            secret. The peer exits when the pipe closes.
+        bootstrap: A file with that address and secret, for a launcher that has no pipe.
+    """
+
+    name: Annotated[str | None, typer.Option(help="Peer name. Default: generated.")] = None
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT", help="Address to listen on. Default: a free loopback port."
+        ),
+    ] = None
+    insecure: Insecure = None
+    verbose: Annotated[bool, typer.Option("--verbose", help="Enable debug logging.")] = False
+    lifeline: Lifeline = None
+    bootstrap: Annotated[Path | None, typer.Option(hidden=True)] = None
+
+    @property
+    def launched(self) -> bool:
+        """True if a launcher started this peer, and names its cluster."""
+        return self.lifeline is not None or self.bootstrap is not None
+
+    def flags(self) -> dict[str, object]:
+        """Return the configuration keys that these options set; None means unset."""
+        return listener_flags(self.listen, self.secret_file, self.insecure, self.zookeeper)
 
 
 def load_peer(
@@ -89,24 +157,6 @@ def load_peer(
     )
 
 
-def load_listener(
-    file: Path | None, sets: list[str] | None, flags: dict[str, object], *, may_start: bool = False
-) -> LoadedConfig[PeerConfig]:
-    """Like `load_peer`, but a peer that listens beyond loopback gets the default secret file.
-
-    That file must exist, unless the peer ``may_start`` a cluster, and so create it.
-    """
-    try:
-        return load_peer(file, sets, flags)
-    except ConfigurationError:
-        # This raises every error again, except for the lack of a secret.
-        cluster = load_peer(file, sets, {**flags, "cluster.insecure": True}).config.cluster
-        default = default_secret_file(cluster.name)
-        if default is None or not (may_start or os.path.exists(default)):
-            raise
-    return load_peer(file, sets, {**flags, "cluster.secret_file": default})
-
-
 def without_zookeeper(config: PeerConfig) -> PeerConfig:
     """Return ``config`` without its ZooKeeper settings, for ``--join`` and ``--embedded``."""
     cluster = config.cluster.model_copy(update={"zookeeper": ZooKeeperConfig()})
@@ -116,7 +166,7 @@ def without_zookeeper(config: PeerConfig) -> PeerConfig:
 def listener_flags(
     listen: str | None, secret_file: Path | None, insecure: bool | None, zookeeper: str | None
 ) -> dict[str, object]:
-    """Map the options that `start` and `worker` share to configuration keys; None means unset.
+    """Map the options of a command that listens to configuration keys; None means unset.
 
     Raises:
         UserError: ``listen`` is not HOST:PORT.

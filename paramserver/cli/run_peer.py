@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
-from pathlib import Path
 
 from paramserver.base.hosts import local_address
 from paramserver.base.identity import PeerId
@@ -14,7 +13,7 @@ from paramserver.base.loop import run_loop
 from paramserver.base.waiting import root_cause
 from paramserver.base.wording import echo
 from paramserver.checkpoint.storage.directory import open_storage
-from paramserver.cli.options import name_listen_in_errors, without_zookeeper
+from paramserver.cli.options import PeerOptions, name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
 from paramserver.config.address import is_loopback, parse_address, split_address
 from paramserver.config.sections import PeerConfig, TlsConfig
@@ -37,14 +36,11 @@ log = logging.getLogger(__name__)
 def run_peer(
     config: PeerConfig,
     secret: bytes,
+    options: PeerOptions,
     *,
     me: PeerId,
     shard: bool,
     role: Role | None = None,
-    join: str | None,
-    listen: str | None,
-    lifeline: int | None,
-    bootstrap: Path | None,
     embedded: bool = False,
     on_ready: Callable[[str], None] | None = None,
 ) -> None:
@@ -53,19 +49,17 @@ def run_peer(
     Args:
         config: The peer's configuration.
         secret: The cluster's shared secret.
+        options: The command's options. A launcher overrides ``secret`` and ``options.join``.
         me: The peer's identity.
         shard: Whether the peer stores slices.
         role: An additional role, such as worker.
-        join: Address of the peer that hosts the coordinator.
-        listen: The ``--listen`` value, used only in error messages.
-        lifeline: File descriptor of the launcher's pipe, which overrides ``secret`` and ``join``.
-        bootstrap: A file that overrides them instead.
         embedded: Whether this peer hosts the coordinator.
         on_ready: Called with the peer's address once it has joined.
 
     Raises:
         TryAgain: The coordinator is unreachable and no run is active.
     """
+    join, lifeline, bootstrap = options.join, options.lifeline, options.bootstrap
     info = read_bootstrap_info(lifeline) if lifeline is not None else None
     info = BootstrapInfo.read(bootstrap) if bootstrap is not None else info
     monitor = watch_coordinator if join is not None else None
@@ -91,7 +85,7 @@ def run_peer(
     )
     # A token that `paramserver status --token` can print stays out of the log.
     token = None if secret or config.status.token_file else peer.status_token
-    with name_listen_in_errors(listen):
+    with name_listen_in_errors(options.listen):
         signals = run_loop(
             _serve(peer, secret, monitor, on_ready, token, lifeline=lifeline, embedded=embedded)
         )

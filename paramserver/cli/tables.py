@@ -13,8 +13,8 @@ import typer
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, format_bytes, format_columns, pluralize
 from paramserver.cli.console import confirm_deletion
-from paramserver.cli.operate import operator
-from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
+from paramserver.cli.operate import connect_operator, resolve_cluster
+from paramserver.cli.options import ClusterOptions, Json, LocalRun
 from paramserver.errors import UserError
 from paramserver.monitor.status.summary import describe_sparse_table, is_only_rows
 
@@ -25,19 +25,15 @@ if TYPE_CHECKING:
 
 
 def tables(
+    cluster: ClusterOptions,
     words: Annotated[
         list[str] | None, typer.Argument(metavar="drop NAME", help="Drop the named tables.")
     ] = None,
     yes: Annotated[
         bool, typer.Option("--yes", help="Drop tables that have checkpoints without asking.")
     ] = False,
-    json_: Annotated[bool, typer.Option("--json", help="Print the tables as JSON.")] = False,
+    json_: Json = False,
     local: LocalRun = None,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
 ) -> None:
     """List a cluster's tables and the peers that store their slices, or drop tables."""
     names = (words or [])[1:]
@@ -46,7 +42,7 @@ def tables(
 
     async def run(*, confirmed: bool) -> list[str]:
         """Return the tables whose checkpoints need a confirmation; nothing is dropped then."""
-        async with operator(local, join, zookeeper, secret_file, config, set_) as client:
+        async with connect_operator(resolve_cluster(cluster, local)) as client:
             durable = [name for name in names if await client.is_durable(name)]
             if durable and not confirmed:
                 return durable

@@ -59,7 +59,7 @@ class Operator(Client):
         cluster_map, name = self._maps.view.map, self.selected
         names = ", ".join(cluster_map.runs)
         if name is None and len(cluster_map.runs) > 1:
-            raise UserError(f"several runs are in progress; select one with --run: {names}")
+            raise UserError(f"several runs are in progress; name one of them: {names}")
         if name is None and not cluster_map.runs:
             raise NotReady(f"cluster {self._cluster} has no run in progress")
         if name is None or name in cluster_map.runs:

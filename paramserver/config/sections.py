@@ -216,7 +216,7 @@ class ClusterConfig(Section):
         timeout: How long a request may go without progress.
         recovery_timeout: How long a run survives without workers, or while it is unreachable.
         pause_timeout: How long a standing cluster keeps the state of a recipe's run whose driver is
-            gone. The run is paused meanwhile, and ``paramserver attach`` picks it up.
+            gone. The run is paused meanwhile, and ``paramserver runs attach`` picks it up.
         session_timeout: How long the coordinator keeps a silent peer's session. Defaults to 4, or to
             0.4 times ``timeout`` if that is less.
         host: The address to listen on. Anything but loopback requires a secret, ``tls`` or

@@ -234,7 +234,7 @@ class Workers:
     def _remedy(self) -> str:
         """How to give a run a worker if it has no enabled one."""
         if self.active:
-            return f"run `paramserver set workers.{next(iter(self.active)).name}.enabled=true`"
+            return f"run `paramserver runs set workers.{next(iter(self.active)).name}.enabled=true`"
         return f"start one with `{worker_command(self.spec)}`"
 
     @property

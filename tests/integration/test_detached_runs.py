@@ -24,10 +24,10 @@ def test_a_run_in_a_bucket_fails_over_and_is_deleted(tmp_path: Path, zookeeper: 
         (host := cluster.peers[str(first.host)]).signal(signal.SIGKILL)
         host.process.wait(PATIENCE)
         hold.release()
-        result = json.loads(cluster.command("other", "attach", name, "--json").stdout)
+        result = json.loads(cluster.command("other", "runs", "attach", name, "--json").stdout)
         assert cluster.state(name).host != first.host
         cluster.storage.write(neighbor := f"detached/outputs/{name}-2/part", b"")
-        cluster.command("other", "delete", name)
+        cluster.command("other", "runs", "delete", name, "--yes")
         kept, tenure = sorted(cluster.storage.list(""))
         assert (kept, tenure.rpartition("/")[0]) == (neighbor, f"detached/tenures/{name}")
         assert sha256(tmp_path / "other" / result["model_file"]) == cluster.undisturbed()

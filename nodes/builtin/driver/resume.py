@@ -73,7 +73,7 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
                 f"{where}: {MANIFEST} is corrupt: its {key} does not match its recipe and data"
             )
     resume = load_resume(checkpoint, task, output, saved, task.recipe)
-    # Otherwise keep the checkpoint's, which `paramserver set` may have changed.
+    # Otherwise keep the checkpoint's, which `paramserver runs set` may have changed.
     if task.recipe.train.batch_size != saved.train.batch_size:
         resume = replace(resume, batch_size=task.recipe.train.batch_size)
     # Data passed as arrays lacks the column and class names that the saved model has.
@@ -112,7 +112,7 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         ConfigurationError: An immutable key was overridden; one line per key.
     """
     stored = stored_recipe(checkpoint).dump()
-    if (rate := checkpoint.run["learning_rate"]) is not None:  # from `paramserver set`
+    if (rate := checkpoint.run["learning_rate"]) is not None:  # from `paramserver runs set`
         stored["train"] |= {"learning_rate": rate, "warmup": 0}
     stored["data"] = _with_moved_data(checkpoint, stored["data"])
     loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, ENV_ALIASES)

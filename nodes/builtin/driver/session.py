@@ -15,10 +15,10 @@ from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_tabular_schema
 from nodes.builtin.models.warm_start import matching_rows, warm_start
 from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.recipe.loading import RECIPE_HEADER, recipe_file
+from nodes.builtin.recipe.loading import recipe_file
 from nodes.builtin.solvers.distributed.checks import check_solver
 from nodes.run.advice import check_rounds
-from nodes.run.locations import RECIPE_FILE
+from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
 from nodes.run.peers import (
     check_reserved_gpus,
     plan_peers,

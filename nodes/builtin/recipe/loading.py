@@ -22,7 +22,7 @@ from nodes.builtin.data.paths import exists, is_pattern, pattern_root
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.file import read_recipe
 from nodes.builtin.recipe.config import Recipe
-from nodes.run.locations import RECIPE_FILE, parse_path, sanitize_name
+from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER, parse_path, sanitize_name
 from nodes.run.settings import check_protected_keys, make_absolute
 from paramserver.base.files import open_file
 from paramserver.base.wording import did_you_mean
@@ -35,10 +35,6 @@ from paramserver.errors import ConfigurationError
 
 ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}
 SUFFIXES = (".toml", ".json")
-RECIPE_HEADER = "# The recipe of run "
-"""The start of a generated recipe file. A file without it belongs to the user and is not
-overwritten.
-"""
 
 
 def bundled_recipes() -> tuple[str, ...]:

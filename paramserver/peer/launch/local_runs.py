@@ -1,4 +1,4 @@
-"""Lets commands such as ``paramserver checkpoint`` discover the same user's local runs.
+"""Lets commands such as ``paramserver runs checkpoint`` discover the same user's local runs.
 
 A local run's random secret is never written to disk. It lives in a memfd of the launcher and
 disappears with that process. Commands read it through Linux's /proc, which only the same user and
@@ -97,7 +97,9 @@ def find_local_run(name: str | None) -> LocalRun:
     names = ", ".join(sorted(info.run for info in found))
     matches = [info for info in found if name in (None, info.run)]
     if len(matches) > 1:
-        raise UserError(f"several local runs are in progress; select one with --run: {names}")
+        raise UserError(
+            f"several local runs are in progress; name one as RUN or with --run: {names}"
+        )
     if not matches:
         missing = f"no local run {name} in progress" if name else "no local run in progress"
         others = f" (available: {names})" if found else ""

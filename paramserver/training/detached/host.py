@@ -235,7 +235,7 @@ class DriverHost:
         name, cluster_map = request.message.run, self._peer.view.map
         is_live = name in cluster_map.runs or cluster_map.queued(name) is not None
         if is_live and await self._calls.run(self._stored(name).state) is None:  # a script's run
-            raise UserError(f"run {name} has not ended: `paramserver stop` ends it")
+            raise UserError(f"run {name} has not ended: `paramserver runs stop` ends it")
         try:
             await self._calls.run(self._stored(request.message.run).delete)
         except LockLost as error:

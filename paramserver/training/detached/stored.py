@@ -143,8 +143,8 @@ def verify(part: Part, content: bytes | bytearray | memoryview, run: str) -> Non
 def already_training(run: str) -> UserError:
     """Return the error for a run that cannot be submitted again, because it has not ended."""
     return UserError(
-        f"the cluster is already training a run {run}: `paramserver attach` follows it, and "
-        "`paramserver stop` ends it"
+        f"the cluster is already training a run {run}: `paramserver runs attach` follows it, and "
+        "`paramserver runs stop` ends it"
     )
 
 
@@ -323,7 +323,7 @@ class StoredRun:
         state = None
         with contextlib.suppress(InvalidDocument):
             if (state := self.state()) is not None and not state.ended:
-                raise UserError(f"run {self.name} has not ended: `paramserver stop` ends it")
+                raise UserError(f"run {self.name} has not ended: `paramserver runs stop` ends it")
         slices = self._slices.files()
         if not slices and not any(self._keys_in(one) for one in FOLDERS if one != "tenures"):
             raise UserError(f"the cluster's storage has no run {self.name}")

@@ -214,7 +214,7 @@ class StoredDriver:
         while not (await asyncio.wait({training}, timeout=SYNC_INTERVAL))[0]:
             try:
                 if not self._stopping and await self._call(self._writer.stored.stop_requested):
-                    self._stopping = self._stop("`paramserver stop`")
+                    self._stopping = self._stop("`paramserver runs stop`")
                 changes = {**self._progress(), "waits_for": self._waits_for()}
                 await self._call(partial(self._writer.sync, changes))
             except StorageFailed as error:

@@ -47,7 +47,7 @@ def taken_over(run: str) -> LockLost:
     """Return the error of a driver that has been replaced."""
     return LockLost(
         f"another driver has taken over run {run}, because this one seemed gone: see "
-        f"`paramserver attach {run}`"
+        f"`paramserver runs attach {run}`"
     )
 
 

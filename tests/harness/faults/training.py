@@ -23,8 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.builtin.models.file import MODEL_FILE
-from nodes.builtin.recipe.loading import RECIPE_HEADER
-from nodes.run.locations import RECIPE_FILE
+from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
 from paramserver.base.identity import PeerId
 from paramserver.client.connect import Client, open_client
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES

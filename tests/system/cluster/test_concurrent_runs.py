@@ -121,7 +121,7 @@ async def test_queue_is_visible_and_commands_select_a_run(tmp_path: Path) -> Non
         assert listed == {name: runs.workers(name) for name in "ab"}
 
         await client.cluster_map()
-        with pytest.raises(UserError, match="select one with --run: (a, b|b, a)$"):
+        with pytest.raises(UserError, match="name one of them: (a, b|b, a)$"):
             await client.set_batch_size(32)
         for name, error in (("c", "run c is queued: it is waiting for 1"), ("d", "no run d in")):
             client.selected = name

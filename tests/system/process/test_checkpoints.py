@@ -174,7 +174,7 @@ def test_sigterm_shuts_a_worker_down_gracefully(tmp_path: Path) -> None:
 
 def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
     env = {"XDG_STATE_HOME": str(tmp_path / "state")}
-    none = run("paramserver", "checkpoint", cwd=tmp_path, **env)
+    none = run("paramserver", "runs", "checkpoint", cwd=tmp_path, **env)
     assert none.returncode == 3
     assert "no local run in progress" in none.stderr
     arguments = ["train", "digits", "--epochs", "100000", "--json", "--peers", "1"]
@@ -189,7 +189,7 @@ def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
         assert (seen["run"]["phase"], seen["run"]["total_epochs"]) == ("train", 100_000)
         configured = run("paramserver", "config", "get", seen["run"]["run"], cwd=tmp_path, **env)
         assert json.loads(configured.stdout)["recipe"]["train"]["epochs"] == 100_000
-        asked = run("paramserver", "checkpoint", cwd=tmp_path, **env)
+        asked = run("paramserver", "runs", "checkpoint", cwd=tmp_path, **env)
         assert asked.returncode == 0, asked.stderr
         directory = Path(asked.stdout.strip())
         assert (directory / "manifest.json").exists()
@@ -199,7 +199,9 @@ def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
             assert twice.returncode == 2, "the running launcher must lock the directory"
             assert str(output) in twice.stderr
         for value, code in (("32", 0), ("1000000", 2), ("many", 2)):
-            done = run("paramserver", "set", f"train.batch_size={value}", cwd=tmp_path, **env)
+            done = run(
+                "paramserver", "runs", "set", f"train.batch_size={value}", cwd=tmp_path, **env
+            )
             assert done.returncode == code, done.stderr
             assert done.stderr.count("\n") == 1
         running.signal(signal.SIGTERM)

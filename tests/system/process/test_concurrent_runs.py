@@ -62,10 +62,10 @@ def test_three_runs_match_their_solo_checksums_beside_a_diverging_one(tmp_path: 
         drivers = [train(f"shared-{seed}", "--seed", seed) for seed in SEEDS]
         host.wait_until(lambda: sum(map(bool, steps())) == 3, 120.0)
 
-        ambiguous = run("paramserver", "checkpoint", *join, cwd=tmp_path)
-        assert (ambiguous.returncode, "select one with --run" in ambiguous.stderr) == (2, True)
+        ambiguous = run("paramserver", "runs", "checkpoint", *join, cwd=tmp_path)
+        assert (ambiguous.returncode, "name one of them" in ambiguous.stderr) == (2, True)
         name = re.findall(r"run (digits-[\w-]+)", drivers[1].stderr)[0]
-        saved = run("paramserver", "checkpoint", "--run", name, *join, cwd=tmp_path)
+        saved = run("paramserver", "runs", "checkpoint", name, *join, cwd=tmp_path)
         assert "shared-2/checkpoints/" in saved.stdout, saved.stderr
 
         diverging = train("diverging", "--set", "train.learning_rate=1e30")

@@ -1,4 +1,4 @@
-"""``paramserver set`` controls a run of real processes, and its settings survive a resume."""
+"""``paramserver runs set`` controls a run of real processes, and its settings survive a resume."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_learning_rate_and_disabled_worker_survive_a_resume(tmp_path: Path) -> N
     output = tmp_path / "run"
 
     def change(assignment: str, code: int = 0) -> str:
-        done = run("paramserver", "set", assignment, cwd=tmp_path, **env)
+        done = run("paramserver", "runs", "set", assignment, cwd=tmp_path, **env)
         assert (done.returncode, done.stderr.count("\n")) == (code, 1), done.stderr
         return done.stderr
 

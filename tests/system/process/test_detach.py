@@ -124,14 +124,16 @@ def test_a_detached_run_survives_its_submitter_and_the_peer_that_drives_it(
         assert drivers
         assert not wait_for_exit(drivers, PATIENCE)
         hold.release()
-        attached = cluster.command("colleague", "attach", name, "--json", "--output", "model")
+        attached = cluster.command(
+            "colleague", "runs", "attach", name, "--json", "--output", "model"
+        )
         result, last = json.loads(attached.stdout), cluster.state(name)
         assert (result["status"], result["epochs"]) == ("done", 12)
         assert result["history"]["epoch"][-1] == 12
         assert last.tenure > first.tenure
         for state in (first, last):  # the output of both drivers
             assert f"driving it on {state.host}" in attached.stderr
-        downloaded = Path(cluster.command("other", "download", name).stdout.strip())
+        downloaded = Path(cluster.command("other", "runs", "download", name).stdout.strip())
         expected = cluster.undisturbed()
         assert sha256(tmp_path / "other" / downloaded / "model.safetensors") == expected
         assert sha256(tmp_path / "colleague" / result["model_file"]) == expected
@@ -173,7 +175,7 @@ def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(
         assert "has its weights in cluster.storage" in alone.stderr
     hold.release()
     with standing(tmp_path, f"{zookeeper}/again", hold, shards=1) as cluster:
-        command = ("attach", name) if detached else ("train", "--resume", "mine")
+        command = ("runs", "attach", name) if detached else ("train", "--resume", "mine")
         result = json.loads(cluster.command("user", *command, "--json").stdout)
         assert attempt_and_step(Path(result["checkpoint"]))[0] > 1, "it started from scratch"
         assert sha256(tmp_path / "user" / result["model_file"]) == cluster.undisturbed(adam)
@@ -201,13 +203,13 @@ def test_an_attached_run_outlives_its_submitter(
                 assert "another driver has taken over" in training.stderr
         if not storage:
             assert "paused" in cluster.command("other", "runs").stdout
-            refused = cluster.command("other", "attach", name, code=2)
+            refused = cluster.command("other", "runs", "attach", name, code=2)
             assert "attach on the machine that submitted it" in refused.stderr
             refused = cluster.command("other", "train", *RECIPE, "--detach", code=2)
             assert "has cluster.storage" in refused.stderr
         hold.release()
         user = "other" if storage else "submitter"
-        attached = cluster.command(user, "attach", name, "--json")
+        attached = cluster.command(user, "runs", "attach", name, "--json")
         assert "continuing attempt 1 from its state in the cluster" in attached.stderr
         model = tmp_path / user / json.loads(attached.stdout)["model_file"]
         assert sha256(model) == cluster.undisturbed()
@@ -228,13 +230,13 @@ def test_a_frozen_driver_is_replaced_and_a_stopped_run_resumes(
         cluster.worker.wait_until(lambda: cluster.state(name).tenure > first.tenure, PATIENCE)
         signal_all([host, *drivers], signal.SIGCONT)
         assert not wait_for_exit(drivers, PATIENCE)
-        cluster.command("user", "stop", name)
+        cluster.command("user", "runs", "stop", name)
         assert cluster.state(name).status == "stopped"
-        assert "driving it on" in cluster.command("user", "logs", name).stdout
-        directory = cluster.command("user", "download", name).stdout.strip()
+        assert "driving it on" in cluster.command("user", "runs", "logs", name).stdout
+        directory = cluster.command("user", "runs", "download", name).stdout.strip()
         hold.release()
         cluster.command("user", "train", "--resume", directory, "--detach")
-        result = json.loads(cluster.command("other", "attach", name, "--json").stdout)
+        result = json.loads(cluster.command("other", "runs", "attach", name, "--json").stdout)
         assert sha256(tmp_path / "other" / result["model_file"]) == cluster.undisturbed()
 
 
@@ -266,11 +268,11 @@ def test_a_bad_submission_ends_its_run_and_reads_no_file(tmp_path: Path, zookeep
     with standing(tmp_path, zookeeper, Hold(tmp_path, 1000), shards=1) as cluster:
         asyncio.run(submit(cluster.address))
         for name, reason in (("invalid", "model"), ("no-data", "it has no file fingerprint")):
-            error = cluster.command("user", "attach", name, code=2).stderr.splitlines()[-1]
+            error = cluster.command("user", "runs", "attach", name, code=2).stderr.splitlines()[-1]
             assert "the submission cannot be trained" in error
             assert reason in error
-            cluster.command("user", "download", name)  # again, although it has no recipe
-        result = json.loads(cluster.command("user", "attach", "prying", "--json").stdout)
+            cluster.command("user", "runs", "download", name)  # again, although it has no recipe
+        result = json.loads(cluster.command("user", "runs", "attach", "prying", "--json").stdout)
         assert result["examples"] == dataset.examples
         assert not (tmp_path / "written").exists()
 
@@ -280,33 +282,33 @@ def test_no_command_overwrites_later_training(tmp_path: Path, zookeeper: str) ->
     hold = Hold(tmp_path, gradients=30)
     with standing(tmp_path, zookeeper, hold, shards=1) as cluster:
         name = cluster.command("user", "train", *RECIPE, OFTEN, "--detach").stdout.strip()
-        with cluster.start("user", "logs", name, "--follow") as following:
+        with cluster.start("user", "runs", "logs", name, "--follow") as following:
             cluster.worker.wait_until(lambda: cluster.state(name).checkpoint is not None, PATIENCE)
-            cluster.command("user", "download", name, "--output", "early")
+            cluster.command("user", "runs", "download", name, "--output", "early")
             for arguments, reason in (
                 (("train", "--resume", "early"), "already training"),
-                (("delete", name), "has not ended"),
-                (("attach", name, "--output", "."), "is not empty"),
+                (("runs", "delete", name, "--yes"), "has not ended"),
+                (("runs", "attach", name, "--output", "."), "is not empty"),
             ):
                 assert reason in cluster.command("user", *arguments, code=2).stderr
             hold.release()
             followed = following.process.communicate(timeout=PATIENCE)[0].decode()
             assert following.process.returncode == 0
-        assert followed == cluster.command("user", "logs", name).stdout
+        assert followed == cluster.command("user", "runs", "logs", name).stdout
         assert "epoch 12/12" in followed
         done = cluster.state(name)
         for how in ((), ("--detach",)):
             refused = cluster.command("user", "train", "--resume", "early", *how, code=2)
             assert f"further, to checkpoint {done.checkpoint}" in refused.stderr
         assert cluster.state(name) == done
-        cluster.command("user", "download", name, "--output", "early")
+        cluster.command("user", "runs", "download", name, "--output", "early")
         model = tmp_path / "user/early/model.safetensors"
         (model.parent / f"checkpoints/{name}-2-{done.steps + 1:09d}").mkdir()
         model.write_bytes(b"trained further")
-        refused = cluster.command("user", "download", name, "--output", "early", code=2)
+        refused = cluster.command("user", "runs", "download", name, "--output", "early", code=2)
         assert "ahead of the cluster's copy" in refused.stderr
         assert model.read_bytes() == b"trained further"
-        cluster.command("user", "delete", name)
+        cluster.command("user", "runs", "delete", name, "--yes")
         assert [*cluster.storage.list("detached")] == [f"detached/tenures/{name}/{done.tenure + 1}"]
 
 
@@ -322,7 +324,7 @@ def test_a_detached_warm_start_begins_with_the_submitters_weights(
         warm = (*short, "--set=model.weights=cold/model.safetensors")
         cluster.command("user", "train", *warm, "--output", "attached")
         name = cluster.command("user", "train", *warm, "--detach").stdout.strip()
-        cluster.command("user", "attach", name, "--output", "detached")
+        cluster.command("user", "runs", "attach", name, "--output", "detached")
     cold, attached, detached = (
         sha256(tmp_path / "user" / one / "model.safetensors")
         for one in ("cold", "attached", "detached")
@@ -340,11 +342,11 @@ def test_stop_ends_a_queued_an_attached_and_a_paused_run(
             first.wait_until(lambda: "training on" in first.stderr, PATIENCE)
             with cluster.start("other", "train", "iris") as second:
                 second.wait_until(lambda: "is queued" in second.stderr, PATIENCE)
-                cluster.command("admin", "stop", name_of(second))
+                cluster.command("admin", "runs", "stop", name_of(second))
                 assert second.process.wait(PATIENCE) == 1
-                assert "taken out of the queue by `paramserver stop`" in second.stderr
+                assert "taken out of the queue by `paramserver runs stop`" in second.stderr
             first.wait_until(lambda: "  step " in first.stderr, PATIENCE)
-            cluster.command("admin", "stop", name_of(first))
+            cluster.command("admin", "runs", "stop", name_of(first))
             _, result = first.finish()
             assert result["status"] == "stopped"
             assert (tmp_path / "user" / result["model_file"]).exists()
@@ -352,7 +354,7 @@ def test_stop_ends_a_queued_an_attached_and_a_paused_run(
             third.wait_until(lambda: "  step " in third.stderr, PATIENCE)
         name, shard = name_of(third), cluster.peers["shard-0"]
         shard.wait_until(lambda: f"run {name} is paused" in shard.stderr, PATIENCE)
-        cluster.command("admin", "stop", name)
+        cluster.command("admin", "runs", "stop", name)
         shard.wait_until(lambda: not cluster.runs(), PATIENCE)
         listed = json.loads(cluster.command("admin", "runs", "--json").stdout)
         assert [(one["run"], one["status"]) for one in listed] == [(name, "stopped")] * storage
@@ -410,7 +412,7 @@ def test_another_machine_downloads_the_model_of_a_run_that_failed_over(tmp_path:
         assert not wait_for_exit(drivers, PATIENCE)
         hold.release()
         worker.wait_until(lambda: bool((now := stored.state()) and now.ended), PATIENCE)
-        downloaded = finish(outside, "download", name)
+        downloaded = finish(outside, "runs", "download", name)
         last = stored.state()
         assert last is not None
         assert (downloaded["status"], [last.host]) == ("done", [*shards])

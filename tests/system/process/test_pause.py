@@ -93,7 +93,7 @@ def test_run_without_workers_is_checkpointed_on_sigterm(tmp_path: Path) -> None:
     with PausableRun(tmp_path, "bsp", epochs=EPOCHS, timeout=TIMEOUT) as paused:
         paused.freeze("workers")
         paused.wait_until(lambda: paused.stderr.count(" was evicted: ") == 2)
-        asked = run("paramserver", "checkpoint", cwd=tmp_path)
+        asked = run("paramserver", "runs", "checkpoint", cwd=tmp_path)
         assert asked.returncode == 0, asked.stderr
         assert (Path(asked.stdout.strip()) / "manifest.json").exists()
         paused.terminate()

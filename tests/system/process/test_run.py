@@ -173,7 +173,9 @@ def test_an_error_after_the_loop_keeps_the_model_and_a_resume_repeats_that_code(
     other = complete(home, *SMALL, "--resume", "out", *script, "--width", "4")
     assert other.returncode == 2
     assert "does not match the checkpoint" in other.stderr
-    assert "paramserver run --resume out" in run("paramserver", "runs", "out", cwd=home).stdout
+    assert (
+        "paramserver run --resume out" in run("paramserver", "runs", "list", "out", cwd=home).stdout
+    )
     wrong = run("paramserver", "train", "--resume", "out", cwd=home)
     assert (wrong.returncode, "paramserver run --resume out" in wrong.stderr) == (2, True)
 

@@ -58,7 +58,7 @@ def test_a_detached_warm_start_begins_with_the_submitters_rows(
         warm = (*TRAIN, f"--set=model.weights=cold/{MODEL_FILE}")
         cluster.command("user", *warm, "--output", "attached")
         name = cluster.command("user", *warm, "--detach").stdout.strip()
-        cluster.command("user", "attach", name, "--output", "detached")
+        cluster.command("user", "runs", "attach", name, "--output", "detached")
     assert sha256(home / "detached" / MODEL_FILE) == sha256(home / "attached" / MODEL_FILE)
     assert np.array_equal(
         MappedRows.open(home / "detached" / MODEL_FILE)["fields"].lookup(ids), values

@@ -185,12 +185,12 @@ def test_operator_commands_work_through_zookeeper(tmp_path: Path, zookeeper: str
     def ask(*words: str) -> CompletedProcess[str]:
         return run("paramserver", *words, *there, cwd=tmp_path)
 
-    for words in [("checkpoint",), ("config", "get")]:
+    for words in [("runs", "checkpoint"), ("config", "get")]:
         none = ask(*words)
         assert none.returncode == 3
         assert none.stderr.startswith("paramserver: there is no cluster 'local' of generation 1 at")
     with peers(tmp_path, address, "shard-1", "worker-1", "worker-2", **THROTTLED_ENV):
-        none = ask("checkpoint")
+        none = ask("runs", "checkpoint")
         assert none.returncode == 3
         assert none.stderr == "paramserver: cluster local has no run in progress\n"
         assert ask("config", "get").stdout == ""
@@ -202,10 +202,10 @@ def test_operator_commands_work_through_zookeeper(tmp_path: Path, zookeeper: str
             wrong = ask("config", "get", "mine")
             assert (wrong.returncode, wrong.stdout) == (2, "")
             assert wrong.stderr.endswith(f"has no run 'mine'; available: {name}\n")
-            made = ask("checkpoint")
+            made = ask("runs", "checkpoint")
             assert made.returncode == 0, made.stderr
             assert Path(made.stdout.strip()).parent == tmp_path / "out" / "checkpoints"
-            assert ask("set", "train.batch_size=64").returncode == 0
+            assert ask("runs", "set", "train.batch_size=64").returncode == 0
             training.signal(signal.SIGTERM)
             _, result = training.finish()
     assert result["status"] == "stopped"

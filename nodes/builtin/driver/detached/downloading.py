@@ -8,8 +8,7 @@ import json
 import shlex
 from pathlib import Path
 
-from nodes.builtin.recipe.loading import RECIPE_HEADER
-from nodes.run.locations import RECIPE_FILE
+from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
 from paramserver.base.files import write_atomic
 from paramserver.checkpoint.runs.files import (
     CHECKPOINTS_DIR,

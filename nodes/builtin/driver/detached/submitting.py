@@ -58,7 +58,13 @@ async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
     """Hand a run to the cluster, which starts a driver for it."""
     async with _connect(plan.task.recipe, join) as runs:
         await _submit(runs, plan, None)
-    command = ["paramserver", "attach", plan.run, *join_options(plan.task.recipe.cluster, join)]
+    command = [
+        "paramserver",
+        "runs",
+        "attach",
+        plan.run,
+        *join_options(plan.task.recipe.cluster, join),
+    ]
     echo(f"the cluster has run {plan.run}; follow it with `{shlex.join(command)}`")
 
 
@@ -101,7 +107,7 @@ async def _check_replaceable(runs: StoredRuns, run: str, checkpoint: str) -> Non
     if is_ahead(state.checkpoint, checkpoint):
         raise UserError(
             f"the cluster has trained run {run} further, to checkpoint {state.checkpoint}: "
-            "`paramserver download` copies that, so that you can resume from it"
+            "`paramserver runs download` copies that, so that you can resume from it"
         )
 
 

@@ -1,4 +1,4 @@
-"""The session of a driver that takes a run over, on a shard or with ``paramserver attach``."""
+"""The session of a driver that takes a run over, on a shard or with ``paramserver runs attach``."""
 
 from __future__ import annotations
 

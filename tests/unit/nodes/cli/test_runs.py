@@ -1,4 +1,4 @@
-"""`paramserver runs` shows each run's time, status and resume command."""
+"""`paramserver runs`: the list of local runs, the argument RUN, and the arguments of `set`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from nodes.cli.runs import runs
+from nodes.cli.runs.control import set_value
+from nodes.cli.runs.listing import list_runs
+from nodes.cli.runs.selection import parse_run
+from paramserver.cli.options import ClusterOptions
+from paramserver.errors import UserError
 from paramserver.training.driver.directory import RUNS, RunDirectory
 from paramserver.training.result import Result
 
@@ -25,7 +29,7 @@ def write(folder: Path, age: int, result: str | None = None, events: str | None 
 
 
 def listed(capsys: pytest.CaptureFixture[str], folder: Path) -> list[list[str]]:
-    runs(folder)
+    list_runs(ClusterOptions(), folder)
     lines = capsys.readouterr().out.splitlines()
     return [[cell.strip() for cell in line.split("  ") if cell.strip()] for line in lines]
 
@@ -95,7 +99,7 @@ def test_empty_listing_suggests_training(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    runs()
+    list_runs(ClusterOptions())
     assert capsys.readouterr() == (
         "",
         "no runs in runs: start one with `paramserver train digits`\n",
@@ -110,3 +114,43 @@ def test_runs_in_the_current_directory_are_listed(
     write(tmp_path / "mine", 200, Result("b", "iris", "done").to_json(), events="{}")
     write(tmp_path / "no run of ours", 300)
     assert [row[-1] for row in listed(capsys, RUNS)] == ["runs/one", "mine"]
+
+
+def test_local_runs_are_listed_as_json(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    write(tmp_path / "one", 0, result='{"status": "stopped", "epochs": 2}')
+    list_runs(ClusterOptions(), tmp_path, json_=True)
+    (row,) = json.loads(capsys.readouterr().out)
+    assert (row["directory"], row["status"], row["epochs"]) == (str(tmp_path / "one"), "stopped", 2)
+    assert row["resume"] == f"paramserver train --resume {tmp_path / 'one'}"
+
+
+def test_a_run_is_given_by_name_or_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write(Path("recipe"), 0)
+    Path("recipe/recipe.toml").write_text("# The recipe of run first.\n")
+    write(Path("script"), 0)
+    Path("script/checkpoints/1-000000048/manifest.json").write_text('{"spec": {"name": "second"}}')
+    Path("unrelated").mkdir()
+    assert parse_run("recipe") == ("first", Path("recipe"))
+    assert parse_run("./script/") == ("second", Path("script"))
+    assert parse_run("third") == parse_run("runs/third") == ("third", RUNS / "third")
+    assert parse_run("unrelated") == ("unrelated", RUNS / "unrelated")
+    for wrong in ("", "..", "runs/..", "./unrelated", "a b", "s3://bucket/first"):
+        with pytest.raises(UserError, match="neither the name nor the directory"):
+            parse_run(wrong)
+
+
+@pytest.mark.parametrize(
+    ("assignment", "text"),
+    [
+        ("train.epochs=3", "only train.batch_size=N, "),
+        ("train.batch_size", "a positive integer"),
+        *((f"train.learning_rate={rate}", "a number from 0") for rate in ("nan", "inf", "-1", "x")),
+        ("workers.a.b.enabled=no", "true or false"),
+    ],
+)
+def test_invalid_assignment_is_refused(assignment: str, text: str) -> None:
+    with pytest.raises(UserError, match=text):
+        set_value([assignment], ClusterOptions())

@@ -1,4 +1,4 @@
-"""How long `paramserver checkpoint` waits, on virtual time."""
+"""How long `paramserver runs checkpoint` waits, on virtual time."""
 
 from __future__ import annotations
 

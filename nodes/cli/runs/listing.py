@@ -1,27 +1,29 @@
-"""The ``paramserver runs`` command: list the runs in a directory and how to resume them."""
+"""The command ``paramserver runs list``: the runs in a directory or on a cluster."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import os
-import re
 import shlex
 import time
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, NamedTuple, get_args
+from typing import Annotated, Any, get_args
 
 import typer
 from pydantic import BaseModel, ConfigDict
 
-from nodes.builtin.models.file import MODEL_FILE
 from nodes.builtin.search.journal import JOURNAL_FILE
+from nodes.cli.runs.selection import call, read_checkpoint_spec, read_rows
 from nodes.run.locations import RECIPE_FILE
 from nodes.run.settings import AUTH_FILE
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, format_columns, pluralize
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES
-from paramserver.cli.options import ConfigFile, Join, Secret, Sets, ZooKeeper
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR
+from paramserver.cli.console import print_result
+from paramserver.cli.operate import resolve_cluster
+from paramserver.cli.options import ClusterOptions, Json
 from paramserver.config.documents import MAX_DOCUMENT_BYTES, Key, leaves, read_document
 from paramserver.config.launch import ManagerName
 from paramserver.config.spec.run import SCRIPT_TASK
@@ -34,10 +36,9 @@ RUN_FILES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)
 """A directory that contains any of these is a run directory."""
 TAIL_BYTES = 64 << 10
 """Bytes read from the end of an event log to find the last event."""
+METRICS = {"accuracy": "accuracy", "test_loss": "test loss", "loss": "training loss"}
 AUTH_KEY = tuple(AUTH_FILE.split("."))
 REMOTE_MANAGERS = tuple(name for name in get_args(ManagerName) if name != "local")
-RUN_NAME = re.compile(r"(.+)-\d{8}-\d{6}-[0-9a-f]+")
-"""Matches a generated run name; group 1 is the recipe name."""
 
 
 class Outcome(BaseModel):
@@ -52,112 +53,97 @@ class Outcome(BaseModel):
     test_loss: float | None = None
     loss: float | None = None
 
-    def metric(self) -> str:
-        """Format the first available of accuracy, test loss and training loss."""
-        for name, value in (
-            ("accuracy", self.accuracy),
-            ("test loss", self.test_loss),
-            ("training loss", self.loss),
-        ):
-            if value is not None:
-                return f"{name} {value:.4f}"
-        return ""
 
-
-class Row(NamedTuple):
-    """One listed run: its last modification time, table cells and resume command."""
-
-    when: float
-    cells: tuple[str, ...]
-    command: str | None
-
-
-def runs(
+def list_runs(
+    cluster: ClusterOptions,
     directory: Annotated[
         Path, typer.Argument(metavar="DIR", help="A run directory, or a directory of runs.")
     ] = RUNS,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
-    config: ConfigFile = None,
-    set_: Sets = None,
-    json_: Annotated[bool, typer.Option("--json", help="Print a cluster's runs as JSON.")] = False,
+    json_: Json = False,
 ) -> None:
     """List runs, oldest first, with their status, metrics and resume command.
 
-    By default, lists the runs in ./runs and those that --output wrote to the current directory.
-    With --join, --zookeeper or --config, lists the runs of that cluster.
+    By default, this lists the runs in ./runs and those that --output wrote to the current directory.
+    With --join, --zookeeper or --config, it lists the runs of that cluster.
     """
-    if join or zookeeper or config:
-        from nodes.cli.detached import list_runs, standing_cluster
-
+    if cluster.join or cluster.zookeeper or cluster.config:
         if directory != RUNS:
             raise UserError("pass either a directory or a cluster, not both")
-        list_runs(standing_cluster(join, zookeeper, secret_file, config, set_), json_=json_)
+        target = resolve_cluster(cluster)
+        rows = call(target, read_rows)
+        if not rows:
+            echo(f"cluster {target.cluster.name} has no runs")
+        print_result(rows, format_columns([_cluster_cells(row) for row in rows]), json_=json_)
         return
-    if json_:
-        raise UserError("--json lists the runs of a cluster: add --join or --zookeeper")
     if directory != RUNS and not directory.is_dir():
         raise UserError(f"{directory}: no such directory")
     candidates = [directory, *directory.glob("*/")]
     matches = [path for path in candidates if any(map(_mtime, map(path.joinpath, RUN_FILES)))]
     if directory == RUNS:  # also runs that --output wrote to the current directory
         matches += [path for path in Path().glob("*/") if _mtime(path / EVENTS_FILE)]
-    rows = sorted(map(_row, matches))
-    if not rows:
+    local = sorted(map(_local_row, matches), key=lambda row: (row["modified"], row["directory"]))
+    if not local:
         echo(f"no runs in {directory}: start one with `paramserver train digits`")
-    for row, line in zip(rows, format_columns([row.cells for row in rows]), strict=True):
-        print(line)
-        if row.command is not None:
-            print(f"    resume with: {row.command}")
+    lines = []
+    for row, line in zip(local, format_columns([*map(_local_cells, local)]), strict=True):
+        lines += [line, f"    resume with: {row['resume']}"] if row["resume"] else [line]
+    print_result(local, lines, json_=json_)
 
 
-def latest_run(recipe: str) -> Path | None:
-    """Return the directory in ./runs with the recipe's newest model, or None."""
-    matches = [
-        (when, path)
-        for path in RUNS.glob("*/")
-        if (named := RUN_NAME.fullmatch(path.name)) is not None
-        and named[1] == recipe
-        and (when := _mtime(path / MODEL_FILE))
-    ]
-    return max(matches)[1] if matches else None
+def _local_cells(row: Mapping[str, Any]) -> tuple[str, ...]:
+    return _time(row["modified"]), row["recipe"], _status(row), _metric(row), row["directory"]
 
 
-def _row(path: Path) -> Row:
+def _cluster_cells(row: Mapping[str, Any]) -> tuple[str, ...]:
+    note = f"waiting for {row['waits_for']}" if row["waits_for"] else ""
+    return (
+        row["run"],
+        _time(row["submitted"]),
+        "detached" if row["detached"] else "attached",
+        _status(row),
+        _metric(row),
+        f"on {row['driver']}" if row["driver"] else "",
+        str(row["error"]) if row["status"] == "failed" else note,
+    )
+
+
+def _time(seconds: float | None) -> str:
+    return "" if seconds is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds))
+
+
+def _status(row: Mapping[str, Any]) -> str:
+    after = f" after {pluralize(row['epochs'], 'epoch')}" if row["epochs"] else ""
+    return f"{row['status']}{after}"
+
+
+def _metric(row: Mapping[str, Any]) -> str:
+    """Format the first of `METRICS` that a run has."""
+    known = (f"{name} {row[key]:.4f}" for key, name in METRICS.items() if row.get(key) is not None)
+    return next(known, "")
+
+
+def _local_row(path: Path) -> dict[str, Any]:
+    """Describe the run in a directory, with the keys of ``paramserver runs list --json``."""
     running = is_locked(path)
     outcome = _outcome(path, running)
     recipe = _recipe(path)
-    when = max(_mtime(path / name) for name in RUN_FILES)
-    cells = (
-        time.strftime("%Y-%m-%d %H:%M", time.localtime(when)),
-        outcome.recipe or str(recipe.get(("name",), "")),
-        outcome.status + (f" after {pluralize(outcome.epochs, 'epoch')}" if outcome.epochs else ""),
-        outcome.metric(),
-        str(path),
-    )
     resumes = not running and outcome.status != "done" and any(path.glob(f"{CHECKPOINTS_DIR}/*"))
     command = f"paramserver train --resume {shlex.quote(str(path))}" if resumes else None
-    if command is not None and recipe.get(
-        AUTH_KEY
-    ):  # credentials are never taken from a checkpoint
+    if command is not None and recipe.get(AUTH_KEY):  # a checkpoint has no credentials
         command += f" --set {AUTH_FILE}=FILE"
     if command is not None and (manager := recipe.get(("launch", "on"))) in REMOTE_MANAGERS:
         command += f" --on {manager}  # and your options for {manager}"
-    if resumes and not recipe and _is_script_run(path):
+    if resumes and not recipe and read_checkpoint_spec(path).get("task") == SCRIPT_TASK:
         command = f"paramserver run --resume {shlex.quote(str(path))} SCRIPT ARGS"
     if not running and outcome.status != "done" and _mtime(path / JOURNAL_FILE):
         command = f"paramserver search --resume {shlex.quote(str(path))}"
-    return Row(when, cells, command)
-
-
-def _is_script_run(path: Path) -> bool:
-    """Return True if a run's checkpoints say that ``paramserver run`` wrote them."""
-    for manifest in path.glob(f"{CHECKPOINTS_DIR}/*/{MANIFEST}"):
-        corrupt = ValueError, RecursionError, LookupError, TypeError
-        with contextlib.suppress(OSError, *corrupt), open_file(manifest) as file:
-            return bool(json.loads(file.read(MAX_MANIFEST_BYTES))["spec"]["task"] == SCRIPT_TASK)
-    return False
+    return {
+        **outcome.model_dump(),
+        "recipe": outcome.recipe or str(recipe.get(("name",), "")),
+        "directory": str(path),
+        "modified": max(_mtime(path / name) for name in RUN_FILES),
+        "resume": command,
+    }
 
 
 def _recipe(path: Path) -> dict[Key, object]:

@@ -1,0 +1,162 @@
+"""The commands that act on a run in progress: ``runs checkpoint``, ``set`` and ``stop``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from nodes.cli.runs.selection import RUN_HELP, Found, Run, call, find, look_up, resolve_run
+from paramserver.base.timing import POLL_INTERVAL
+from paramserver.base.wording import echo
+from paramserver.cli.console import print_result
+from paramserver.cli.operate import ClusterTarget, connect_operator, operate
+from paramserver.cli.options import ClusterOptions, Json
+from paramserver.client.operator import Operator
+from paramserver.cluster.coordination.records import Records
+from paramserver.cluster.map import read_map
+from paramserver.config.spec.rates import MAX_RATE
+from paramserver.errors import BadVersion, InvalidDocument, TryAgain, UserError
+from paramserver.training.detached.client import StoredRuns
+from paramserver.training.driver.ownership import discard
+
+SETTINGS = "train.batch_size=N, train.learning_rate=RATE or workers.NAME.enabled=true|false"
+Outcome = tuple[Literal["ended", "discarded", "dequeued", "stopping"], str]
+"""What `stop` did to a run: one word for ``--json``, and the predicate of a sentence."""
+
+
+def checkpoint(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
+    """Save a checkpoint of a run in progress now, and print its directory."""
+    name, _, target = resolve_run(run, cluster, training=True)
+    echo(f"run {name}")
+    directory = operate(target, lambda operator: operator.checkpoint(echo))
+    print_result({"run": name, "checkpoint": directory}, [directory], json_=json_)
+
+
+def set_value(
+    words: Annotated[
+        list[str],
+        typer.Argument(metavar="[RUN] KEY=VALUE", help=f"{RUN_HELP} Then one of {SETTINGS}."),
+    ],
+    cluster: ClusterOptions,
+    json_: Json = False,
+) -> None:
+    """Change the batch size or learning rate of a run in progress, or disable or enable a worker."""
+    *named, assignment = words
+    if len(named) > 1 or (named and "=" in named[0] and not Path(named[0]).is_dir()):
+        raise UserError("expected [RUN] KEY=VALUE: set one key at a time")
+    key, _, text = assignment.partition("=")
+    value = _parse_setting(key, text)
+    name, _, target = resolve_run(named[0] if named else None, cluster, training=True)
+
+    async def change(operator: Operator) -> int | None:
+        if isinstance(value, bool):
+            await operator.set_worker_enabled(key.partition(".")[2].rpartition(".")[0], value)
+        elif isinstance(value, int):
+            await operator.set_batch_size(value)
+        else:
+            return await operator.set_learning_rate(value)
+        return None
+
+    step = operate(target, change)
+    start = "the next step or lease" if step is None else f"step {step}"
+    echo(
+        f"run {name}: {key} = {text}{'' if isinstance(value, bool) else f' starting with {start}'}"
+    )
+    print_result({"run": name, "key": key, "value": value, "first_step": step}, [], json_=json_)
+
+
+def _parse_setting(key: str, text: str) -> bool | int | float:
+    """Return whether a worker is enabled, a batch size or a learning rate, depending on ``key``.
+
+    Raises:
+        UserError: The key cannot be set during a run, or the value is invalid.
+    """
+    if key == "train.batch_size":
+        if text.isascii() and text.isdigit() and int(text) > 0:
+            return int(text)
+        expected = "a positive integer"
+    elif key == "train.learning_rate":
+        with contextlib.suppress(ValueError):
+            if 0 <= float(text) <= MAX_RATE:
+                return float(text)
+        expected = f"a number from 0 to {MAX_RATE:g}"
+    elif re.fullmatch(r"workers\..+\.enabled", key):
+        if text in ("true", "false"):
+            return text == "true"
+        expected = "true or false"
+    else:
+        raise UserError(f"{key}: only {SETTINGS} can be set during a run")
+    raise UserError(f"{key}={text}: must be {expected}")
+
+
+def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
+    """Stop a run gracefully, so that its driver saves its model. A paused run is discarded."""
+    name, _, target = resolve_run(run, cluster)
+
+    async def request(runs: StoredRuns) -> Outcome:
+        found = await find(runs, name)
+        if found.state is not None and not found.state.ended:
+            await runs.stop(name)
+            found = await _wait_for_stop(runs, name, found)
+            if found.state is None or found.state.ended:
+                kept = ": `paramserver runs download` copies it" if found.state is not None else ""
+                return "ended", f"has ended{kept}"
+        return await _stop_attached(runs, target, name, found)
+
+    outcome, text = call(target, request)
+    echo(f"run {name} {text}")
+    print_result({"run": name, "outcome": outcome}, [], json_=json_)
+
+
+async def _wait_for_stop(runs: StoredRuns, run: str, found: Found) -> Found:
+    """Wait until a stored run has ended, or its submitter drives it: that reads no storage."""
+    said = None
+    while (state := found.state) and not state.ended and not (state.attached and found.driven):
+        if state.attached:
+            notice = f"stopping run {run}: waiting for a driver"
+        elif state.waits_for == "a driver":
+            notice = f"stopping run {run}: waiting for a shard to start its driver"
+        else:
+            notice = f"stopping run {run}; it stops even if you interrupt this command"
+        if notice != said:
+            echo(said := notice)
+        await asyncio.sleep(POLL_INTERVAL)
+        found = await look_up(runs, run)
+    return found
+
+
+async def _stop_attached(
+    runs: StoredRuns, target: ClusterTarget, run: str, found: Found
+) -> Outcome:
+    """Stop a run that no shard drives."""
+    records, reason = runs.coordinator.records, "`paramserver runs stop`"
+    state, document, spec, driven = found
+    if document is None or spec is None:
+        return "ended", "has already ended"
+    if not driven:
+        try:
+            await discard(records, document, spec, f"run {run} was discarded by {reason}")
+        except BadVersion:
+            raise TryAgain(f"run {run} has just been picked up: repeat this command") from None
+        return "discarded", "had no driver: discarded its state in the cluster"
+    if await _is_queued(records, run):
+        text = "was taken out of the queue"
+        await records.put_withdrawal(run, spec.attempt, f"run {run} {text} by {reason}")
+        return "dequeued", text
+    if state is not None and state.ended and state.tenure == spec.tenure:
+        return "ended", "has already ended"  # its driver is about to withdraw it
+    async with connect_operator(target, await runs.coordinator.members.read()) as operator:
+        await operator.stop(reason)
+    return "stopping", "is stopping: the process that submitted it saves its model"
+
+
+async def _is_queued(records: Records, run: str) -> bool:
+    with contextlib.suppress(InvalidDocument):
+        document = await records.map_document()
+        return document is not None and read_map(document.value).queued(run) is not None
+    return False

@@ -1,0 +1,244 @@
+"""The commands for a run's files: ``runs attach``, ``logs``, ``download``, ``upload``, ``delete``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import shlex
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from dataclasses import fields
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from nodes.builtin.driver.detached.downloading import (
+    belongs_to,
+    check_directory,
+    download_run,
+    read_result,
+)
+from nodes.builtin.recipe.config import Recipe
+from nodes.cli import options
+from nodes.cli.runs.selection import RUN_HELP, Run, call, find, parse_run, resolve_run, stored_row
+from nodes.cli.train import Foreground, foreground
+from nodes.run.remote_output import upload_run
+from nodes.run.settings import CheckpointConfig
+from paramserver.base.identity import new_identity
+from paramserver.base.timing import POLL_INTERVAL
+from paramserver.base.wording import echo, escape_controls
+from paramserver.cli.console import confirm_deletion, print_result
+from paramserver.cli.operate import ClusterTarget
+from paramserver.cli.options import ClusterOptions, Json
+from paramserver.config.sections import PeerConfig
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.untrusted import parse_strict
+from paramserver.errors import UserError, error_class
+from paramserver.monitor.events.progress_lines import ProgressMode
+from paramserver.monitor.events.run_page import RunPage
+from paramserver.peer.peer import Peer
+from paramserver.training.detached.client import StoredRuns
+from paramserver.training.detached.messages import Part
+from paramserver.training.detached.stored import RunState
+from paramserver.training.detached.writer import LOG_FILE
+from paramserver.training.driver.ownership import withdraw
+from paramserver.training.result import Result
+
+Directory = Annotated[
+    Path | None,
+    typer.Option("--output", help="Its directory. Default: RUN if that is one, or runs/NAME."),
+]
+LOG_NAME = re.compile(LOG_FILE.format(r"(\d+)"))
+
+
+def logs(
+    cluster: ClusterOptions,
+    run: Run = None,
+    follow: Annotated[bool, typer.Option("--follow", help="Continue until the run ends.")] = False,
+) -> None:
+    """Print what the drivers of a detached run have printed."""
+    name, _, target = resolve_run(run, cluster)
+
+    async def show(runs: StoredRuns) -> None:
+        await _require_stored(runs, name)
+        await _show_logs(
+            runs, name, lambda line: print(escape_controls(line), flush=True), follow=follow
+        )
+
+    call(target, show)
+
+
+async def _require_stored(runs: StoredRuns, run: str) -> None:
+    state = (await find(runs, run)).state
+    if state is None or state.attached:
+        raise UserError(
+            f"run {run} is not detached: its files are on the machine that submitted it"
+        )
+
+
+async def _show_logs(
+    runs: StoredRuns, run: str, write: Callable[[str], None], *, follow: bool
+) -> None:
+    """Pass each complete line of the drivers' output to ``write`` once, in the order of the tenures."""
+    shown: dict[str, int] = {}
+
+    async def show_new(files: Mapping[str, Sequence[Part]]) -> None:
+        tenures = {int(found[1]): name for name in files if (found := LOG_NAME.fullmatch(name))}
+        for _, name in sorted(tenures.items()):
+            start, end, text = shown.get(name, 0), 0, bytearray()
+            for part in files[name]:
+                if (end := end + part.size) > start:
+                    text += (await runs.read_part(run, part))[max(start - end + part.size, 0) :]
+            del text[text.rfind(b"\n") + 1 :]
+            shown[name] = start + len(text)
+            for line in text.decode(errors="replace").splitlines():
+                write(line)
+
+    waited_for = None
+    while not (state := await runs.read(run, show_new)).ended and follow:
+        if state.waits_for not in (None, waited_for):
+            echo(f"run {run} is waiting for {state.waits_for}")
+        waited_for = state.waits_for
+        await asyncio.sleep(POLL_INTERVAL)
+
+
+def download(
+    cluster: ClusterOptions, run: Run = None, output: Directory = None, json_: Json = False
+) -> None:
+    """Copy a detached run's directory from the cluster, and print its path.
+
+    A run that has not ended has no model yet, and the weights of its periodic checkpoints stay in
+    the cluster's storage.
+    """
+    name, directory, target = resolve_run(run, cluster)
+    directory = output or directory
+
+    async def copy(runs: StoredRuns) -> RunState:
+        await _require_stored(runs, name)
+        return await download_run(runs, name, directory)
+
+    state = call(target, copy)
+    if state.status != "done":
+        kept = f"checkpoint {state.checkpoint}" if state.checkpoint else "no checkpoint"
+        echo(f"run {name} is {state.status}, and has {kept}".replace("is failed", "failed"))
+    print_result({**stored_row(state), "output": str(directory)}, [str(directory)], json_=json_)
+
+
+def upload(
+    run: Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)],
+    url: Annotated[Path, typer.Argument(metavar="URL", help="Such as s3://bucket/runs/first.")],
+    json_: Json = False,
+) -> None:
+    """Copy a run's directory to an object store, or finish an upload that failed."""
+    directory = Path(run) if Path(run).is_dir() else parse_run(run)[1]
+    uploaded = upload_run(directory, url, CheckpointConfig().upload_timeout)
+    print_result({"url": str(uploaded)}, [f"uploaded to {uploaded}"], json_=json_)
+
+
+def delete(
+    run: Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)],
+    cluster: ClusterOptions,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    json_: Json = False,
+) -> None:
+    """Delete a run's model, checkpoint and logs from the cluster's storage. It must have ended.
+
+    Its directory on this machine is kept.
+    """
+    name, _, target = resolve_run(run, cluster)
+
+    async def request(runs: StoredRuns) -> None:
+        if not await runs.hosts():
+            raise UserError(f"no shard of cluster {target.cluster.name} has cluster.storage")
+        await runs.delete(name)
+
+    confirm_deletion(f"the cluster's model, checkpoints and logs of run {name}", yes=yes)
+    call(target, request)
+    echo(f"deleted run {name}")
+    print_result({"run": name}, [], json_=json_)
+
+
+def attach(
+    cluster: ClusterOptions,
+    run: Run = None,
+    output: Directory = None,
+    json_: Json = False,
+    progress: options.ShowProgress = ProgressMode.AUTO,
+) -> None:
+    """Follow a detached run to its end and download it, or drive a paused run from here.
+
+    Ctrl-C leaves a detached run running. A paused run needs its directory and its prepared data, so
+    attach on the machine that submitted it.
+    """
+    name, directory, target = resolve_run(run, cluster)
+    directory = output or directory
+
+    async def follow(runs: StoredRuns) -> RunState | RunSpec:
+        state, _, spec, driven = await find(runs, name)
+        stored = state is not None and not (state.ended and spec is not None and not spec.tenure)
+        if driven and (state is None or state.attached or not stored):
+            raise UserError(f"run {name} already has a driver: it is attached to another process")
+        if spec is not None and not stored:
+            return spec
+        check_directory(directory, name)  # now, not after hours of training
+        await _show_logs(runs, name, echo, follow=True)
+        return await download_run(runs, name, directory)
+
+    result = Result(name, "")
+    with foreground(result, json_=json_, progress=progress) as command:
+        found = call(target, follow)
+        if isinstance(found, RunSpec):
+            _pick_up(command, result, found, target, directory)
+            return
+        ended = read_result(found, directory)
+        for field in fields(result):
+            setattr(result, field.name, getattr(ended, field.name))
+        if result.status == "failed":
+            raise error_class(result.exit_code)(result.error or "the run failed")
+
+
+def _pick_up(
+    command: Foreground, result: Result, spec: RunSpec, target: ClusterTarget, directory: Path
+) -> None:
+    """Become the driver of a paused run."""
+    from nodes.builtin.data import Dataset
+    from nodes.builtin.driver.detached.successor import SuccessorSession
+    from nodes.errors import DataError
+
+    if spec.pause_timeout is None:
+        raise UserError(f"run {spec.name} cannot be picked up: resume it from its last checkpoint")
+    if not belongs_to(directory, spec.name):
+        raise UserError(
+            f"{directory} is not the directory of the paused run {spec.name}: attach on the machine "
+            "that submitted it, and name its directory with --output"
+        )
+    recipe = parse_strict(Recipe, spec.recipe)
+
+    @contextlib.asynccontextmanager
+    async def connect(_: object, page: RunPage) -> AsyncIterator[Peer]:
+        cluster = target.cluster.model_copy(update={"port": 0})
+        me = new_identity(None, "driver")
+        peer = Peer(
+            PeerConfig(cluster=cluster), me, target.secret, join=target.join, candidate=False
+        )
+        async with peer.running(), page.attach(peer):
+            await peer.maps.wait_for_newer(0, cluster.timeout)
+            try:
+                yield peer
+            finally:
+                if session.started:  # otherwise it stays paused
+                    await withdraw(peer, spec.name, spec.tenure + 1)
+
+    def prepare() -> None:
+        try:
+            dataset = Dataset.open(spec.data_fingerprint, name=recipe.name)
+        except DataError:
+            raise UserError(
+                f"the prepared data of run {spec.name} is not in this machine's cache: "
+                f"resume it with `paramserver train --resume {shlex.quote(str(directory))}`"
+            ) from None
+        session.take_over(recipe, dataset, spec.tenure + 1)
+
+    session = SuccessorSession(result, directory, connect)
+    command.run(session, prepare, linger=0.0)

@@ -1,0 +1,200 @@
+"""Finds the run that a subcommand of ``paramserver runs`` is about, and what its cluster knows."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Annotated, NamedTuple, TypeVar
+
+import typer
+
+from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
+from paramserver.base.files import open_file
+from paramserver.base.loop import run_loop
+from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES
+from paramserver.cli.operate import ClusterTarget, operate, resolve_cluster
+from paramserver.cli.options import ClusterOptions
+from paramserver.cli.signals import interruptible
+from paramserver.client.operator import Operator
+from paramserver.cluster.coordination.documents import Document
+from paramserver.cluster.coordination.layout import is_name
+from paramserver.config.spec.run import RunSpec
+from paramserver.errors import UserError
+from paramserver.training.detached.client import StoredRuns, connect_stored_runs
+from paramserver.training.detached.stored import RunState
+from paramserver.training.driver.directory import RUNS
+from paramserver.training.driver.ownership import read_submitted
+
+T = TypeVar("T")
+
+ENDED = ("done", "stopped", "failed")
+"""The statuses of a run that has ended."""
+
+RUN_HELP = "The run's name or directory."
+Run = Annotated[
+    str | None,
+    typer.Argument(metavar="RUN", help=f"{RUN_HELP} Needed only if there are several runs."),
+]
+
+
+class SelectedRun(NamedTuple):
+    """A run that the user has named.
+
+    Attributes:
+        name: The run's name.
+        directory: Its directory on this machine, which may not exist yet.
+        target: Its cluster.
+    """
+
+    name: str
+    directory: Path
+    target: ClusterTarget
+
+
+def resolve_run(run: str | None, cluster: ClusterOptions, *, training: bool = False) -> SelectedRun:
+    """Return the run that the argument RUN and the cluster options select.
+
+    Without cluster options, the run is one in progress on this machine.
+
+    Args:
+        run: The argument RUN. If it is omitted, the cluster's only run that has not ended is meant.
+            If all have ended, there must be only one.
+        cluster: The cluster options.
+        training: True if the command acts on training, so that only runs in progress can be meant.
+
+    Raises:
+        UserError: ``run`` is invalid, or it is omitted although several runs or none can be meant.
+        NotReady: The cluster is unreachable, or has no run in progress that can be meant.
+    """
+    name, directory = parse_run(run) if run is not None else (None, None)
+    target = resolve_cluster(cluster, name)
+
+    async def in_progress(operator: Operator) -> str:
+        return operator.run
+
+    if name is None:
+        name = operate(target, in_progress) if training else _only_run(target)
+    return SelectedRun(name, directory or RUNS / name, target._replace(run=name))
+
+
+def parse_run(run: str) -> tuple[str, Path]:
+    """Return the name and the directory of a run, given either of them.
+
+    Raises:
+        UserError: ``run`` is neither a run's directory nor a valid name.
+    """
+    path = Path(run)
+    name = _recipe_run(path) or str(read_checkpoint_spec(path).get("name", ""))
+    if not name and path.parent == RUNS:  # it has no files yet, or is about to be downloaded
+        name = path.name
+    if not is_name(name or run) or (name or run).startswith("."):
+        raise UserError(f"{run!r:.200} is neither the name nor the directory of a run")
+    return (name, path) if name else (run, RUNS / run)
+
+
+def _recipe_run(directory: Path) -> str:
+    """Return the name of the run from the header of its recipe file, or "" if there is none."""
+    with contextlib.suppress(OSError, ValueError), open_file(directory / RECIPE_FILE) as file:
+        line = file.readline(1024).decode()
+        if line.startswith(RECIPE_HEADER):
+            return line.removeprefix(RECIPE_HEADER).removesuffix(".\n")
+    return ""
+
+
+def read_checkpoint_spec(directory: Path) -> dict[str, object]:
+    """Return the run's specification from any checkpoint in its directory; empty if none has it."""
+    for manifest in directory.glob(f"{CHECKPOINTS_DIR}/*/{MANIFEST}"):
+        corrupt = ValueError, RecursionError, LookupError, TypeError
+        with contextlib.suppress(OSError, *corrupt), open_file(manifest) as file:
+            return dict(json.loads(file.read(MAX_MANIFEST_BYTES))["spec"])
+    return {}
+
+
+def _only_run(target: ClusterTarget) -> str:
+    rows = call(target, read_rows)
+    names = [str(row["run"]) for row in [row for row in rows if row["status"] not in ENDED] or rows]
+    if len(names) > 1:
+        raise UserError(f"several runs can be meant; name one of them: {', '.join(names):.400}")
+    if not names:
+        raise UserError(f"cluster {target.cluster.name} has no runs")
+    return names[0]
+
+
+def call(target: ClusterTarget, request: Callable[[StoredRuns], Awaitable[T]]) -> T:
+    """Run ``request`` with a connection to a cluster's runs, and return its result."""
+
+    async def connected() -> T:
+        async with connect_stored_runs(target.cluster, target.join, target.secret) as runs:
+            return await request(runs)
+
+    with interruptible():
+        return run_loop(connected())
+
+
+class Found(NamedTuple):
+    """What a cluster knows about a run.
+
+    Attributes:
+        state: Its state in the storage.
+        document: Its document in the coordinator.
+        spec: The specification in that document.
+        driven: True if the driver that it names is a member of the cluster.
+    """
+
+    state: RunState | None
+    document: Document | None
+    spec: RunSpec | None
+    driven: bool
+
+
+async def look_up(runs: StoredRuns, name: str, *, stored: bool = True) -> Found:
+    """Look a run up in the coordinator and, if ``stored``, in the storage."""
+    state = await runs.state(name) if stored else None
+    document, spec = await read_submitted(runs.coordinator.records, name)
+    members = await runs.coordinator.members.read()
+    driven = spec is not None and any(one.id == spec.driver for one in members)
+    return Found(state, document, spec, driven)
+
+
+async def find(runs: StoredRuns, name: str) -> Found:
+    """Look a run up; raise `UserError` if the cluster does not know it."""
+    found = await look_up(runs, name, stored=bool(await runs.hosts()))
+    if found.state is None and found.spec is None:
+        raise UserError(f"the cluster has no run {name}: `paramserver runs` with --join lists them")
+    return found
+
+
+async def read_rows(runs: StoredRuns) -> list[dict[str, object]]:
+    """Describe a cluster's runs: the detached ones, the oldest first, and then the attached ones."""
+    states = await runs.states() if await runs.hosts() else []
+    rows = {state.run: stored_row(state) for state in states}
+    detached = {state.run for state in states if not state.attached and not state.ended}
+    members = {member.id for member in await runs.coordinator.members.read()}
+    for name in await runs.coordinator.records.config_documents():
+        if is_name(name) and name not in detached:
+            _, spec = await read_submitted(runs.coordinator.records, name)
+            if spec is not None:
+                rows[name] = _attached_row(spec, alive=spec.driver in members)
+    return [*rows.values()]
+
+
+def stored_row(state: RunState) -> dict[str, object]:
+    """Describe a stored run, with the keys of ``paramserver runs list --json``."""
+    keys = ("run", "status", "waits_for", "error", "submitted", "epochs", "steps", "loss")
+    row = {key: getattr(state, key) for key in keys}
+    return {**row, "detached": not state.attached, "driver": None if state.ended else state.host}
+
+
+def _attached_row(spec: RunSpec, *, alive: bool) -> dict[str, object]:
+    paused = not alive and spec.pause_timeout is not None
+    waits_for = f"a driver, for up to {spec.pause_timeout or spec.recovery_timeout:g} s in all"
+    return {
+        "run": spec.name,
+        "status": "paused" if paused else "running",
+        "waits_for": None if alive else waits_for,
+        **dict.fromkeys(("error", "submitted", "epochs", "steps", "loss")),
+        "detached": False,
+        "driver": spec.driver[0] if alive and spec.driver else None,
+    }
