@@ -25,6 +25,14 @@ if OCLGRIND and os.environ.get("OCLGRIND_DATA_RACES") != "1":
 HOST = [] if OCLGRIND else ["numpy"]
 
 
+def by_tier(selections: list[str]) -> list[object]:
+    """Return fixture parameters: the default tier gets the first device, the system tier the rest."""
+    return [
+        *selections[:1],
+        *(pytest.param(one, marks=pytest.mark.system) for one in selections[1:]),
+    ]
+
+
 def pytest_report_header() -> list[str]:
     return [f"OpenCL device {info}; driver {info.driver}" for info in DEVICES] or [
         "no OpenCL device"
@@ -51,7 +59,7 @@ def open_selected(select: str) -> Engine:
     return open_engine(select)
 
 
-@pytest.fixture(scope="session", params=[*OPENCL, *GPU_KERNELS, *HOST])
+@pytest.fixture(scope="session", params=by_tier([*OPENCL, *GPU_KERNELS, *HOST]))
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     engine = open_selected(request.param)
     yield engine
@@ -60,7 +68,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
 
 @pytest.fixture(
     scope="session",
-    params=[*OPENCL, *GPU_KERNELS]
+    params=by_tier([*OPENCL, *GPU_KERNELS])
     or [pytest.param("none", marks=pytest.mark.skip("no OpenCL device on this host"))],
 )
 def opencl(request: pytest.FixtureRequest) -> Iterator[OpenCLEngine]:

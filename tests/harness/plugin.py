@@ -1,4 +1,4 @@
-"""pytest plugin for all test suites: seeds, timeouts with stack dumps, and process leak checks."""
+"""pytest plugin for all tests: tiers, seeds, timeouts with stack dumps, and process leak checks."""
 
 import asyncio
 import faulthandler
@@ -35,21 +35,46 @@ SESSION_VARIABLE = "PARAMSERVER_TEST_SESSION"
 # These legitimately live as long as the test process.
 MULTIPROCESSING_HELPERS = ("multiprocessing.resource_tracker", "multiprocessing.forkserver")
 
+DEFAULT_SEED = 0
+# The tests in these directories get the marker of their tier. Those in the `testpaths` of
+# pyproject.toml form the default tier.
+TIERS = {
+    "tests/system": "system",
+    "scripts/benchmarks/tests": "system",
+    "tests/integration": "integration",
+}
+# The tests that take longest start first, so that the workers finish together.
+SLOW_DIRECTORIES = ("end_to_end", "process", "web")
+
 SEED = pytest.StashKey[int]()
 STDERR = pytest.StashKey[int]()
 
-# No Hypothesis deadline: it fails spuriously under load, and TIMEOUT already catches hangs.
-hypothesis.settings.register_profile("paramserver", deadline=None, print_blob=True)
+# Hypothesis's limits on time fail spuriously under load, and TIMEOUT already catches hangs.
+hypothesis.settings.register_profile(
+    "paramserver",
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+    database=None,
+    print_blob=True,
+)
 hypothesis.settings.load_profile("paramserver")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--seed", type=int, help="random seed of the test session")
+    parser.addoption(
+        "--seed", type=_parse_seed, default=DEFAULT_SEED, help="an integer, or 'random'"
+    )
 
 
+def _parse_seed(text: str) -> int:
+    return secrets.randbits(32) if text == "random" else int(text)
+
+
+@pytest.hookimpl(tryfirst=True)  # before Hypothesis reads its seed
 def pytest_configure(config: pytest.Config) -> None:
-    seed: int | None = config.getoption("--seed")
-    config.stash[SEED] = config.option.seed = secrets.randbits(32) if seed is None else seed
+    # An xdist worker parses the arguments again, and so would draw another random seed.
+    seed = getattr(config, "workerinput", {}).get("seed", config.option.seed)
+    config.stash[SEED] = config.option.hypothesis_seed = seed
     # Capturing is suspended here, so this duplicates the real stderr.
     config.stash[STDERR] = os.dup(2)
     os.environ[SESSION_VARIABLE] = f"{os.getpid()}-{secrets.token_hex(8)}"
@@ -57,6 +82,11 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["PARAMSERVER_DEVICE__TUNE"] = "false"
     # Spread their tiny models over all shards, as large ones are.
     os.environ["PARAMSERVER_CLUSTER__MIN_SLICE_BYTES"] = "4096"
+
+
+def pytest_configure_node(node: Any) -> None:
+    """Pass the session's seed to an xdist worker."""
+    node.workerinput["seed"] = node.config.stash[SEED]
 
 
 def pytest_xdist_auto_num_workers() -> int:
@@ -82,11 +112,12 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark everything in tests/integration, and run slow suites first to balance the workers."""
+    """Mark each test with the tier of its directory, and run the slow suites first."""
     for item in items:
-        if item.nodeid.startswith("tests/integration/"):
-            item.add_marker(pytest.mark.integration)
-    items.sort(key=lambda item: item.path.parent.name not in ("process", "web"))
+        for directory, tier in TIERS.items():
+            if item.nodeid.startswith(f"{directory}/"):
+                item.add_marker(tier)
+    items.sort(key=lambda item: item.path.parent.name not in SLOW_DIRECTORIES)
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:

@@ -87,3 +87,7 @@ def train(address: str, *arguments: str, cwd: Path) -> Running:
     return Running(
         "paramserver", "train", "digits", "--json", *both, *SHORT_TIMEOUTS, *arguments, cwd=cwd
     )
+
+
+def steps_of(training: Running) -> int:
+    return int(re.findall(r"step ([\d,]+)", training.stderr)[-1].replace(",", ""))

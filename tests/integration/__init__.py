@@ -5,5 +5,5 @@ Every test in this directory gets the ``integration`` marker. To cover another p
 1. Add it to the ``integration`` extra in pyproject.toml and run ``scripts/pin``. Install system
    packages with ``ensure_package`` in ``scripts/test``.
 2. Add a smoke test and a test that kills a process. Import the package inside the test, because the
-   default tier collects these modules too.
+   system tier collects these modules too.
 """

@@ -35,20 +35,20 @@ from tests.harness.wire import (
 )
 
 SIZE = 1 << 17
-PACKAGES = tuple(str(Path(paramserver.__file__).parent / room) for room in ("transport", "wire"))
+PACKAGE = str(Path(paramserver.__file__).parent / "rpc")
 INFALLIBLE = {"acquire", "cancel_wait", "release", "held", "__del__"}
 """Functions that only update counters, and so cannot fail."""
 
 
 class MemoryFault:
-    """A trace function that raises MemoryError at call number ``at`` into transport or wire."""
+    """A trace function that raises MemoryError at call number ``at`` into `paramserver.rpc`."""
 
     def __init__(self, at: int) -> None:
         self.left = at
 
     def __call__(self, frame: FrameType, event: str, argument: Any) -> None:
         code = frame.f_code
-        if code.co_filename.startswith(PACKAGES) and code.co_name not in INFALLIBLE:
+        if code.co_filename.startswith(PACKAGE) and code.co_name not in INFALLIBLE:
             self.left -= 1
             if self.left == 0:
                 raise MemoryError(code.co_qualname)

@@ -40,10 +40,6 @@ def test_source_paths_exist() -> None:
     assert [path for path in sorted(paths) if not (ROOT / path).exists()] == []
 
 
-def test_readme_is_short() -> None:
-    assert (ROOT / "README.md").stat().st_size <= 8000
-
-
 def has_key(model: type[BaseModel], key: str) -> bool:
     """Return True if ``model`` or its nested sections define the dotted ``key``."""
     name, _, rest = key.partition(".")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import gzip
-import json
 import os
 import re
 import shutil
@@ -13,93 +12,17 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-import xxhash
 
 from paramserver_kernels.device.discovery import devices
+from tests.harness.command import error_line
 from tests.harness.process import Running, run
-from tests.unit.paramserver.checkpoint.runs.test_files import save
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 
 def fails(code: int, *arguments: str, cwd: Path, **env: str) -> str:
     """Run a command that must exit with `code`; return its error line, checked against the JSON."""
-    done = run("paramserver", *arguments, cwd=cwd, **env)
-    assert done.returncode == code, done.stderr
-    assert "Traceback" not in done.stderr
-    lines = [line for line in done.stderr.splitlines() if line.startswith("paramserver: ")]
-    assert len(lines) == 1, done.stderr
-    if "--json" in arguments:
-        result = json.loads(done.stdout)
-        assert result["status"] == "failed"
-        assert result["error"] in lines[0]
-    return lines[0].removeprefix("paramserver: ")
-
-
-@pytest.mark.parametrize(
-    ("arguments", "expected"),
-    [
-        (["digitz"], "digits"),
-        pytest.param(
-            ["digits", "--set", "train.learning_rate=-1"],
-            "train.learning_rate",
-            marks=pytest.mark.long,
-        ),
-        (["digits", "--device", "abacus"], "abacus"),
-        pytest.param(["nowhere.toml"], "nowhere.toml: no such file", marks=pytest.mark.long),
-        pytest.param(
-            ["digits", "--join", "nowhere"],
-            "--join nowhere: write it as host:port",
-            marks=pytest.mark.long,
-        ),
-    ],
-)
-def test_invalid_argument_is_reported(tmp_path: Path, arguments: list[str], expected: str) -> None:
-    code = 3 if "abacus" in arguments else 2
-    assert expected in fails(code, "train", *arguments, "--json", cwd=tmp_path)
-
-
-@pytest.mark.parametrize(
-    ("arguments", "expected"),
-    [
-        (["config", "check", "PIPE"], "it is a pipe, not a file"),
-        (["config", "check", "/dev/zero"], "it is a device, not a file"),
-        (["train", "iris", "--data", "PIPE", "--set=data.source=csv"], "it is a pipe, not a file"),
-        (["predict", "PIPE", "rows.csv"], "it is a pipe, not a file"),
-        (["train", "--resume", "checkpoint"], "manifest.json: it is a pipe, not a file"),
-        (["worker", "--join", "127.0.0.1:1", "--secret-file", "PIPE"], "it is a pipe, not a file"),
-    ],
-)
-def test_pipes_and_devices_are_not_read(
-    tmp_path: Path, arguments: list[str], expected: str
-) -> None:
-    os.mkfifo(tmp_path / "pipe")
-    (tmp_path / "checkpoint").mkdir()
-    os.mkfifo(tmp_path / "checkpoint" / "manifest.json")
-    given = [str(tmp_path / "pipe") if one == "PIPE" else one for one in arguments]
-    assert expected in fails(2, *given, cwd=tmp_path)
-
-
-def test_forged_checkpoint_is_a_one_line_error(tmp_path: Path) -> None:
-    directory = save(tmp_path, 48)
-    manifest = json.loads((directory / "manifest.json").read_text())
-    del manifest["checksum"]
-    manifest["spec"]["attempt"] = 1 << 40
-    checksum = xxhash.xxh3_128_hexdigest(json.dumps(manifest, sort_keys=True).encode())
-    (directory / "manifest.json").write_text(json.dumps({**manifest, "checksum": checksum}))
-    line = fails(2, "train", "--resume", str(directory), "--json", cwd=tmp_path)
-    assert "manifest.json is corrupt: spec: attempt: Input should be less than" in line
-
-
-def test_each_config_error_gets_its_own_line(tmp_path: Path) -> None:
-    (tmp_path / "bad.toml").write_text(
-        '[model]\nlayers = [{units = 4}, {units = 0}]\n[data]\nsource = "digits"\n[train]\nepoch = 3\n'
-    )
-    done = run("paramserver", "config", "check", "bad.toml", cwd=tmp_path)
-    assert done.returncode == 2
-    lines = done.stderr.splitlines()
-    assert any("bad.toml: model.layers.1.units: must be positive" in line for line in lines)
-    assert any("bad.toml: train.epoch: unknown key" in line for line in lines)
+    return error_line(run("paramserver", *arguments, cwd=cwd, **env), code)
 
 
 def test_missing_mnist_error_names_both_remedies(tmp_path: Path) -> None:
@@ -250,11 +173,3 @@ def test_status_page_connections_do_not_exhaust_file_descriptors(tmp_path: Path)
                 assert answer.read() == b"ok\n"
         running.process.terminate()
         running.process.wait(60)
-
-
-def test_non_loopback_address_requires_a_secret(tmp_path: Path) -> None:
-    options = ("--join", "127.0.0.1:9", "--listen", "0.0.0.0:0")
-    done = run("paramserver", "start", *options, cwd=tmp_path, HOME=str(tmp_path))
-    assert done.returncode == 2
-    assert "no secret: copy ~/.paramserver-local.secret from the machine" in done.stderr
-    assert not list(tmp_path.glob(".paramserver*"))

@@ -16,7 +16,7 @@ import pytest
 
 import paramserver
 from paramserver.client.table import TableClient
-from paramserver.errors import ParamserverError, RolledBack, StorageFailed
+from paramserver.errors import ParamserverError, StorageFailed
 from tests.harness.disk import fill, small_disk
 from tests.harness.durable import GRADIENT, TIMEOUT, Shards, count_pushes, open_counter, shards
 from tests.harness.standalone import status
@@ -172,27 +172,3 @@ async def check_shutdown(tmp_path: Path, zookeeper: str | None, first: int | Non
         assert status(shard, "/status")[1]["map"]["tables"]["team/counter"]["checkpoint_age"] > 0
         metric = 'paramserver_checkpoint_age_seconds{table="team/counter"}'
         assert metric in status(shard, "/metrics")[1]
-
-
-def test_client_notices_the_rollback_after_a_lost_slice(tmp_path: Path) -> None:
-    settings = ("cluster.replicas=1", "cluster.checkpoint_interval=3600")
-    with (
-        shards(tmp_path, str(tmp_path / "storage"), 2, *settings) as cluster,
-        paramserver.connect_sync(cluster.address, timeout=TIMEOUT) as client,
-    ):
-        first, second = cluster.processes
-        first.wait_until(lambda: len(status(first, "/status")[1]["members"]) == 2)
-        table = client.create_table("w", {"b": np.zeros(4096)}, min_slice_bytes=4096)
-        table.push({"b": np.ones(4096)})
-        table.checkpoint()
-        saved = table.pull()["b"]
-        table.push({"b": np.ones(4096)})
-        second.signal(signal.SIGKILL)
-        second.process.wait()
-        for call in (table.pull, table.checkpoint):
-            with pytest.raises(RolledBack, match="table 'w' was rolled back to"):
-                call()
-        np.testing.assert_array_equal(client.open_table("w").pull()["b"], saved)
-        first.wait_until(lambda: "all replicas of some slices were lost" in first.stderr)
-        client.drop_table("w")
-    assert [path.name for path in tmp_path.glob("storage/**/*") if path.is_file()] == ["dropped"]

@@ -35,30 +35,6 @@ def test_custom_solver(tmp_path: Path) -> None:
     assert float(result.stdout.removeprefix("accuracy ")) > 0.85
 
 
-def test_two_processes_train_one_table(tmp_path: Path) -> None:
-    with shard_thread() as shard:
-        processes = [
-            subprocess.Popen(
-                [sys.executable, EXAMPLES / "numpy_gradients.py", shard.address],
-                cwd=tmp_path,
-                env=environment(PYTHONPATH=os.pathsep.join([str(ROOT), *sys.path])),
-                stdout=subprocess.PIPE,
-                text=True,
-            )
-            for _ in range(2)
-        ]
-        try:
-            for process in processes:
-                stdout, _ = process.communicate(timeout=90)
-                assert process.returncode == 0
-                (accuracy,) = re.findall(r"^accuracy (0\.\d+)$", stdout, re.MULTILINE)
-                assert float(accuracy) > 0.85
-        finally:
-            for process in processes:
-                process.kill()
-                process.communicate()
-
-
 @pytest.mark.long
 def test_notebook_runs(tmp_path: Path) -> None:
     notebook = json.loads((EXAMPLES / "notebook.ipynb").read_text())

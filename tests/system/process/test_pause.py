@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import time
 from pathlib import Path
 
@@ -12,7 +14,7 @@ from nodes.builtin.recipe.loading import load_recipe
 from paramserver.checkpoint.runs.files import load_latest
 from tests.harness.cluster import train_reference
 from tests.harness.faults.pausable_run import FreezeTarget, PausableRun
-from tests.harness.process import THROTTLE_PATH, run
+from tests.harness.process import THROTTLE_PATH, THROTTLED_ENV, Running, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -102,3 +104,18 @@ def test_run_without_workers_is_checkpointed_on_sigterm(tmp_path: Path) -> None:
     saved = load_latest(tmp_path / "run", print)
     assert str(saved.directory) == result["checkpoint"]
     assert saved.run["steps"] >= result["steps"] > 0
+
+
+@pytest.mark.parametrize("victim", ["peer-0", pytest.param("peer-1", marks=pytest.mark.long)])
+def test_training_continues_promptly_after_a_peer_is_killed(tmp_path: Path, victim: str) -> None:
+    arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
+    unhurried = ("--set", "cluster.timeout=60")  # a request may wait for a quarter of that
+    with Running("paramserver", *arguments, *unhurried, cwd=tmp_path, **THROTTLED_ENV) as running:
+        running.wait_until(lambda: "training on 2 workers" in running.stderr)
+        running.wait_until(lambda: "  step " in running.stderr)
+        os.kill(running.children()[victim], signal.SIGKILL)
+        running.wait_until(lambda: "epoch " in running.stderr.partition(f"{victim} recovered")[2])
+        running.process.send_signal(signal.SIGINT)
+        _, result = running.finish()
+    assert result["replaced_peers"] == 1
+    assert result["longest_pause"] < 10.0

@@ -6,88 +6,35 @@ import json
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
-import numpy as np
 import pytest
 
-from tests.harness.numpy_scripts import regression
-from tests.harness.process import Running, children_of, environment, run, wait_for_exit
+from tests.harness.numpy_scripts.runs import (
+    ENV,
+    assert_trained,
+    copy_script,
+    events,
+    passed,
+    start,
+)
+from tests.harness.process import Running, environment, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
-ENV = {"PARAMSERVER_DEVICE__SELECT": "numpy"}
 SMALL = ("--peers", "1", "--output", "out")
-STEPS_PER_EPOCH = regression.EXAMPLES // regression.BATCH_SIZE
 
 
 @pytest.fixture
 def home(tmp_path: Path) -> Path:
-    """Return a working directory with the script in ``code/``."""
-    (tmp_path / "code").mkdir()
-    shutil.copy(regression.__file__, tmp_path / "code/fit.py")
-    return tmp_path
-
-
-def start(home: Path, *arguments: str) -> Running:
-    return Running("paramserver", "run", "--json", *arguments, cwd=home, **ENV)
+    return copy_script(tmp_path)
 
 
 def complete(home: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return run("paramserver", "run", *arguments, cwd=home, seconds=110, **ENV)
-
-
-def events(home: Path, kind: str) -> list[dict[str, Any]]:
-    path = home / "out/events.jsonl"
-    lines = path.read_text().split("\n")[:-1] if path.exists() else []
-    return [event for event in map(json.loads, lines) if event["kind"] == kind]
-
-
-def passed(home: Path) -> list[int]:
-    """Return the processes that have run the code after the loop."""
-    path = home / "passed"
-    return list(map(int, path.read_text().split())) if path.exists() else []
-
-
-def assert_trained(home: Path, epochs: int = regression.EPOCHS, tolerance: float = 1e-5) -> None:
-    """Compare the weights that the script has saved with those of plain gradient descent."""
-    (x, y), weights = regression.make_data(3), np.zeros(3)
-    for _ in range(epochs):
-        for rows in np.arange(regression.EXAMPLES).reshape(STEPS_PER_EPOCH, -1):
-            weights -= regression.RATE * (x[rows] @ weights - y[rows]) @ x[rows] / len(rows)
-    np.testing.assert_allclose(np.load(home / "weights.npy"), weights, rtol=tolerance)
-
-
-def test_killed_workers_are_replaced_in_and_after_the_loop(home: Path) -> None:
-    (home / "slow").touch()
-    (home / "finish").touch()
-    with start(home, "--workers", "2", "--output", "out", "code/fit.py", "--children") as running:
-        running.wait_until(lambda: bool(events(home, "epoch")))
-        victim = running.children()["worker-1"]
-        forked = [pid for pid, words in children_of(victim).items() if "--name" in words]
-        os.kill(victim, signal.SIGKILL)
-        running.wait_until(lambda: bool(events(home, "recovered")))
-        assert len(forked) == 1
-        assert not wait_for_exit(forked, 30)
-        (home / "slow").unlink()
-        running.wait_until(lambda: len(passed(home)) == 1)
-        os.kill(passed(home)[0], signal.SIGKILL)
-        running.wait_until(lambda: len(passed(home)) == 2)
-        (home / "finish").unlink()
-        code, result = running.finish()
-    assert (code, result["status"]) == (0, "done"), running.stderr
-    assert result["examples"] == regression.EXAMPLES * regression.EPOCHS
-    assert_trained(home)
-    assert len(passed(home)) == 2
-    assert running.stderr.count("loading --children from code\n") == 1
-    assert running.stderr.count("saved the weights\n") == 1
-    assert "in step" not in running.stderr
-    assert "in step 399\n" in "".join(log.read_text() for log in home.glob("out/worker-*.log"))
 
 
 def test_a_resumed_run_keeps_its_settings(home: Path) -> None:

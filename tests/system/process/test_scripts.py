@@ -2,6 +2,7 @@
 
 import os
 import platform
+import re
 import shutil
 import subprocess
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from tests.harness.skips import ALLOWED_SKIPS
 
 IS_ROOT = os.geteuid() == 0
 SYSTEM_POCL = Path("/etc/OpenCL/vendors/pocl.icd").exists()
+EVERYWHERE = "<tests><scripts/benchmarks/tests>"
 TOOLS = (
     "awk bash cat chmod cp dirname env find flock grep head mkdir mktemp mv readlink rm sha256sum "
     "tail touch"
@@ -253,21 +255,57 @@ def test_missing_python_is_named(checkout: Checkout) -> None:
     assert "missing python3-venv" in err.splitlines()[-1]
 
 
+def system_packages(checkout: Checkout, *arguments: str) -> set[str]:
+    """Run scripts/test without apt-get; return the names of what it found missing."""
+    (checkout.base / "bin/apt-get").unlink(missing_ok=True)
+    (checkout.base / "bin/chromium").unlink(missing_ok=True)
+    out, err = checkout.call("test", *arguments)
+    assert "test: pytest passed" in out
+    return set(re.findall(r"tests that need (\S+) will be skipped", err))
+
+
 def test_default_tier(checkout: Checkout) -> None:
-    out, _ = checkout.call("test", "tests/unit", "-k", "a or b")
-    stages = [line for line in out.splitlines() if line in {"ruff", "mypy", "lint-imports", "tool"}]
-    assert stages == ["ruff", "ruff", "mypy", "lint-imports", "tool"]
-    assert "<-m><not long and not integration><tests/unit><-k><a or b>" in out
+    out, _ = checkout.call("test", "-k", "tests")
+    stages = re.findall(r"^test: (.*) passed", out, re.MULTILINE)
+    assert stages == ["setup", "ruff check", "ruff format", "pytest", "mypy", "import contracts"]
+    assert "<-m><not system and not integration and not long><-k><tests>\n" in out
     checkout.call("run")
     assert pip_installs(checkout) == ["[test]"]
+    assert system_packages(checkout) == {"ZooKeeper"}
+
+
+def test_system_tier(checkout: Checkout) -> None:
+    out, _ = checkout.call("test", "--system")
+    assert f"<-m><system and not integration and not long>{EVERYWHERE}\n" in out
+    assert "mypy" not in out
+    assert pip_installs(checkout) == ["[test]"]
+    assert system_packages(checkout, "--system") >= {"ZooKeeper", "chromium"}
 
 
 def test_integration_tier(checkout: Checkout) -> None:
     out, _ = checkout.call("test", "--integration")
-    assert "<worksteal><-m><not manager and integration and not long>\n" in out
-    assert "<-n><0><-m><manager and integration and not long>\n" in out
+    assert f"<worksteal><-m><not manager and integration and not long>{EVERYWHERE}\n" in out
+    assert f"<-n><0><-m><manager and integration and not long>{EVERYWHERE}\n" in out
     checkout.call("test")
     assert pip_installs(checkout) == ["[test,integration]"]
+
+
+@pytest.mark.parametrize(
+    ("path", "markers", "extras"),
+    [
+        ("tests/unit", "not integration and not long", "[test]"),
+        ("tests/system/web", "not integration and not long", "[test]"),
+        ("tests/system/test_a.py::test_long", "", "[test]"),
+        ("tests/integration/test_a.py", "not manager and not long", "[test,integration]"),
+    ],
+)
+def test_named_tests_run_whatever_their_tier(
+    checkout: Checkout, path: str, markers: str, extras: str
+) -> None:
+    out, _ = checkout.call("test", path, "-k", "a or b")
+    assert f"<-m><{markers}><-k><a or b><{path}>\n" in out
+    assert "mypy" not in out
+    assert pip_installs(checkout) == [extras]
 
 
 def test_servers_are_installed_once_if_there_is_a_conda(checkout: Checkout) -> None:
@@ -282,19 +320,24 @@ def test_servers_are_installed_once_if_there_is_a_conda(checkout: Checkout) -> N
     assert checkout.record.count("conda minio-server") == checkout.record.count("conda etcd") == 1
 
 
-def test_missing_system_packages_do_not_stop_the_tests(checkout: Checkout) -> None:
-    for name in ("apt-get", "chromium", "ld"):
+def test_missing_device_does_not_stop_the_tests(checkout: Checkout) -> None:
+    for name in ("apt-get", "ld"):
         (checkout.base / "bin" / name).unlink()
-    out, err = checkout.call("test", NO_DEVICE="1")
-    assert "test: pytest passed" in out
-    assert "tests that need chromium will be skipped" in err
-    assert "tests that need ZooKeeper will be skipped" in err
+    assert "test: pytest passed" in checkout.call("test", NO_DEVICE="1")[0]
 
 
-def test_first_failing_stage_stops_the_tests(checkout: Checkout) -> None:
-    out, _ = checkout.call("test", status=7, FAILS="mypy")
-    assert "test: mypy FAILED (exit status 7)" in out
-    assert "lint-imports" not in out
+@pytest.mark.parametrize(
+    ("fails", "stage"),
+    [
+        ("ruff", "ruff check"),
+        ("mypy", "mypy"),
+        ("lint-imports", "import contracts"),
+        ("not long", "pytest"),
+    ],
+)
+def test_failing_stage_is_named_last(checkout: Checkout, fails: str, stage: str) -> None:
+    out, _ = checkout.call("test", status=7, FAILS=fails)
+    assert out.splitlines()[-1].startswith(f"test: {stage} FAILED")
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="Intel's runtime needs x86-64")
@@ -303,8 +346,8 @@ def test_all_runs_other_implementations_and_mutations(checkout: Checkout) -> Non
     checkout.add_executable("bin/dpkg", 'mkdir -p "$3/usr/lib"; touch "$3/usr/lib/libpocl.so.2"')
     out, err = checkout.call("test", "--all")
     assert "SKIPPED" not in err.replace("SKIPPED older CPUs", "")
-    assert "<worksteal><-m><not manager>\n" in out
-    assert "<-n><0><-m><manager>\n" in out
+    assert f"<worksteal><-m><not manager><--seed><random>{EVERYWHERE}\n" in out
+    assert f"<-n><0><-m><manager><--seed><random>{EVERYWHERE}\n" in out
     venv = checkout.root / ".venv"
     icd = (venv / "intel-opencl/vendors/intel.icd").read_text()
     assert icd == f"{venv}/intel-opencl/lib/libintelocl.so\n"

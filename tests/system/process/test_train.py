@@ -9,29 +9,10 @@ import signal
 from pathlib import Path
 
 import pytest
-from safetensors.numpy import load_file
 
 from tests.harness.process import THROTTLED_ENV, Running, run, wait_for_exit
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
-
-
-def test_digits_reaches_its_accuracy_and_writes_model_and_logs(tmp_path: Path) -> None:
-    done = run("paramserver", "train", "digits", "--json", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    result = json.loads(done.stdout)
-    assert result["status"] == "done"
-    assert result["accuracy"] >= 0.96
-    assert result["examples"] == 30 * 1438
-    assert result["peers"] == 2
-    assert result["device"]
-    assert (result["pushes"]["applied"], result["pushes"]["rejected"]) == (2 * result["steps"], 0)
-    output = tmp_path / result["output"]
-    assert json.loads((output / "result.json").read_text()) == result
-    assert {path.name for path in output.glob("*.log")} == {"peer-0.log", "peer-1.log"}
-    tensors = load_file(output / "model.safetensors")
-    assert tensors["layers.0.weight"].shape == (64, 64)
-    assert "device: 0:" in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -16,10 +16,22 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
 from nodes.builtin.recipe.loading import load_recipe
+from tests.end_to_end.test_zookeeper import (
+    only_lacks_a_second_shard,
+)
 from tests.harness.cluster import final_weights, train_reference
 from tests.harness.process import ROOT, SLOW_WORKERS, THROTTLED_ENV, Hold, Running, run
-from tests.harness.standalone import DEVICE, SESSION, leader, members, peer, peers, status, train
-from tests.harness.zookeeper.server import LocalEnsemble
+from tests.harness.standalone import (
+    DEVICE,
+    SESSION,
+    leader,
+    members,
+    peer,
+    peers,
+    status,
+    steps_of,
+    train,
+)
 
 pytestmark = pytest.mark.usefixtures("zookeeper", "no_orphans")
 
@@ -30,12 +42,6 @@ def train_single_process(epochs: int) -> bytes:
     return train_reference(recipe, 2).tobytes()
 
 
-def only_lacks_a_second_shard(peer: Running) -> bool:
-    """Return True if a peer of a cluster with one shard reports no other problem."""
-    problems = status(peer, "/status")[1]["health"]["problems"]
-    return all("the cluster has 1 shard" in problem["message"] for problem in problems)
-
-
 def is_fully_replicated(peer: Running) -> bool:
     """Return True if the peer is serving and reports two replicas of each slice."""
     if "listening on" not in peer.stderr:
@@ -44,59 +50,7 @@ def is_fully_replicated(peer: Running) -> bool:
     return bool(tables) and all(one["replicas"] == 2 for one in tables)
 
 
-@pytest.mark.parametrize(
-    ("fault", "seconds"),
-    [
-        ("killed", SESSION + 1),
-        pytest.param("frozen", SESSION + 1, marks=pytest.mark.long),
-        pytest.param("killed", 60.0, marks=[pytest.mark.long, pytest.mark.timeout(180)]),
-    ],
-)
-def test_training_continues_during_a_zookeeper_outage(
-    tmp_path: Path, fault: str, seconds: float
-) -> None:
-    with (
-        LocalEnsemble(tmp_path / "zookeeper", 1, tick=200) as ensemble,
-        peers(
-            tmp_path, ensemble.address, "shard", "worker-1", "worker-2", **THROTTLED_ENV
-        ) as started,
-        train(ensemble.address, "--epochs", "100000", cwd=tmp_path) as training,
-    ):
-        shard, (server,) = started["shard"], ensemble.servers
-        training.wait_until(lambda: "step" in training.stderr)
-        began = time.monotonic()
-        if fault == "killed":
-            server.kill()
-        else:
-            server.freeze()  # long enough for all sessions to expire when it resumes
-        shard.wait_until(lambda: "degraded: the coordinator" in status(shard, "/readyz")[1])
-        assert status(shard, "/readyz")[0] == 200
-        seen = status(shard, "/status")[1]
-        assert (seen["coordinator"]["kind"], seen["coordinator"]["state"]) == (
-            "zookeeper",
-            "suspended",
-        )
-        steps = steps_of(training)
-        training.wait_until(lambda: steps_of(training) > steps + 100)
-        training.wait_until(lambda: time.monotonic() - began > seconds, 2 * seconds)
-        server.thaw()
-        server.start()
-        server.wait()
-        names = ["shard", "worker-1", "worker-2"]
-        shard.wait_until(lambda: only_lacks_a_second_shard(shard))
-        shard.wait_until(
-            lambda: names == [one for one in status(shard, "/status")[1]["members"] if one in names]
-        )
-        shard.wait_until(lambda: leader(shard) in names)
-        back = steps_of(training)
-        training.wait_until(lambda: steps_of(training) > back + 100)
-        training.signal(signal.SIGTERM)
-        _, result = training.finish()
-    assert result["status"] == "stopped"
-    assert result["repeated_examples"] == 0
-
-
-@pytest.mark.long  # test_train.py and test_checkpoints.py do this without ZooKeeper
+@pytest.mark.long  # test_train.py and end_to_end/test_resume.py do this without ZooKeeper
 def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
     tmp_path: Path, zookeeper: str
 ) -> None:
@@ -217,10 +171,6 @@ def test_an_address_that_others_cannot_reach_is_warned_of(tmp_path: Path, zookee
         with peers(tmp_path, f"{address}/{tmp_path.name}-{warned}", "shard") as started:
             shard = started["shard"]
             assert ("peers on other machines cannot reach 127.0.0.1" in shard.stderr) == warned
-
-
-def steps_of(training: Running) -> int:
-    return int(re.findall(r"step ([\d,]+)", training.stderr)[-1].replace(",", ""))
 
 
 @pytest.mark.parametrize(

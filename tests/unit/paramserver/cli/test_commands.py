@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Iterator
 
 import pytest
 
-from nodes.cli.main import PARAMSERVER, main
+from nodes.cli.main import PARAMSERVER
 from paramserver.cli.commands import Command, Group
+from tests.harness.command import run_in_process
 
 
 def walk(group: Group, prefix: str = "") -> Iterator[tuple[str, Command]]:
@@ -24,61 +24,50 @@ def walk(group: Group, prefix: str = "") -> Iterator[tuple[str, Command]]:
 ALL = dict(walk(PARAMSERVER))
 
 
-def run(capsys: pytest.CaptureFixture[str], program: str, *words: str) -> tuple[int, str, str]:
-    """Run a program in this process; return its exit code and what it printed."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sys, "argv", [program, *words])
-        patch.setattr("typer.rich_utils.MAX_WIDTH", 80)
-        patch.setattr("typer.rich_utils.FORCE_TERMINAL", False)  # a CI service may ask for colors
-        with pytest.raises(SystemExit) as ended:
-            main(program)
-    out, err = capsys.readouterr()
-    assert isinstance(ended.value.code, int)
-    return ended.value.code, out, err
+def run(program: str, *words: str) -> tuple[int, str, str]:
+    """Return a program's exit code and what it printed."""
+    done = run_in_process(program, *words)
+    return done.returncode, done.stdout, done.stderr
 
 
 @pytest.mark.parametrize(
     ("words", "code"), [((), 2), (("--help",), 0), (("config",), 2), (("config", "--help"), 0)]
 )
-def test_help_is_printed_once(
-    capsys: pytest.CaptureFixture[str], words: tuple[str, ...], code: int
-) -> None:
-    ended, out, err = run(capsys, "paramserver", *words)
+def test_help_is_printed_once(words: tuple[str, ...], code: int) -> None:
+    ended, out, err = run("paramserver", *words)
     assert (ended, err) == (code, "")
     assert out.count("Usage:") == out.count("─ Options ─") == 1
     if "config" not in words:
         assert all(f"│ {name} " in out for name in PARAMSERVER.commands)
 
 
-def test_the_list_of_commands_imports_none_of_them(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_list_of_commands_imports_none_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(Command, "load")
-    assert run(capsys, "paramserver", "--help")[0] == 0
+    assert run("paramserver", "--help")[0] == 0
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_help_fits_80_columns(capsys: pytest.CaptureFixture[str], name: str) -> None:
-    code, out, _ = run(capsys, "paramserver", *name.split(), "--help")
+def test_help_fits_80_columns(name: str) -> None:
+    code, out, _ = run("paramserver", *name.split(), "--help")
     assert code == 0
     assert f"Usage: paramserver {name} " in out
     assert not re.search(r"--[\w-]*…", out), "an option's name is cut off"
     assert all(f" paramserver {example} " in out for example in ALL[name].examples)
 
 
-def test_node_is_the_worker_command(capsys: pytest.CaptureFixture[str]) -> None:
-    node = run(capsys, "node", "--help")[1]
-    worker = run(capsys, "paramserver", "worker", "--help")[1]
+def test_node_is_the_worker_command() -> None:
+    node = run("node", "--help")[1]
+    worker = run("paramserver", "worker", "--help")[1]
     options = [set(re.findall(r"--[\w-]+", text)) for text in (node, worker)]
     assert options[0] == options[1] | {"--version"}
     assert " node --join " in node
-    code, _, err = run(capsys, "node", "train", "digits")
+    code, _, err = run("node", "train", "digits")
     assert code == 2
     assert err.startswith("node: train: no such script; this command only starts a worker")
 
 
-def test_options_are_grouped_by_heading(capsys: pytest.CaptureFixture[str]) -> None:
-    _, out, _ = run(capsys, "paramserver", "train", "--help")
+def test_options_are_grouped_by_heading() -> None:
+    _, out, _ = run("paramserver", "train", "--help")
     general, _, rest = out.partition("─ Peers to start ─")
     peers, _, cluster = rest.partition("─ Running cluster ─")
     assert all(f" {one} " in general for one in ("--epochs", "--learning-rate", "--optimizer"))
@@ -86,8 +75,8 @@ def test_options_are_grouped_by_heading(capsys: pytest.CaptureFixture[str]) -> N
     assert " --join " in cluster
 
 
-def test_both_programs_print_the_version(capsys: pytest.CaptureFixture[str]) -> None:
-    ours, theirs = (run(capsys, one, "--version") for one in ("paramserver", "node"))
+def test_both_programs_print_the_version() -> None:
+    ours, theirs = (run(one, "--version") for one in ("paramserver", "node"))
     assert ours == theirs
     assert ours[1].startswith("paramserver 0.")
 
@@ -167,10 +156,8 @@ def test_both_programs_print_the_version(capsys: pytest.CaptureFixture[str]) -> 
         ("runs --join a:1 --zookeeper b:1", "--join and --zookeeper are mutually exclusive"),
     ],
 )
-def test_usage_error_is_one_line_with_a_suggestion(
-    capsys: pytest.CaptureFixture[str], words: str, message: str
-) -> None:
-    code, out, err = run(capsys, "paramserver", *words.split())
+def test_usage_error_is_one_line_with_a_suggestion(words: str, message: str) -> None:
+    code, out, err = run("paramserver", *words.split())
     assert (code, out) == (2, "")
     assert err.count("\n") == 1
     assert err.startswith(f"paramserver: {message}")

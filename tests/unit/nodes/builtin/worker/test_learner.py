@@ -55,7 +55,11 @@ def weights_of(which: Model, rng: np.random.Generator) -> np.ndarray:
 
 DEVICES = [str(info.index) for info in devices()]
 # A CPU device posing as a GPU exercises the path without shared host memory.
-GPUS = [f"{info.index} as a GPU" for info in devices() if info.type == "cpu"]
+GPUS = [
+    pytest.param(f"{info.index} as a GPU", marks=pytest.mark.system)
+    for info in devices()
+    if info.type == "cpu"
+]
 
 
 @pytest.fixture(params=[*DEVICES, *GPUS, "numpy"])

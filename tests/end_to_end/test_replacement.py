@@ -50,21 +50,6 @@ def test_killed_peer_is_replaced(tmp_path: Path, undisturbed: str) -> None:
     assert digest(tmp_path / "out") == undisturbed
 
 
-@pytest.mark.parametrize("victim", ["peer-0", pytest.param("peer-1", marks=pytest.mark.long)])
-def test_training_continues_promptly_after_a_peer_is_killed(tmp_path: Path, victim: str) -> None:
-    arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
-    unhurried = ("--set", "cluster.timeout=60")  # a request may wait for a quarter of that
-    with Running("paramserver", *arguments, *unhurried, cwd=tmp_path, **THROTTLED_ENV) as running:
-        running.wait_until(lambda: "training on 2 workers" in running.stderr)
-        running.wait_until(lambda: "  step " in running.stderr)
-        os.kill(running.children()[victim], signal.SIGKILL)
-        running.wait_until(lambda: "epoch " in running.stderr.partition(f"{victim} recovered")[2])
-        running.process.send_signal(signal.SIGINT)
-        _, result = running.finish()
-    assert result["replaced_peers"] == 1
-    assert result["longest_pause"] < 10.0
-
-
 @pytest.mark.long
 def test_run_restarts_from_its_checkpoint_if_all_peers_die(
     tmp_path: Path, undisturbed: str

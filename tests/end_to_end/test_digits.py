@@ -1,4 +1,4 @@
-"""The `evaluate` and `predict` commands on a trained model."""
+"""The commands `train`, `evaluate` and `predict` on the bundled digits."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 from sklearn.datasets import load_digits
 
 import nodes
 from nodes.builtin.models.file import write_model
+from tests.harness.command import run_in_process
 from tests.harness.process import environment, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -101,17 +103,9 @@ def test_evaluate_matches_the_run_result(
     ("arguments", "expected"),
     [
         (["predict", "rows.csv", "MODEL"], "the model comes first, as in `paramserver predict "),
-        pytest.param(
-            ["evaluate", "rows.csv"],
-            "rows.csv: this is a data file, not a model: pass a run",
-            marks=pytest.mark.long,
-        ),
+        (["evaluate", "rows.csv"], "rows.csv: this is a data file, not a model: pass a run"),
         (["predict", "MODEL", "rows.csv"], "rows.csv: has 3 columns, but the model expects 64"),
-        pytest.param(
-            ["predict", "MODEL", "rows.csv", "-o", "x.txt"],
-            "must end in .csv or .npy",
-            marks=pytest.mark.long,
-        ),
+        (["predict", "MODEL", "rows.csv", "-o", "x.txt"], "must end in .csv or .npy"),
         (["evaluate", "OTHER"], "changed since training"),
     ],
 )
@@ -125,7 +119,7 @@ def test_invalid_argument_is_a_one_line_error(
     recipe = json.dumps({**model.recipe, "data": data})
     write_model(other, model.weights, model.model, model.schema, recipe)
     places = {"MODEL": str(trained[0]), "OTHER": str(other)}
-    done = run("paramserver", *(places.get(one, one) for one in arguments), cwd=tmp_path)
+    done = run_in_process("paramserver", *(places.get(one, one) for one in arguments), cwd=tmp_path)
     assert done.returncode == 2, done.stderr
     assert done.stdout == ""
     (line,) = done.stderr.splitlines()
@@ -165,7 +159,7 @@ def test_closed_or_full_stdout_leaves_no_traceback(
     assert expected is None or expected in done.stderr
 
 
-@pytest.mark.long  # test_user_csv.py takes the same path for classes
+@pytest.mark.long  # test_csv.py takes the same path for classes
 def test_regression_from_csv_to_predictions(tmp_path: Path) -> None:
     rng = np.random.default_rng(1)
     points = rng.uniform(-3, 3, (400, 2))
@@ -201,3 +195,21 @@ def test_regression_from_csv_to_predictions(tmp_path: Path) -> None:
     header, *found = done.stdout.split()
     assert header == "y"
     np.testing.assert_allclose([float(value) for value in found], [0, 1], atol=1.0)
+
+
+def test_digits_reaches_its_accuracy_and_writes_model_and_logs(tmp_path: Path) -> None:
+    done = run("paramserver", "train", "digits", "--json", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    result = json.loads(done.stdout)
+    assert result["status"] == "done"
+    assert result["accuracy"] >= 0.96
+    assert result["examples"] == 30 * 1438
+    assert result["peers"] == 2
+    assert result["device"]
+    assert (result["pushes"]["applied"], result["pushes"]["rejected"]) == (2 * result["steps"], 0)
+    output = tmp_path / result["output"]
+    assert json.loads((output / "result.json").read_text()) == result
+    assert {path.name for path in output.glob("*.log")} == {"peer-0.log", "peer-1.log"}
+    tensors = load_file(output / "model.safetensors")
+    assert tensors["layers.0.weight"].shape == (64, 64)
+    assert "device: 0:" in done.stderr

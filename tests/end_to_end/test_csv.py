@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.harness.command import run_in_process
 from tests.harness.process import run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -43,7 +44,7 @@ def test_csv_trains_without_a_recipe_and_predicts_on_new_files(tmp_path: Path) -
     assert "classification of column 'kind'" in done.stderr
     assert done.stderr.count("left out: column 'Unnamed: 0'") == 1
 
-    checked = run("paramserver", "config", "show", "run/recipe.toml", cwd=tmp_path)
+    checked = run_in_process("paramserver", "config", "show", "run/recipe.toml", cwd=tmp_path)
     assert checked.returncode == 0, checked.stderr
     shown = dict(line.split()[:2] for line in checked.stdout.splitlines())
     assert (shown["data.label"], shown["train.epochs"]) == ('"kind"', "5")
@@ -60,7 +61,7 @@ def test_csv_trains_without_a_recipe_and_predicts_on_new_files(tmp_path: Path) -
         > 0.9
     )
     write("less.csv", "color")
-    done = run("paramserver", "predict", "run", "less.csv", cwd=tmp_path)
+    done = run_in_process("paramserver", "predict", "run", "less.csv", cwd=tmp_path)
     assert done.returncode == 2
     assert (
         "less.csv: missing columns that the model was trained on: 'width' (found 'color'"

@@ -1,0 +1,49 @@
+"""`paramserver run` trains with a NumPy script, and replaces the workers that are killed."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.harness.numpy_scripts import regression
+from tests.harness.numpy_scripts.runs import (
+    assert_trained,
+    copy_script,
+    events,
+    passed,
+    start,
+)
+from tests.harness.process import children_of, wait_for_exit
+
+pytestmark = pytest.mark.usefixtures("no_orphans")
+
+
+def test_killed_workers_are_replaced_in_and_after_the_loop(tmp_path: Path) -> None:
+    home = copy_script(tmp_path)
+    (home / "slow").touch()
+    (home / "finish").touch()
+    with start(home, "--workers", "2", "--output", "out", "code/fit.py", "--children") as running:
+        running.wait_until(lambda: bool(events(home, "epoch")))
+        victim = running.children()["worker-1"]
+        forked = [pid for pid, words in children_of(victim).items() if "--name" in words]
+        os.kill(victim, signal.SIGKILL)
+        running.wait_until(lambda: bool(events(home, "recovered")))
+        assert len(forked) == 1
+        assert not wait_for_exit(forked, 30)
+        (home / "slow").unlink()
+        running.wait_until(lambda: len(passed(home)) == 1)
+        os.kill(passed(home)[0], signal.SIGKILL)
+        running.wait_until(lambda: len(passed(home)) == 2)
+        (home / "finish").unlink()
+        code, result = running.finish()
+    assert (code, result["status"]) == (0, "done"), running.stderr
+    assert result["examples"] == regression.EXAMPLES * regression.EPOCHS
+    assert_trained(home)
+    assert len(passed(home)) == 2
+    assert running.stderr.count("loading --children from code\n") == 1
+    assert running.stderr.count("saved the weights\n") == 1
+    assert "in step" not in running.stderr
+    assert "in step 399\n" in "".join(log.read_text() for log in home.glob("out/worker-*.log"))
