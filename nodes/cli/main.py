@@ -151,7 +151,7 @@ CLUSTER = {
     ),
     "worker": WORKER._replace(examples=tuple(f"worker {one}" for one in WORKER.examples)),
     "status": Command(
-        "nodes.cli.status:status",
+        "paramserver.cli.status:status",
         "Show the cluster's health, peers and runs.",
         ("status --join 127.0.0.1:7000",),
     ),

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 
 from paramserver.base.wording import pluralize
+from paramserver.monitor.events.progress import format_shares
 from paramserver.monitor.planning.local_steps import allowed_local_steps
 from paramserver.scheduler.run_document import TimeDocument
 
@@ -30,20 +31,10 @@ def explain_speed(time: TimeDocument, seconds: float, *, plannable: bool) -> str
         A line such as "the workers' time: 30 % compute, 62 % network, 8 % waiting", or None if the
         run was short or no time was reported.
     """
-    if seconds < MIN_SECONDS or not _seconds(time):
+    if seconds < MIN_SECONDS or not any(time.values()):
         return None
     line = f"the workers' time: {', '.join(format_shares(time))}"
     return f"{line}; {PLAN}" if plannable else line
-
-
-def format_shares(time: TimeDocument) -> list[str]:
-    """Return the share of each use, such as ["70 % compute", "25 % network", "5 % waiting"]."""
-    total = _seconds(time) or 1.0
-    return [f"{100 * time[use] / total:.0f} % {use}" for use in ("compute", "network", "waiting")]
-
-
-def _seconds(time: TimeDocument) -> float:
-    return time["compute"] + time["network"] + time["waiting"]
 
 
 def check_rounds(steps: int, local_steps: int, workers: int, validations: int) -> list[str]:

@@ -167,10 +167,12 @@ class GetHealthReply:
 
     Attributes:
         problems: The most serious first; none if the cluster is healthy.
+        checkpoints: The checkpoint of each active run whose scheduler has reported one, by name.
         rows: What each shard with sparse tables held a few seconds ago, by name.
     """
 
     problems: list[Problem]
+    checkpoints: dict[str, RunCheckpoint]
     rows: dict[str, ShardRows]
 
 

@@ -136,7 +136,3 @@ class Coordinator:
     def leader(self) -> LeaderInfo | None:
         """Return the most recently observed leader, or None."""
         return self.election.leader
-
-    def members_document(self) -> dict[str, object]:
-        """Return the members by name, as JSON-serializable values."""
-        return {name: info.dump() for name, info in sorted(self.members.current.items())}

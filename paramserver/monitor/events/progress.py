@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from paramserver.base.clock import Clock
 from paramserver.base.wording import pluralize
-from paramserver.scheduler.run_document import EpochEnd, RunDocument
+from paramserver.scheduler.run_document import EpochEnd, RunDocument, TimeDocument
 from paramserver.training.events import Event, with_validation
 
 LINE_WIDTH = 80
@@ -148,3 +148,9 @@ def format_epoch_end(end: EpochEnd) -> str:
         return f"{head}  pretraining {end['pretraining']}: {', '.join(metrics)}  {tail}"
     line = "  ".join([head, f"step {end['step']:,}", *metrics, tail])
     return line if len(line) <= LINE_WIDTH else "  ".join([head, *metrics, tail])
+
+
+def format_shares(time: TimeDocument) -> list[str]:
+    """Return the share of each use, such as ["70 % compute", "25 % network", "5 % waiting"]."""
+    total = time["compute"] + time["network"] + time["waiting"] or 1.0
+    return [f"{100 * time[use] / total:.0f} % {use}" for use in ("compute", "network", "waiting")]

@@ -12,8 +12,8 @@ from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
 from paramserver.base.wording import echo
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import ParamserverError
+from paramserver.monitor.status.document import VERSION, Status
 from paramserver.monitor.status.server import StatusServer, page_url
-from paramserver.monitor.status.snapshot import VERSION
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.context import PeerContext
 from paramserver.training.events import Event
@@ -96,7 +96,7 @@ class RunPage:
 
     async def _serve(self, config: PeerConfig, seconds: float) -> None:
         cluster = config.cluster
-        document = {"version": VERSION, "cluster": cluster.name, "run": self.document()}
+        document: Status = {"version": VERSION, "cluster": cluster.name, "run": self.document()}
         server = StatusServer(lambda: document, lambda: ("ok", "ok"))
         address = await server.start(config.status.host, self._port, cluster.advertise, self._token)
         dismissed = asyncio.Event()

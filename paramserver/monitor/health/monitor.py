@@ -36,7 +36,6 @@ from paramserver.cluster.messages import (
     RunCheckpoint,
     ShardRows,
 )
-from paramserver.cluster.row_usage import have_same_slices, limit_reports
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, ParamserverError
 from paramserver.monitor.health.assessment import (
@@ -45,6 +44,7 @@ from paramserver.monitor.health.assessment import (
     HealthTracker,
     merge_problems,
 )
+from paramserver.monitor.health.row_usage import have_same_slices, limit_reports
 from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.rpc.transfer_times import TransferTimes
 from paramserver.scheduler.host import SchedulerHost
@@ -108,11 +108,11 @@ class HealthMonitor:
 
     @handles(GetHealth)
     def _get_health(self, request: Request[GetHealth]) -> Response:
-        return Response(GetHealthReply(self.problems(), self.rows()))
+        return Response(self.report())
 
-    def rows(self) -> dict[str, ShardRows]:
-        """Return what each shard with sparse tables held when the leader last published it, by name."""
-        return self._published.rows
+    def report(self) -> GetHealthReply:
+        """Return all that this peer knows about the cluster's health."""
+        return GetHealthReply(self.problems(), self.checkpoints(), self._published.rows)
 
     def problems(self) -> list[Problem]:
         """Return the problems that this peer sees or the leader published, the most serious first."""

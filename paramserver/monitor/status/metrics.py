@@ -1,10 +1,11 @@
-"""Prometheus metrics, derived from the status document at each scrape."""
+"""Renders a status document as Prometheus metrics."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Generic, TypeVar, cast
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from prometheus_client.core import (
@@ -19,6 +20,18 @@ from prometheus_client.registry import Collector
 
 from paramserver.cluster.messages import PROBLEM_KINDS
 from paramserver.config.spec.run import Phase
+from paramserver.monitor.health.row_usage import RowCount, SparseTableDocument
+from paramserver.monitor.status.document import (
+    CheckpointAge,
+    CoordinatorDocument,
+    PeerDocument,
+    Status,
+    TableDocument,
+)
+from paramserver.scheduler.run_document import RunDocument, WorkerDocument
+
+T = TypeVar("T")
+Samples = Mapping[tuple[str, str], float]
 
 STALENESS_BOUNDS = (0, 1, 2, 4, 8, 16, 32, 63, 127)
 """Histogram buckets. The document rounds values of 64 and more down to powers of two, so the
@@ -27,401 +40,378 @@ last bounds lie just below those.
 
 
 @dataclass(frozen=True, slots=True)
-class MetricSpec:
-    """A metric and the dotted path of its value in the document. Counters get a ``_total`` suffix."""
+class MetricSpec(Generic[T]):
+    """A metric, and how to read it from one part of the status document.
+
+    Attributes:
+        name: The name after the prefix ``paramserver_``.
+        help: The description.
+        read: Returns the value, or None to omit it. With ``labels``, it returns values by label.
+        counter: True for a counter, whose name gets the suffix ``_total``.
+        labels: The labels that this metric has beyond those of its group.
+    """
 
     name: str
-    path: str
     help: str
+    read: Callable[[T], float | Mapping[str, float] | Samples | None]
     counter: bool = False
+    labels: tuple[str, ...] = ()
 
 
-PEER = (
-    MetricSpec("paramserver_uptime_seconds", "peer.uptime", "Seconds since this peer started."),
-    MetricSpec("paramserver_is_leader", "coordinator.is_leader", "1 if this peer is the leader."),
-    MetricSpec("paramserver_map_revision", "map.revision", "Version of this peer's cluster map."),
-    MetricSpec("paramserver_sent_frames", "peer.sent.frames", "Frames sent to other peers.", True),
-    MetricSpec("paramserver_sent_bytes", "peer.sent.bytes", "Bytes of the frames sent.", True),
+def _roles(status: Status) -> Mapping[str, float]:
+    members = status["members"].values()
+    return {role: sum(role in one.roles for one in members) for role in ("shard", "worker")}
+
+
+def _problems(status: Status) -> Samples:
+    counts = Counter({(str(kind), ""): 0 for kind in PROBLEM_KINDS})
+    for problem in status["health"]["problems"]:
+        counts.update((problem["kind"], peer) for peer in problem["peers"] or [""])
+    return counts
+
+
+def _means(run: RunDocument) -> Samples:
+    last = run["validation"]["last"]
+    validated = last["metrics"] if last is not None else {}
+    splits = {"train": run["metrics"], "validation": validated, "test": run["test_metrics"]}
+    return {(split, name): mean for split, means in splits.items() for name, mean in means.items()}
+
+
+def _worker_seconds(run: RunDocument) -> Samples:
+    times = run["time_breakdown"]["workers"]
+    return {
+        (name, use): times[name][use] for name in times for use in ("compute", "network", "waiting")
+    }
+
+
+PEER: tuple[MetricSpec[PeerDocument], ...] = (
+    MetricSpec("uptime_seconds", "Seconds since this peer started.", lambda peer: peer["uptime"]),
     MetricSpec(
-        "paramserver_replication_sent_bytes",
-        "peer.replication.sent_bytes",
+        "sent_frames",
+        "Frames sent to other peers.",
+        lambda peer: peer["sent"]["frames"],
+        counter=True,
+    ),
+    MetricSpec(
+        "sent_bytes", "Bytes of the frames sent.", lambda peer: peer["sent"]["bytes"], counter=True
+    ),
+    MetricSpec(
+        "replication_sent_bytes",
         "Payload bytes sent to the next replicas of slices.",
-        True,
+        lambda peer: peer["replication"].get("sent_bytes"),
+        counter=True,
     ),
     MetricSpec(
-        "paramserver_replication_replayed_rounds",
-        "peer.replication.replayed_rounds",
+        "replication_replayed_rounds",
         "DiLoCo rounds of a slice that this peer computed as a backup.",
-        True,
+        lambda peer: peer["replication"].get("replayed_rounds"),
+        counter=True,
     ),
     MetricSpec(
-        "paramserver_replication_mismatched_rounds",
-        "peer.replication.mismatched_rounds",
+        "replication_mismatched_rounds",
         "Replayed rounds that differed from the primary's, and were then received in full.",
-        True,
+        lambda peer: peer["replication"].get("mismatched_rounds"),
+        counter=True,
     ),
 )
-CHECKPOINTS = (
+COORDINATOR: tuple[MetricSpec[CoordinatorDocument], ...] = (
+    MetricSpec("is_leader", "1 if this peer is the leader.", lambda session: session["is_leader"]),
     MetricSpec(
-        "paramserver_run_checkpoint_age_seconds",
-        "age",
+        "coordinator_connected",
+        "1 if this peer is connected to the coordinator.",
+        lambda session: session["state"] == "connected",
+    ),
+)
+CLUSTER: tuple[MetricSpec[Status], ...] = (
+    MetricSpec(
+        "map_revision",
+        "Version of this peer's cluster map.",
+        lambda status: status["map"]["revision"],
+    ),
+    MetricSpec("members", "Peers in the cluster.", lambda status: len(status["members"])),
+    MetricSpec("members_by_role", "Peers by `role`.", _roles, labels=("role",)),
+)
+HEALTH: tuple[MetricSpec[Status], ...] = (
+    MetricSpec(
+        "health_problems",
+        "Problems by `kind`, and by the `peer` that is the cause, if any.",
+        _problems,
+        labels=("kind", "peer"),
+    ),
+    MetricSpec(
+        "runs",
+        "Runs by `state`: `active` or `queued`.",
+        lambda status: {"active": len(status["runs"]), "queued": len(status["queue"])},
+        labels=("state",),
+    ),
+)
+CHECKPOINTS: tuple[MetricSpec[CheckpointAge], ...] = (
+    MetricSpec(
+        "run_checkpoint_age_seconds",
         "Seconds since the run's last checkpoint, or since its attempt started if it has none.",
+        lambda checkpoint: checkpoint["age"],
     ),
 )
-TABLES = (
-    MetricSpec("paramserver_table_values", "size", "Dense float32 values in the whole table."),
-    MetricSpec("paramserver_table_slices", "slices", "Slices of the whole table."),
-    MetricSpec("paramserver_table_replicas", "replicas", "Minimum replicas of any slice."),
+TABLES: tuple[MetricSpec[TableDocument], ...] = (
     MetricSpec(
-        "paramserver_table_target_replicas", "target_replicas", "Configured replicas per slice."
+        "table_values", "Dense float32 values in the whole table.", lambda table: table["size"]
     ),
-    MetricSpec("paramserver_table_local_slices", "local_slices", "Slices served by this peer."),
+    MetricSpec("table_slices", "Slices of the whole table.", lambda table: table["slices"]),
+    MetricSpec("table_replicas", "Minimum replicas of any slice.", lambda table: table["replicas"]),
     MetricSpec(
-        "paramserver_checkpoint_age_seconds",
-        "checkpoint_age",
+        "table_target_replicas",
+        "Configured replicas per slice.",
+        lambda table: table["target_replicas"],
+    ),
+    MetricSpec(
+        "table_local_slices", "Slices served by this peer.", lambda table: table.get("local_slices")
+    ),
+    MetricSpec(
+        "checkpoint_age_seconds",
         "Seconds of pushes that the table would lose with all replicas of a slice.",
+        lambda table: table["checkpoint_age"],
     ),
-    MetricSpec("paramserver_table_step", "step", "BSP step of this peer's slices."),
+    MetricSpec("table_step", "BSP step of this peer's slices.", lambda table: table.get("step")),
     MetricSpec(
-        "paramserver_table_updates_applied", "applied", "Updates applied on this peer.", True
+        "table_updates_applied",
+        "Updates applied on this peer.",
+        lambda table: table.get("applied"),
+        counter=True,
     ),
     MetricSpec(
-        "paramserver_table_updates_duplicate",
-        "duplicate",
+        "table_updates_duplicate",
         "Duplicate updates, acknowledged but not applied.",
-        True,
+        lambda table: table.get("duplicate"),
+        counter=True,
     ),
-    MetricSpec("paramserver_table_updates_rejected", "rejected", "Updates rejected.", True),
     MetricSpec(
-        "paramserver_table_staleness_mean_updates",
-        "staleness.mean",
+        "table_updates_rejected",
+        "Updates rejected.",
+        lambda table: table.get("rejected"),
+        counter=True,
+    ),
+    MetricSpec(
+        "table_staleness_mean_updates",
         "Mean number of updates between a pull and the push that followed it.",
+        lambda table: table.get("staleness", {}).get("mean"),
     ),
     MetricSpec(
-        "paramserver_table_staleness_max_updates",
-        "staleness.max",
+        "table_staleness_max_updates",
         "Maximum number of updates between a pull and the push that followed it.",
+        lambda table: table.get("staleness", {}).get("max"),
     ),
 )
-SPARSE_TABLES = (
-    MetricSpec("paramserver_sparse_table_rows", "rows", "Rows of the whole sparse table."),
+SPARSE_TABLES: tuple[MetricSpec[SparseTableDocument], ...] = (
+    MetricSpec("sparse_table_rows", "Rows of the whole sparse table.", lambda table: table["rows"]),
     MetricSpec(
-        "paramserver_sparse_table_bytes", "bytes", "Memory of one replica of the sparse table."
+        "sparse_table_bytes",
+        "Memory of one replica of the sparse table.",
+        lambda table: table["bytes"],
     ),
-    MetricSpec("paramserver_sparse_table_skew", "skew", "Rows of the largest shard over the mean."),
+    MetricSpec(
+        "sparse_table_skew", "Rows of the largest shard over the mean.", lambda table: table["skew"]
+    ),
 )
-LOCAL_ROWS = (
+LOCAL_ROWS: tuple[MetricSpec[RowCount], ...] = (
     MetricSpec(
-        "paramserver_sparse_table_local_rows", "rows", "Rows in this peer's primary slices."
+        "sparse_table_local_rows", "Rows in this peer's primary slices.", lambda part: part["rows"]
     ),
-    MetricSpec("paramserver_sparse_table_local_bytes", "bytes", "Memory of those rows."),
+    MetricSpec("sparse_table_local_bytes", "Memory of those rows.", lambda part: part["bytes"]),
 )
-SHARD_MEMORY = (
+SHARD_MEMORY: tuple[MetricSpec[dict[str, int]], ...] = (
     MetricSpec(
-        "paramserver_shard_memory_used_bytes", "used", "Memory of all replicas on this shard."
+        "shard_memory_used_bytes",
+        "Memory of all replicas on this shard.",
+        lambda memory: memory["used"],
     ),
     MetricSpec(
-        "paramserver_shard_memory_limit_bytes",
-        "limit",
+        "shard_memory_limit_bytes",
         "Memory beyond which this shard refuses new rows.",
+        lambda memory: memory["limit"],
     ),
 )
-RUN = (
+RUN: tuple[MetricSpec[RunDocument], ...] = (
     MetricSpec(
-        "paramserver_run_attempt",
-        "attempt",
+        "run_attempt",
         "Attempt number; incremented by each restart from a checkpoint.",
+        lambda run: run["attempt"],
     ),
-    MetricSpec("paramserver_run_target_epochs", "total_epochs", "Epochs to train."),
-    MetricSpec("paramserver_run_step", "step", "Current BSP step."),
-    MetricSpec("paramserver_run_target_examples", "total_examples", "Examples to train."),
+    MetricSpec("run_target_epochs", "Epochs to train.", lambda run: run["total_epochs"]),
+    MetricSpec("run_step", "Current BSP step.", lambda run: run["step"]),
+    MetricSpec("run_target_examples", "Examples to train.", lambda run: run["total_examples"]),
     MetricSpec(
-        "paramserver_run_examples_per_second",
-        "samples_per_second",
+        "run_examples_per_second",
         "Mean training throughput since the run started.",
+        lambda run: run["samples_per_second"],
     ),
     MetricSpec(
-        "paramserver_run_loss",
-        "loss",
+        "run_loss",
         "Training loss of the last complete epoch, or of the examples so far.",
+        lambda run: run["loss"],
     ),
     MetricSpec(
-        "paramserver_run_staleness_mean_versions",
-        "staleness.versions_mean",
+        "run_staleness_mean_versions",
         "Mean number of updates applied to a slice since the version that was pulled.",
+        lambda run: run["staleness"]["versions_mean"],
     ),
-)
-RUN_COUNTERS = (
-    MetricSpec("paramserver_run_epochs", "epochs", "Epochs completed.", True),
-    MetricSpec("paramserver_run_steps", "steps", "Updates applied to the weights.", True),
-    MetricSpec("paramserver_run_examples", "examples", "Examples trained.", True),
     MetricSpec(
-        "paramserver_run_repeated_examples",
-        "repeated_examples",
-        "Examples retrained after a worker was evicted.",
-        True,
+        "run_metric",
+        "Mean of each of the task's metrics, by `split` and `metric`.",
+        _means,
+        labels=("split", "metric"),
     ),
-    MetricSpec("paramserver_run_training_seconds", "seconds", "Time spent in training.", True),
+    MetricSpec("run_workers", "Active workers.", lambda run: len(run["workers"])),
+    MetricSpec("run_workers_straggling", "Straggling workers.", lambda run: len(run["stragglers"])),
+    MetricSpec("run_workers_evicted", "Evicted workers.", lambda run: len(run["evicted"])),
+)
+RUN_COUNTERS: tuple[MetricSpec[RunDocument], ...] = (
+    MetricSpec("run_epochs", "Epochs completed.", lambda run: run["epochs"], counter=True),
+    MetricSpec(
+        "run_steps", "Updates applied to the weights.", lambda run: run["steps"], counter=True
+    ),
+    MetricSpec("run_examples", "Examples trained.", lambda run: run["examples"], counter=True),
+    MetricSpec(
+        "run_repeated_examples",
+        "Examples retrained after a worker was evicted.",
+        lambda run: run["repeated_examples"],
+        counter=True,
+    ),
+    MetricSpec(
+        "run_training_seconds", "Time spent in training.", lambda run: run["seconds"], counter=True
+    ),
+    MetricSpec(
+        "run_pushes",
+        "Pushes by `outcome`.",
+        lambda run: run["pushes"],
+        counter=True,
+        labels=("outcome",),
+    ),
+    MetricSpec(
+        "run_worker_seconds",
+        "Training time by `worker` and `kind`: `compute`, `network` or `waiting`.",
+        _worker_seconds,
+        counter=True,
+        labels=("worker", "kind"),
+    ),
 )
 """Counters labeled by attempt, because a restart from a checkpoint may lower them."""
-WORKERS = (
-    MetricSpec("paramserver_run_worker_step", "step", "Steps completed by the worker."),
+WORKERS: tuple[MetricSpec[WorkerDocument], ...] = (
+    MetricSpec("run_worker_step", "Steps completed by the worker.", lambda worker: worker["step"]),
     MetricSpec(
-        "paramserver_run_worker_examples", "examples", "Examples trained by the worker.", True
+        "run_worker_examples",
+        "Examples trained by the worker.",
+        lambda worker: worker["examples"],
+        counter=True,
     ),
     MetricSpec(
-        "paramserver_run_worker_last_contact_seconds",
-        "seconds_since_contact",
+        "run_worker_last_contact_seconds",
         "Seconds since the worker's last report or heartbeat.",
+        lambda worker: worker["seconds_since_contact"],
     ),
 )
 
 
-def scrape(
-    status: Callable[[], dict[str, object]], ready: Callable[[], tuple[str, str]], accept: str
-) -> tuple[bytes, str]:
-    """Render a peer's metrics.
-
-    Args:
-        status: Returns the status document.
-        ready: Returns the readiness state and its reason.
-        accept: The request's Accept header, which selects the exposition format.
-
-    Returns:
-        The response body and its content type.
-    """
+def scrape(status: Status, accept: str) -> tuple[bytes, str]:
+    """Return a peer's metrics and their content type, in the format that ``accept`` selects."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    registry.register(StatusCollector(status, ready))
+    registry.register(StatusCollector(status))
     encoder, content_type = choose_encoder(accept)
     return encoder(registry), content_type
 
 
 class StatusCollector(Collector):
-    """A Prometheus collector that reads a peer's status document at each scrape.
+    """A Prometheus collector of a status document.
 
     Metrics without a value in the document are omitted, so only the scheduler's peer and the driver
     export a run's progress.
     """
 
-    def __init__(
-        self, status: Callable[[], dict[str, object]], ready: Callable[[], tuple[str, str]]
-    ) -> None:
+    def __init__(self, status: Status) -> None:
         self._status = status
-        self._ready = ready
 
     def collect(self) -> Iterator[Metric]:
         """Yield every metric family that has a sample."""
-        document = self._status()
-        yield from self._peer(document)
-        if health := _as_dict(document.get("health")):
-            yield from _health(health, document)
-        tables = _as_dict(_lookup(document, "map.tables"))
-        yield from _families(TABLES, ["table"], [([name], table) for name, table in tables.items()])
-        yield from _rows(tables, document)
-        run = _as_dict(document.get("run"))
-        if "phase" in run:
-            yield from _run(run)
-
-    def _peer(self, document: dict[str, object]) -> Iterator[Metric]:
-        peer = _as_dict(document.get("peer"))
-        yield InfoMetricFamily(
-            "paramserver_peer",
-            "Identity of this peer.",
-            value={
-                "cluster": _as_label(document.get("cluster")),
-                "name": _as_label(peer.get("name")),
-                "incarnation": _as_label(peer.get("incarnation")),
-                "address": _as_label(peer.get("address")),
-                "device": _as_label(peer.get("device")),
-            },
-        )
-        state, _ = self._ready()
-        yield StateSetMetricFamily(
-            "paramserver_ready_state",
-            "Readiness of this peer.",
-            value={option: state == option for option in ("ok", "degraded", "not ready")},
-        )
-        yield from _families(PEER, [], [([], document)])
-        coordinator = _as_dict(document.get("coordinator"))
-        if coordinator:
-            connected = coordinator.get("state") == "connected"
-            yield GaugeMetricFamily(
-                "paramserver_coordinator_connected",
-                "1 if this peer is connected to the coordinator.",
-                value=float(connected),
-            )
-        members = _as_dict(document.get("members"))
-        yield GaugeMetricFamily(
-            "paramserver_members", "Peers in the cluster.", value=float(len(members))
-        )
-        roles = Counter(
-            _as_label(role)
-            for member in members.values()
-            for role in _as_list(_as_dict(member).get("roles"))
-        )
-        by_role = GaugeMetricFamily(
-            "paramserver_members_by_role", "Peers by role.", labels=["role"]
-        )
-        for role in ("shard", "worker"):
-            by_role.add_metric([role], float(roles[role]))
-        yield by_role
+        status = self._status
+        if "peer" in status:
+            yield from _peer(status)
+        if "coordinator" in status:
+            yield from _families(COORDINATOR, [], [([], status["coordinator"])])
+        if (run := status.get("run")) is not None and "steps" in run:
+            yield from _run(cast(RunDocument, run))
 
 
-def _health(health: dict[str, object], document: dict[str, object]) -> Iterator[Metric]:
-    counts = Counter({(str(kind), ""): 0 for kind in PROBLEM_KINDS})
-    for problem in map(_as_dict, _as_list(health.get("problems"))):
-        kind = _as_label(problem.get("kind"))
-        counts.update((kind, _as_label(peer)) for peer in _as_list(problem.get("peers")) or [""])
-    problems = GaugeMetricFamily(
-        "paramserver_health_problems",
-        "Problems of the cluster, by kind and by the peer that is the cause, if any.",
-        labels=["kind", "peer"],
-    )
-    for labels, count in counts.items():
-        problems.add_metric(labels, count)
-    yield problems
-    runs = GaugeMetricFamily("paramserver_runs", "Runs of the cluster.", labels=["state"])
-    for state, key in (("active", "runs"), ("queued", "queue")):
-        runs.add_metric([state], len(_as_list(document.get(key))))
-    yield runs
-    checkpoints = _as_dict(health.get("checkpoints")).items()
-    yield from _families(CHECKPOINTS, ["run"], [([run], one) for run, one in checkpoints])
-
-
-def _rows(tables: dict[str, object], document: dict[str, object]) -> Iterator[Metric]:
-    """Yield only this shard's own part: all parts from all peers would be quadratically many."""
-    me, labels = _as_label(_lookup(document, "peer.name")), ["table", "sparse_table"]
-    whole = [
-        ([table, name], rows)
-        for table, entry in tables.items()
-        for name, rows in _as_dict(_lookup(entry, "rows")).items()
-    ]
-    yield from _families(SPARSE_TABLES, labels, whole)
-    own = [(names, _as_dict(_lookup(rows, "shards")).get(me)) for names, rows in whole]
+def _peer(status: Status) -> Iterator[Metric]:
+    peer, health, tables = status["peer"], status["health"], status["map"]["tables"]
+    identity = {
+        key: _label(peer[key] or "") for key in ("name", "incarnation", "address", "device")
+    }
+    identity["cluster"] = _label(status["cluster"])
+    yield InfoMetricFamily("paramserver_peer", "Identity of this peer.", identity)
+    states = {state: health["state"] == state for state in ("ok", "degraded", "not ready")}
+    yield StateSetMetricFamily("paramserver_ready_state", "Readiness of this peer.", states)
+    yield from _families(PEER, [], [([], peer)])
+    yield from _families(CLUSTER + HEALTH, [], [([], status)])
+    yield from _families(CHECKPOINTS, ["run"], _by_name(health["checkpoints"]))
+    yield from _families(TABLES, ["table"], _by_name(tables))
+    me, labels = peer["name"], ["table", "sparse_table"]
+    sparse = {(t, name): rows for t in tables for name, rows in tables[t]["rows"].items()}
+    yield from _families(SPARSE_TABLES, labels, sparse.items())
+    # A shard exports only its own part: all parts from all peers would be quadratically many.
+    own = [(names, rows["shards"][me]) for names, rows in sparse.items() if me in rows["shards"]]
     yield from _families(LOCAL_ROWS, labels, own)
-    yield from _families(SHARD_MEMORY, [], [([], _as_dict(document.get("shard_memory")).get(me))])
+    if me in status["shard_memory"]:
+        yield from _families(SHARD_MEMORY, [], [([], status["shard_memory"][me])])
 
 
-def _run(run: dict[str, object]) -> Iterator[Metric]:
-    name = _as_label(run.get("run"))
-    attempt = [name, _as_label(run.get("attempt"))]
+def _run(run: RunDocument) -> Iterator[Metric]:
+    name, attempt = run["run"], str(run["attempt"])
     yield from _families(RUN, ["run"], [([name], run)])
-    yield from _families(RUN_COUNTERS, ["run", "attempt"], [(attempt, run)])
-    means = GaugeMetricFamily(
-        "paramserver_run_metric",
-        "Mean of a metric over recent training examples, the last validation, or the test data.",
-        labels=["run", "split", "metric"],
-    )
-    paths = {"train": "metrics", "validation": "validation.last.metrics", "test": "test_metrics"}
-    for split, path in paths.items():
-        for metric, mean in _as_dict(_lookup(run, path)).items():
-            if (number := _as_float(mean)) is not None:
-                means.add_metric([name, split, _as_label(metric)], number)
-    if means.samples:
-        yield means
+    yield from _families(RUN_COUNTERS, ["run", "attempt"], [([name, attempt], run)])
+    yield from _families(WORKERS, ["run", "worker"], _by_name(run["workers"], name))
     phase = StateSetMetricFamily("paramserver_run_phase", "Phase of the run.", labels=["run"])
     phases = [option.value for option in Phase if option is not Phase.SOLVE]  # reported as "train"
     phase.add_metric([name], {value: run["phase"] == value for value in phases})
     yield phase
-    pushes = CounterMetricFamily(
-        "paramserver_run_pushes",
-        "Logical pushes by their outcome.",
-        labels=["run", "attempt", "outcome"],
-    )
-    for outcome, count in _as_dict(run.get("pushes")).items():
-        if (number := _as_float(count)) is not None:
-            pushes.add_metric([*attempt, _as_label(outcome)], number)
-    if pushes.samples:
-        yield pushes
-    yield from _staleness(attempt, _as_dict(run.get("staleness")))
-    workers = _as_dict(run.get("workers"))
-    for family, help_text, count in (
-        ("paramserver_run_workers", "Active workers.", len(workers)),
-        (
-            "paramserver_run_workers_straggling",
-            "Straggling workers.",
-            len(_as_dict(run.get("stragglers"))),
-        ),
-        ("paramserver_run_workers_evicted", "Evicted workers.", len(_as_dict(run.get("evicted")))),
-    ):
-        gauge = GaugeMetricFamily(family, help_text, labels=["run"])
-        gauge.add_metric([name], float(count))
-        yield gauge
-    rows = [([name, worker], document) for worker, document in workers.items()]
-    yield from _families(WORKERS, ["run", "worker"], rows)
-    yield from _time_breakdown(attempt, _as_dict(_lookup(run, "time_breakdown.workers")))
-
-
-def _time_breakdown(attempt: Sequence[str], workers: dict[str, object]) -> Iterator[Metric]:
-    family = CounterMetricFamily(
-        "paramserver_run_worker_seconds",
-        "Training time of the worker, by kind: compute, network or waiting.",
-        labels=["run", "attempt", "worker", "kind"],
-    )
-    for worker, kinds in workers.items():
-        for kind, seconds in _as_dict(kinds).items():
-            if (number := _as_float(seconds)) is not None:
-                family.add_metric([*attempt, _as_label(worker), _as_label(kind)], number)
-    if family.samples:
-        yield family
-
-
-def _staleness(attempt: Sequence[str], staleness: dict[str, object]) -> Iterator[Metric]:
-    steps = _as_dict(staleness.get("steps"))
-    counts = {int(value): int(_as_float(count) or 0) for value, count in steps.items()}
+    counts = {int(value): count for value, count in run["staleness"]["steps"].items()}
     total = sum(counts.values())
     buckets = [
-        (f"{bound:.1f}", float(sum(n for value, n in counts.items() if value <= bound)))
+        (f"{bound:.1f}", sum(count for value, count in counts.items() if value <= bound))
         for bound in STALENESS_BOUNDS
     ]
-    buckets.append(("+Inf", float(total)))
-    family = HistogramMetricFamily(
-        "paramserver_run_staleness_steps",
-        "Steps by which a worker was ahead of the slowest active worker.",
-        labels=["run", "attempt"],
+    text = "Steps by which a worker was ahead of the slowest active worker."
+    steps = HistogramMetricFamily(
+        "paramserver_run_staleness_steps", text, labels=["run", "attempt"]
     )
     # The mean is exact; `counts` has large values rounded down.
-    mean = _as_float(staleness.get("mean")) or 0.0
-    family.add_metric(attempt, buckets, round(mean * total))
-    yield family
+    exact_sum = round(run["staleness"]["mean"] * total)
+    steps.add_metric([name, attempt], [*buckets, ("+Inf", total)], exact_sum)
+    yield steps
+
+
+def _by_name(parts: Mapping[str, T], *common: str) -> list[tuple[Sequence[str], T]]:
+    return [([*common, name], part) for name, part in parts.items()]
 
 
 def _families(
-    specs: Iterable[MetricSpec],
+    specs: Iterable[MetricSpec[T]],
     labels: Sequence[str],
-    rows: Sequence[tuple[Sequence[str], object]],
+    parts: Collection[tuple[Sequence[str], T]],
 ) -> Iterator[Metric]:
-    """Yield a metric family per spec, with a sample for each row whose document has the value."""
+    """Yield a family per spec, with the samples of each part under its values of ``labels``."""
     for spec in specs:
         kind = CounterMetricFamily if spec.counter else GaugeMetricFamily
-        family = kind(spec.name, spec.help, labels=labels)
-        for values, document in rows:
-            number = _as_float(_lookup(document, spec.path))
-            if number is not None:
-                family.add_metric([_as_label(value) for value in values], number)
+        family = kind(f"paramserver_{spec.name}", spec.help, labels=[*labels, *spec.labels])
+        for common, part in parts:
+            found = spec.read(part)
+            for own, value in found.items() if isinstance(found, Mapping) else [((), found)]:
+                if value is not None:
+                    values = (*common, own) if isinstance(own, str) else (*common, *own)
+                    family.add_metric([*map(_label, values)], float(value))
         if family.samples:
             yield family
 
 
-def _lookup(document: object, path: str) -> object:
-    for key in path.split("."):
-        document = _as_dict(document).get(key)
-    return document
-
-
-def _as_dict(value: object) -> dict[str, object]:
-    return value if isinstance(value, dict) else {}
-
-
-def _as_list(value: object) -> list[object]:
-    return value if isinstance(value, list) else []
-
-
-def _as_float(value: object) -> float | None:
-    return float(value) if isinstance(value, int | float) else None
-
-
-def _as_label(value: object) -> str:
+def _label(value: object) -> str:
     """Return a label value, with "?" in place of characters that UTF-8 cannot encode."""
-    return "" if value is None else str(value).encode("utf-8", "replace").decode("utf-8")
+    return str(value).encode("utf-8", "replace").decode("utf-8")

@@ -6,7 +6,7 @@ import hmac
 from collections.abc import Callable, Collection
 from functools import cache
 from importlib import resources
-from typing import Any, cast
+from typing import cast
 
 from aiohttp import web
 
@@ -17,10 +17,11 @@ from paramserver.monitor.status.connections import (
     build_response,
     error_response,
 )
+from paramserver.monitor.status.document import Status
 from paramserver.monitor.status.host_check import is_allowed_host
 from paramserver.monitor.status.metrics import scrape
 from paramserver.monitor.status.sse import StatusBroadcaster
-from paramserver.monitor.status.summary import summarize
+from paramserver.monitor.status.text import summarize
 
 METHODS = ("GET", "HEAD")
 PROBES = ("/livez", "/readyz")
@@ -47,7 +48,7 @@ class StatusRoutes:
 
     def __init__(
         self,
-        status: Callable[[], dict[str, object]],
+        status: Callable[[], Status],
         ready: Callable[[], tuple[str, str]],
         names: Collection[str],
         token: str | None,
@@ -84,7 +85,7 @@ class StatusRoutes:
                 return await self._stream_events(request)
             case "/metrics":
                 accept = ",".join(request.headers.getall("Accept", []))
-                return build_response(*scrape(self._status, self._ready, accept))
+                return build_response(*scrape(self._status(), accept))
             case "/livez":
                 return build_response(b"ok\n")
             case "/readyz":
@@ -124,10 +125,9 @@ class StatusRoutes:
         """
         state, reason = self._ready()
         lines = [state if state == "ok" else f"{state}: {reason}"]
-        document: dict[str, Any] = self._status() if details else {}
-        problems = (document.get("health") or {}).get("problems") or []
-        lines += [f"also: {problem['message']}" for problem in problems[1:]]
-        lines += summarize(document)
+        if details and "health" in (status := self._status()):
+            lines += [f"also: {problem['message']}" for problem in status["health"]["problems"][1:]]
+            lines += summarize(status)
         text = "".join(f"{' '.join(line.split())}\n" for line in lines)
         return build_response(
             text.encode(errors="replace"), status=503 if state == "not ready" else 200

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Protocol
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.config.address import join_address
 from paramserver.errors import AddressInUse, NotReady
+from paramserver.monitor.status.document import Status
 
 if TYPE_CHECKING:
     from paramserver.monitor.status.connections import HttpServer
@@ -51,7 +52,7 @@ class StatusEndpoint(Protocol):
 
 
 StatusServerFactory = Callable[
-    [Callable[[], dict[str, object]], Callable[[], tuple[str, str]]], StatusEndpoint
+    [Callable[[], Status], Callable[[], tuple[str, str]]], StatusEndpoint
 ]
 """Creates a status server from the ``status`` and ``ready`` callbacks of `StatusServer`."""
 
@@ -76,9 +77,7 @@ class StatusServer:
         ready: Returns "ok", "degraded" or "not ready", and the reason.
     """
 
-    def __init__(
-        self, status: Callable[[], dict[str, object]], ready: Callable[[], tuple[str, str]]
-    ) -> None:
+    def __init__(self, status: Callable[[], Status], ready: Callable[[], tuple[str, str]]) -> None:
         self._status = status
         self._ready = ready
         self._limit = connection_limit(MAX_CONNECTIONS, MAX_FD_FRACTION)

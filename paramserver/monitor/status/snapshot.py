@@ -1,4 +1,4 @@
-"""A peer's status document and readiness; `paramserver.monitor.status` describes the keys."""
+"""Collects a peer's status document and its readiness from the peer's components."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from dataclasses import asdict
 
 from paramserver.base.identity import PeerId
 from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.listing import list_active, list_queued
-from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
-from paramserver.cluster.row_usage import describe_rows
 from paramserver.monitor.health.monitor import HealthMonitor
-from paramserver.monitor.status.summary import summarize
+from paramserver.monitor.status.document import (
+    CoordinatorDocument,
+    Status,
+    TableDocument,
+    describe_cluster,
+)
+from paramserver.monitor.status.text import summarize
 from paramserver.rpc.network import Traffic
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.replication.replicator import ReplicationCounters
@@ -25,7 +28,6 @@ from paramserver.training.context import Role
 
 log = logging.getLogger(__name__)
 
-VERSION = 3
 SUMMARY_INTERVAL = 60.0
 """Seconds between two lines in the log about the cluster's health, runs and checkpoints."""
 
@@ -101,56 +103,36 @@ class StatusBuilder:
             elif lines:
                 log.info("%s", "; ".join(["healthy", *lines]))
 
-    def document(self) -> dict[str, object]:
+    def document(self) -> Status:
         """Return the status document."""
-        cluster_map = self._view.map
-        run_document = self.driver_document or self._runs.document
-        members = self.coordinator.members.current if self.coordinator is not None else {}
-        between_runs = self.driver_document is None and not cluster_map.runs
-        return {
-            "version": VERSION,
-            "time": time.time(),
-            "cluster": self._cluster,
-            "peer": {
-                "name": self._me.name,
-                "incarnation": self._me.incarnation,
-                "roles": list(self._roles),
-                "address": self.address,
-                "device": self._role.device if self._role is not None else None,
-                "uptime": time.monotonic() - self._started,
-                "pid": os.getpid(),
-                "sent": {"frames": self._traffic.frames, "bytes": self._traffic.bytes},
-                "replication": None if self._replication is None else asdict(self._replication),
-            },
-            "health": self._health_document(),
-            "coordinator": self._coordinator_document(),
-            "members": self.coordinator.members_document() if self.coordinator is not None else {},
-            "map": {"revision": cluster_map.revision, "tables": self._tables(cluster_map)},
-            "shard_memory": {
-                name: {"used": report["used"], "limit": report["limit"]}
-                for name, report in self._health.rows().items()
-            },
-            "run": run_document(),
-            "last_run": self._runs.last_document() if between_runs else None,
-            "runs": list_active(cluster_map, members.values()),
-            "queue": list_queued(cluster_map),
+        cluster_map, coordinator = self._view.map, self.coordinator
+        members = coordinator.members.current if coordinator is not None else {}
+        status = describe_cluster(
+            self._cluster, cluster_map, members.values(), self._health.report()
+        )
+        for name, table in status["map"]["tables"].items():
+            self._add_local_slices(name, table)
+        status["peer"] = {
+            "name": self._me.name,
+            "incarnation": self._me.incarnation,
+            "roles": list(self._roles),
+            "address": self.address,
+            "device": self._role.device if self._role is not None else None,
+            "uptime": time.monotonic() - self._started,
+            "pid": os.getpid(),
+            "sent": asdict(self._traffic),
+            "replication": asdict(self._replication) if self._replication is not None else {},
         }
-
-    def _health_document(self) -> dict[str, object]:
-        now = time.time()
-        return {
-            "state": self.ready()[0],
-            "problems": self._health.problems(),
-            "checkpoints": {
-                run: {"age": max(now - checkpoint["time"], 0.0), "saved": checkpoint["saved"]}
-                for run, checkpoint in self._health.checkpoints().items()
-            },
-        }
-
-    def _coordinator_document(self) -> dict[str, object] | None:
-        coordinator = self.coordinator
         if coordinator is None:
-            return None
+            status["health"]["state"] = "not ready"
+        else:
+            status["coordinator"] = self._describe_session(coordinator)
+        status["run"] = (self.driver_document or self._runs.document)()
+        between_runs = self.driver_document is None and not cluster_map.runs
+        status["last_run"] = self._runs.last_document() if between_runs else None
+        return status
+
+    def _describe_session(self, coordinator: Coordinator) -> CoordinatorDocument:
         leader = coordinator.leader()
         return {
             "kind": self._coordinator_kind,
@@ -164,28 +146,13 @@ class StatusBuilder:
             "faults": coordinator.faults,
         }
 
-    def _tables(self, cluster_map: ClusterMap) -> dict[str, object]:
-        tables: dict[str, object] = {}
-        for name, entry in cluster_map.tables.items():
-            local = self._store.tables.get(name)
-            table: dict[str, object] = {
-                "size": entry.spec.size,
-                "slices": entry.slices,
-                "replicas": min(len(chain.members) for chain in cluster_map.chains_of(name)),
-                "target_replicas": entry.replicas,
-                "local_slices": 0,
-                "checkpoint_age": entry.storage.age(time.time()) if entry.storage else None,
-                "rows": describe_rows(cluster_map, name, self._health.rows()),
-            }
-            if local is not None:
-                table |= {
-                    "local_slices": len(local.slices),
-                    "step": local.step,
-                    "applied": local.applied,
-                    "duplicate": local.duplicates,
-                    "rejected": local.rejected,
-                    "staleness": {"mean": local.staleness.mean, "max": local.staleness.max},
-                    "stopped": str(local.stopped) if local.stopped is not None else None,
-                }
-            tables[name] = table
-        return tables
+    def _add_local_slices(self, name: str, table: TableDocument) -> None:
+        local = self._store.tables.get(name)
+        table["local_slices"] = len(local.slices) if local is not None else 0
+        if local is not None:
+            table["step"] = local.step
+            table["applied"] = local.applied
+            table["duplicate"] = local.duplicates
+            table["rejected"] = local.rejected
+            table["staleness"] = {"mean": local.staleness.mean, "max": local.staleness.max}
+            table["stopped"] = str(local.stopped) if local.stopped is not None else None

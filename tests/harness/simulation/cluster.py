@@ -36,9 +36,7 @@ RESTART_DELAY = 0.5
 class StatusStub:
     """Replaces the status server, and exposes its callbacks to the test."""
 
-    def __init__(
-        self, status: Callable[[], dict[str, Any]], ready: Callable[[], tuple[str, str]]
-    ) -> None:
+    def __init__(self, status: Callable[[], Any], ready: Callable[[], tuple[str, str]]) -> None:
         self.status = status
         self.ready = ready
 
@@ -139,9 +137,7 @@ class Member:
         loop = cluster.fabric.loop
         me = PeerId(self.name, FIRST_INCARNATION + self.starts * INCARNATION_STRIDE)
 
-        def show(
-            status: Callable[[], dict[str, Any]], ready: Callable[[], tuple[str, str]]
-        ) -> StatusStub:
+        def show(status: Callable[[], Any], ready: Callable[[], tuple[str, str]]) -> StatusStub:
             self.document = StatusStub(status, ready)
             return self.document
 

@@ -39,7 +39,7 @@ def durable_metrics() -> str:
         await (await create(world)).checkpoint()
         server = world.up[0].document
         assert server is not None
-        found.append(scrape(server.status, server.ready, "")[0].decode())
+        found.append(scrape(server.status(), "")[0].decode())
 
     play(script)
     return found[0]

@@ -95,10 +95,10 @@ def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
     with Running("paramserver", *arguments, cwd=tmp_path, **env, **idle) as running:
         running.wait_until(lambda: "step" in running.stderr)
         seen = json.loads(run("paramserver", "status", "--json", cwd=tmp_path, **env).stdout)
-        roles = {peer["name"]: len(peer["roles"]) for peer in seen["peers"]}
+        roles = {peer["name"]: len(peer["roles"]) for peer in seen["members"].values()}
         assert roles == {"launcher": 0, "peer-0": 2}
-        (table,) = seen["tables"].values()
-        assert sum(peer["slices"] for peer in seen["peers"]) == table["slices"] > 0
+        (table,) = seen["map"]["tables"].values()
+        assert sum(peer["slices"] for peer in table["peers"]) == table["slices"] > 0
         assert (seen["run"]["phase"], seen["run"]["total_epochs"]) == ("train", 100_000)
         configured = run("paramserver", "config", "get", seen["run"]["run"], cwd=tmp_path, **env)
         assert json.loads(configured.stdout)["recipe"]["train"]["epochs"] == 100_000

@@ -50,7 +50,7 @@ def test_three_runs_match_their_solo_checksums_beside_a_diverging_one(tmp_path: 
             return [one["state"]["steps"] if one["state"] else 0 for one in status()["runs"]]
 
         def is_repaired(victim: str) -> bool:
-            tables = status()["tables"].values()
+            tables = status()["map"]["tables"].values()
             names = {peer["name"] for table in tables for peer in table["peers"]}
             return victim not in names and all(table["replicas"] == 2 for table in tables)
 

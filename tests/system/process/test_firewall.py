@@ -101,6 +101,6 @@ def test_firewalled_shard_is_reported_by_name(tmp_path: Path) -> None:
         subprocess.run([*far, nft, "flush", "ruleset"], check=True)
         all_log("resolved: table t: only 1 of 2 replicas")
         all_log("resolved: peer walled")
-        assert json.loads(python(near, *status, "--json"))["problems"] == []
+        assert json.loads(python(near, *status, "--json"))["health"]["problems"] == []
         report = " ".join(python(far, *doctor, f"{FAR_ADDRESS}:7002").split())
         assert f"open {JOIN} ok ok" in report

@@ -15,8 +15,8 @@ import pytest
 
 import paramserver
 from paramserver.base.identity import PeerId
-from paramserver.cli.tables import describe
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.monitor.status.document import describe_tables
 from tests.harness.process import Running, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -44,7 +44,7 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
             return done.returncode, done.stdout, done.stderr
 
         def shares() -> dict[str, tuple[int, int]]:
-            peers = describe(client.call(client._client.cluster_map()), {})["t"]["peers"]
+            peers = describe_tables(client.call(client._client.cluster_map()), {})["t"]["peers"]
             return {peer["name"]: (peer["slices"], peer["backups"]) for peer in peers}
 
         def holders() -> set[PeerId]:

@@ -14,6 +14,7 @@ const KIND_LABELS = {
   under_replicated: "Under-replicated",
   peer_unreachable: "Unreachable",
   checkpoint_failed: "Checkpoint failed",
+  slow_link: "Slow link",
 };
 
 export function renderHealth(status) {

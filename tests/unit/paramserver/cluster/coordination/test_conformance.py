@@ -542,5 +542,5 @@ async def test_status_properties_and_reprs(cluster: Cluster) -> None:
     leader = a.coordinator.leader()
     assert leader is not None
     assert (leader.name, a.coordinator.state) == ("a", "connected")
-    assert a.coordinator.members_document()["a"]["roles"] == ["shard"]
+    assert a.coordinator.members.current["a"].roles == ("shard",)
     assert "connected" in repr(a.coordinator)

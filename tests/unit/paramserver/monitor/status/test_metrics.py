@@ -15,8 +15,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from paramserver.base.histogram import Histogram
 from paramserver.base.identity import PeerId
+from paramserver.cluster.coordination.members import MemberInfo
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.messages import GetHealthReply
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.table import TableSpec
+from paramserver.monitor.status.document import describe_cluster
 from paramserver.monitor.status.metrics import StatusCollector
 from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.messages import Report, StepProgress
@@ -26,14 +30,14 @@ from paramserver.scheduler.run import Run
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
-def registry(document: dict[str, Any], ready: tuple[str, str] = ("ok", "ok")) -> CollectorRegistry:
+def registry(document: Any) -> CollectorRegistry:
     collectors = CollectorRegistry()
-    collectors.register(StatusCollector(lambda: document, lambda: ready))
+    collectors.register(StatusCollector(document))
     return collectors
 
 
-def samples(document: dict[str, Any], ready: tuple[str, str] = ("ok", "ok")) -> Samples:
-    text = generate_latest(registry(document, ready)).decode()
+def samples(document: Any) -> Samples:
+    text = generate_latest(registry(document)).decode()
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
         for family in text_string_to_metric_families(text)
@@ -85,29 +89,30 @@ def run_document() -> dict[str, Any]:
 
 
 def document(**other: Any) -> dict[str, Any]:
+    roles = {"peer-0": ["shard", "worker"], "peer-1": ["worker"], "spare": []}
+    members = [MemberInfo(name=n, incarnation=1, address="a:1", roles=roles[n]) for n in roles]
     return {
-        "version": 3,
-        "cluster": "local",
+        **describe_cluster("local", ClusterMap(), members, GetHealthReply([], {}, {})),
         "peer": {
             "name": "peer-0",
             "incarnation": 7,
+            "address": "",
             "uptime": 12.5,
             "sent": {"frames": 3, "bytes": 200},
             "replication": {"sent_bytes": 120, "replayed_rounds": 5, "mismatched_rounds": 1},
             "device": "pocl",
         },
         "coordinator": {"state": "connected", "leader": "peer-0", "is_leader": True},
-        "members": {
-            "peer-0": {"roles": ["shard", "worker"]},
-            "peer-1": {"roles": ["worker"]},
-            "spare": {"roles": []},
-        },
         "map": {
             "revision": 3,
             "tables": {
                 "mnist/model": {
                     "size": 1000,
                     "slices": 17,
+                    "replicas": 1,
+                    "target_replicas": 2,
+                    "checkpoint_age": None,
+                    "rows": {},
                     "local_slices": 9,
                     "step": 12,
                     "applied": 100,
@@ -142,7 +147,7 @@ def test_peer_and_cluster_metrics() -> None:
 
 @pytest.mark.parametrize("state", ["ok", "degraded", "not ready"])
 def test_readiness(state: str) -> None:
-    values = samples(document(), (state, "why"))
+    values = samples(document(health={"state": state, "problems": [], "checkpoints": {}}))
     for option in ("ok", "degraded", "not ready"):
         label = labeled(paramserver_ready_state=option)
         assert values["paramserver_ready_state", label] == (option == state)
@@ -201,7 +206,7 @@ def test_staleness_is_a_histogram() -> None:
     for value in (0, 0, 1, 3, 63, 64, 100, 127, 128, 500):
         staleness.add(value)
     status = run_document()
-    status["staleness"] = {"mean": staleness.mean, "steps": staleness.dump()}
+    status["staleness"] = {"mean": staleness.mean, "versions_mean": 0.0, "steps": staleness.dump()}
     values = samples(document(run=status))
 
     def bucket(bound: str) -> float:
@@ -216,35 +221,29 @@ def test_staleness_is_a_histogram() -> None:
 
 
 @pytest.mark.parametrize(
-    "incomplete",
-    [
-        {"version": 3},
-        dict.fromkeys(("version", "cluster", "peer", "coordinator", "members", "map", "run")),
-        document(run={"run": "mnist", "at": "peer-1"}),
-        document(
-            peer={},
-            coordinator={},
-            members={"a": None, "b": {"roles": None}},
-            map={"revision": None, "tables": {"t": {"size": None, "local_slices": 0}}},
-            run={"run": "mnist", "phase": "initialize", "loss": None, "staleness": None},
-        ),
-    ],
+    "run", [None, {"run": "mnist", "at": "peer-1"}, {"run": "mnist", "phase": "finished"}]
 )
-def test_missing_values_are_omitted(incomplete: dict[str, Any]) -> None:
-    values = samples(incomplete)
-    assert ("paramserver_members", ()) in values
-    assert not any(name == "paramserver_run_loss" for name, _ in values)
+def test_missing_values_are_omitted(run: Any) -> None:
+    names = {name for name, _ in samples(document(run=run))}
+    assert "paramserver_members" in names
+    assert not names & {"paramserver_run_loss", "paramserver_checkpoint_age_seconds"}
+
+
+def test_a_driver_whose_cluster_has_ended_exports_only_its_run() -> None:
+    values = samples({"version": 3, "cluster": "local", "run": run_document()})
+    assert values
+    assert all(name.startswith("paramserver_run_") for name, _ in values)
 
 
 def test_nan_is_preserved() -> None:
-    values = samples(document(run={"run": "r", "phase": "train", "loss": math.nan}))
+    values = samples(document(run=run_document() | {"run": "r", "loss": math.nan}))
     assert math.isnan(values["paramserver_run_loss", labeled(run="r")])
 
 
 def test_label_values_are_escaped() -> None:
     name = 'a"} 1\nforged 2\\\udc80'
-    tables = {name: {"size": 1}}
-    values = samples(document(map={"tables": tables}))
+    tables = {name: document()["map"]["tables"]["mnist/model"] | {"size": 1}}
+    values = samples(document(map={"revision": 1, "tables": tables}))
     assert ("forged", ()) not in values
     assert values["paramserver_table_values", labeled(table='a"} 1\nforged 2\\?')] == 1
 

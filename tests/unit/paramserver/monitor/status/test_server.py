@@ -27,6 +27,7 @@ from paramserver.errors import AddressInUse, NotReady
 from paramserver.monitor.status import server as server_module
 from paramserver.monitor.status.server import MAX_CONNECTIONS, StatusServer
 from tests.unit.paramserver.monitor.status.raw_client import connect, exchange, open_socket, raw_get
+from tests.unit.paramserver.monitor.status.test_metrics import document as peer_document
 
 PATHS = ("/", "/status", "/metrics", "/livez", "/readyz", "/events")
 
@@ -35,7 +36,7 @@ PATHS = ("/", "/status", "/metrics", "/livez", "/readyz", "/events")
 class Peer:
     """The status that the server under test serves."""
 
-    document: dict[str, Any] = field(default_factory=lambda: {"version": 3, "cluster": "local"})
+    document: dict[str, Any] = field(default_factory=peer_document)
     ready: tuple[str, str] = ("ok", "ok")
 
 
@@ -122,13 +123,13 @@ async def test_metrics_parse(client: ClientSession) -> None:
 
 
 async def test_servers_in_one_process_have_separate_metrics(client: ClientSession) -> None:
-    other = StatusServer(lambda: {"members": {"a": {}}}, lambda: ("ok", "ok"))
+    other = StatusServer(lambda: peer_document(members={}), lambda: ("ok", "ok"))
     address = await other.start("127.0.0.1", 0)
     try:
         async with client.get(f"http://{address}/metrics") as response:
-            assert "\nparamserver_members 1.0\n" in await response.text()
-        async with client.get("/metrics") as response:
             assert "\nparamserver_members 0.0\n" in await response.text()
+        async with client.get("/metrics") as response:
+            assert "\nparamserver_members 3.0\n" in await response.text()
     finally:
         await other.close()
 
@@ -160,7 +161,7 @@ async def test_readyz(
 
 
 async def test_readyz_lists_problems_runs_and_checkpoints_only_with_the_token() -> None:
-    tables = {f"t{age}": {"checkpoint_age": 200.0 * age} for age in range(30)}
+    tables = {f"t{age}": {"checkpoint_age": 200.0 * age, "rows": {}} for age in range(30)}
     document: dict[str, object] = {
         "health": {
             "problems": [{"message": "first"}, {"message": "second"}],
@@ -168,7 +169,7 @@ async def test_readyz_lists_problems_runs_and_checkpoints_only_with_the_token() 
         },
         "runs": [{"name": "a", "waits_for": None}, {"name": "b", "waits_for": "a worker"}],
         "queue": [{"name": "c", "waits_for": "memory"}],
-        "map": {"tables": {**tables, "volatile": {"checkpoint_age": None}}},
+        "map": {"tables": {**tables, "volatile": {"checkpoint_age": None, "rows": {}}}},
     }
     server = StatusServer(lambda: document, lambda: ("degraded", "first"))
     address = await server.start("127.0.0.1", 0, token="right")
@@ -183,7 +184,7 @@ async def test_readyz_lists_problems_runs_and_checkpoints_only_with_the_token() 
         "also: second",
         "run a: active, last checkpoint 2 min ago",
         "run b: waiting for a worker",
-        "run c: queued, waiting for memory",
+        "run c: queued (1 of 1), waiting for memory",
         "table t29: last checkpoint 1 h 36 min ago",
     ]
     assert lines[20:] == ["15 more tables"]

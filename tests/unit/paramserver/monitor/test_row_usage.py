@@ -6,17 +6,16 @@ from typing import Any
 
 import pytest
 
-from nodes.cli.status import _lines
-from paramserver.cli import tables as command
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.messages import PeerHealth, PrimaryRows, ShardRows
-from paramserver.cluster.row_usage import MAX_COUNTS, describe_rows, limit_reports
+from paramserver.cluster.messages import GetHealthReply, PeerHealth, PrimaryRows, ShardRows
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
 from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.health.assessment import Evidence
-from tests.unit.nodes.cli.test_status import LAB, only, peer
+from paramserver.monitor.health.row_usage import MAX_COUNTS, describe_rows, limit_reports
+from paramserver.monitor.status.document import describe_cluster, describe_tables
+from paramserver.monitor.status.text import format_status, format_tables
 from tests.unit.paramserver.cluster.leader.test_decisions import member
-from tests.unit.paramserver.monitor.status.test_metrics import labeled, samples
+from tests.unit.paramserver.monitor.status.test_metrics import document, labeled, samples
 from tests.unit.paramserver.monitor.test_health import messages, view_of
 
 FTRL = RowsSpec(dim=1, optimizer=SparseOptimizer(name="ftrl"))
@@ -84,21 +83,18 @@ def test_a_nearly_full_shard_is_a_problem() -> None:
     assert problems(0.91)[0].startswith("shard a: over 90 % of its 1.0 MiB are used, and ")
 
 
-def document() -> dict[str, Any]:
-    memory = {name: {"used": one["used"], "limit": one["limit"]} for name, one in REPORTS.items()}
-    return {"tables": command.describe(MAP, REPORTS), "shard_memory": memory}
+STATUS = describe_cluster("lab", MAP, [], GetHealthReply([], {}, REPORTS))
 
 
-def test_commands(capsys: pytest.CaptureFixture[str]) -> None:
-    assert _lines({**LAB, **document(), "peers": [peer("a")], **only(None)})[2:-1] == [
+def test_commands() -> None:
+    assert format_status(STATUS, None)[1:-1] == [
         "table r/model, rows items: 0 rows of width 1, 0 B",
         "table r/model, rows users: 4,000 rows of width 8, 391 KiB, skew 1.50",
         "table words: 1 row of width 1, 100 B, skew 1.00",
         "shard a  3,001 primary rows  512 KiB of 1.0 MiB  50 % full",
         "shard b  1,000 primary rows  256 KiB of 1.0 MiB  25 % full",
     ]
-    command._print(document()["tables"])
-    lines = capsys.readouterr().out.splitlines()
+    lines = format_tables(STATUS["map"]["tables"])
     assert lines[0].startswith("r/model  10 values  sgd   4 slices, 2 replicas: ")
     assert lines[4:] == [
         "  users (adagrad): 4,000 rows of width 8, 391 KiB, skew 1.50",
@@ -108,13 +104,13 @@ def test_commands(capsys: pytest.CaptureFixture[str]) -> None:
         "  1 row of width 1, 100 B, skew 1.00",
         "    a  1 row  100 B",
     ]
-    command._print({"words": command.describe(MAP, {})["words"]})
-    assert capsys.readouterr().out.splitlines()[1:] == ["  rows of width 1, not all counted yet"]
+    assert format_tables({"words": describe_tables(MAP, {})["words"]})[1:] == [
+        "  rows of width 1, not all counted yet"
+    ]
 
 
 def test_each_shard_exports_the_totals_and_its_own_part() -> None:
-    own = document()
-    values = samples({"peer": {"name": "b"}, "map": {"tables": own["tables"]}, **own})
+    values = samples({**STATUS, "peer": document()["peer"] | {"name": "b"}})
     users = labeled(table="r/model", sparse_table="users")
     found = {
         name.removeprefix("paramserver_sparse_table_"): v

@@ -1,0 +1,65 @@
+"""The ``paramserver status`` command: show a cluster's peers and its runs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Annotated
+
+import typer
+
+from paramserver.base.json_documents import encode_json
+from paramserver.base.loop import run_loop
+from paramserver.cli.operate import connect_operator, resolve_cluster
+from paramserver.cli.options import ClusterOptions, Json, LocalRun
+from paramserver.client.operator import Operator, list_members
+from paramserver.config.secrets import read_status_token
+from paramserver.errors import RequestFailed, UserError
+from paramserver.monitor.status.document import ListedRun, Status, describe_cluster
+from paramserver.monitor.status.text import format_status
+
+
+def status(
+    cluster: ClusterOptions,
+    json_: Json = False,
+    token: Annotated[
+        bool, typer.Option("--token", help="Print only the token of the status pages.")
+    ] = False,
+    local: LocalRun = None,
+) -> None:
+    """Show a cluster's health, peers, active runs and queue. Default: the run on this machine."""
+    target = resolve_cluster(cluster, local)
+    if token:
+        found = read_status_token(cluster.load().status, target.secret)
+        if found is None:
+            raise UserError(
+                "there is neither a secret nor status.token_file: each peer prints its own token"
+            )
+        print(json.dumps({"token": found}) if json_ else found)
+        return
+
+    async def fetch() -> Status:
+        members = await list_members(target.cluster, target.join, target.secret)
+        async with connect_operator(target, members) as client:
+            cluster_map, health = await client.cluster_map(), await client.health()
+            document = describe_cluster(target.cluster.name, cluster_map, members, health)
+            runs = document["runs"]
+            if target.run is not None and cluster_map.queued(target.run) is None:
+                runs[:] = [run for run in runs if run["name"] == client.run]
+            await asyncio.gather(*(_add_state(client, run) for run in runs))
+        is_only = len(runs) == 1 and target.run in (None, runs[0]["name"])
+        document["run"] = runs[0]["state"] if is_only else None
+        return document
+
+    document = run_loop(fetch())
+    print(
+        encode_json(document).decode() if json_ else "\n".join(format_status(document, target.join))
+    )
+
+
+async def _add_state(client: Operator, run: ListedRun) -> None:
+    """Add a run's progress, or the error of its scheduler, which must not hide the other runs."""
+    try:
+        run["state"] = await client.state(run["name"])
+    except RequestFailed as error:
+        run["state"], run["error"] = None, str(error)

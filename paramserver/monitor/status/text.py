@@ -1,0 +1,204 @@
+"""Renders a status document as lines of text, for commands, logs and the readiness probe."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from paramserver.base.wording import format_age, format_bytes, format_columns, pluralize
+from paramserver.cluster.coordination.members import MemberInfo
+from paramserver.monitor.events.progress import (
+    format_activity,
+    format_epoch,
+    format_metrics,
+    format_shares,
+    format_workers,
+    is_training,
+)
+from paramserver.monitor.health.row_usage import SparseTableDocument
+from paramserver.monitor.status.document import ListedRun, Status, TableDocument
+from paramserver.rpc.tcp.sockets import is_local
+from paramserver.scheduler.run_document import RunDocument, checkpoint_age
+
+MAX_LINES = 16
+"""Maximum number of lines about runs in a summary, and about tables."""
+
+
+def format_status(status: Status, coordinator: str | None) -> list[str]:
+    """Return the output of ``paramserver status``; a peer at ``coordinator`` is marked as its host."""
+    members, tables = status["members"].values(), status["map"]["tables"]
+    multi_host = not all(is_local(member.address) for member in members)
+    rows = [
+        (f"  {one.name}", one.address, _duties(one, tables, coordinator), _page(one, multi_host))
+        for one in members
+    ]
+    problems = [f"  problem: {problem['message']}" for problem in status["health"]["problems"]]
+    health = "degraded" if problems else "healthy"
+    runs = [line for run in status["runs"] for line in _run_lines(run)] + _queue_lines(status)
+    waiting = [
+        f"a run is waiting to start: see {_page(m, multi_host)}" for m in members if m.driver
+    ]
+    return [
+        f"cluster {status['cluster']}: {pluralize(len(members), 'peer')}, {health}",
+        *problems,
+        *format_columns(rows),
+        *_table_lines(tables),
+        *_memory_lines(status),
+        *(runs or waiting[:1] or ["no run in progress"]),
+    ]
+
+
+def summarize(status: Status) -> list[str]:
+    """Return a line for each run, durable table and sparse table."""
+    runs = []
+    for run in status["runs"]:
+        parts = [f"waiting for {run['waits_for']}" if run["waits_for"] else "active"]
+        if (checkpoint := status["health"]["checkpoints"].get(run["name"])) is not None:
+            parts.append(_checkpoint(checkpoint["age"], saved=checkpoint["saved"]))
+        runs.append(f"run {run['name']}: {', '.join(parts)}")
+    return _limit(runs + _queue_lines(status), "runs") + _table_lines(status["map"]["tables"])
+
+
+def format_tables(tables: Mapping[str, TableDocument]) -> list[str]:
+    """Return the output of ``paramserver tables``: each table, and below it its sparse tables."""
+    rows, lines = [], []
+    for name, table in tables.items():
+        where = ", ".join(
+            f"{peer['slices']} at {peer['name']} ({peer['address']})"
+            for peer in table["peers"]
+            if peer["slices"]
+        )
+        replicas = pluralize(table["replicas"], "replica")
+        slices = f"{pluralize(table['slices'], 'slice')}, {replicas}: {where}"
+        backups = [f"{one['backups']} at {one['name']}" for one in table["peers"] if one["backups"]]
+        if backups:
+            slices += f"; backups: {', '.join(backups)}"
+        size = pluralize(table["size"], "value") if table["size"] else "sparse"
+        rows.append((name, size, table["optimizer"], slices))
+    for line, table in zip(format_columns(rows), tables.values(), strict=True):
+        lines.append(line)
+        for name, entry in table["rows"].items():
+            title = "" if _is_only_rows(table) else f"{name} ({entry['optimizer']}): "
+            parts = [
+                (f"    {shard}", pluralize(part["rows"], "row"), format_bytes(part["bytes"]))
+                for shard, part in entry["shards"].items()
+            ]
+            lines += [f"  {title}{_sparse_size(entry)}", *format_columns(parts, "<>>")]
+    return lines
+
+
+def _duties(
+    member: MemberInfo, tables: Mapping[str, TableDocument], coordinator: str | None
+) -> str:
+    """Describe a peer's roles, and whether it is giving them up."""
+    own = [one for table in tables.values() for one in table["peers"] if one["name"] == member.name]
+    counts = {
+        "primary slice": sum(one["slices"] for one in own),
+        "backup slice": sum(one["backups"] for one in own),
+    }
+    held = ", ".join(pluralize(count, noun) for noun, count in counts.items() if count)
+    is_shard = "shard" in member.roles
+    duties = {
+        f"shard ({held or 'no slices'})": is_shard,
+        f"placement group {member.placement_group}": is_shard and member.placement_group,
+        f"worker ({member.device or 'unknown device'})": "worker" in member.roles,
+        "coordinator": member.address == coordinator,
+        "driver": member.driver,
+        "draining": member.leaving,
+    }
+    return ", ".join(duty for duty, applies in duties.items() if applies) or "no role"
+
+
+def _page(member: MemberInfo, multi_host: bool) -> str:
+    """Return a peer's status page URL, marking loopback URLs if the cluster spans several hosts."""
+    page = f"http://{member.status}/"
+    return f"{page} (on that host only)" if multi_host and is_local(member.status) else page
+
+
+def _table_lines(tables: Mapping[str, TableDocument]) -> list[str]:
+    """Return a line for each durable table, the oldest checkpoint first, and for each sparse table."""
+    ages = [(age, name) for name, t in tables.items() if (age := t["checkpoint_age"]) is not None]
+    lines = [f"table {name}: {_checkpoint(age)}" for age, name in sorted(ages, reverse=True)]
+    sparse = [
+        f"table {name}{'' if _is_only_rows(table) else f', rows {inner}'}: {_sparse_size(rows)}"
+        for name, table in tables.items()
+        for inner, rows in table["rows"].items()
+    ]
+    return _limit(lines, "tables") + _limit(sparse, "sparse tables")
+
+
+def _is_only_rows(table: TableDocument) -> bool:
+    """Return True for a library's sparse table, which has the name of its table."""
+    return not table["size"] and len(table["rows"]) == 1
+
+
+def _sparse_size(rows: SparseTableDocument) -> str:
+    if rows["rows"] is None or rows["bytes"] is None:
+        return f"rows of width {rows['dim']}, not all counted yet"
+    size = f"{pluralize(rows['rows'], 'row')} of width {rows['dim']}, {format_bytes(rows['bytes'])}"
+    return size if rows["skew"] is None else f"{size}, skew {rows['skew']:.2f}"
+
+
+def _memory_lines(status: Status) -> list[str]:
+    """Describe each shard that has sparse tables: its primary rows, and how full it is."""
+    sparse = [rows for table in status["map"]["tables"].values() for rows in table["rows"].values()]
+    lines = []
+    for name, memory in status["shard_memory"].items():
+        rows = sum(one["shards"][name]["rows"] for one in sparse if name in one["shards"])
+        used = f"{format_bytes(memory['used'])} of {format_bytes(memory['limit'])}"
+        full = f"{100 * memory['used'] / max(memory['limit'], 1):.0f} % full"
+        lines.append((f"shard {name}", pluralize(rows, "primary row"), used, full))
+    return format_columns(lines, "<>>>")
+
+
+def _queue_lines(status: Status) -> list[str]:
+    queue = status["queue"]
+    return [
+        f"run {run['name']}: queued ({place} of {len(queue)}), waiting for {run['waits_for']}"
+        for place, run in enumerate(queue, 1)
+    ]
+
+
+def _run_lines(run: ListedRun) -> list[str]:
+    """Describe an active run and its workers; no lines if it has just ended."""
+    if (state := run.get("state")) is None:
+        return [f"run {run['name']}: unreachable: {run['error']}"] if "error" in run else []
+    times, saved = state["time_breakdown"]["workers"], state["checkpoint"]["directory"] is not None
+    active = sorted(times.keys() & state["workers"].keys())
+    return [
+        f"run {state['run']}: {_progress(state)}",
+        *format_columns([(f"  {name}", *format_shares(times[name])) for name in active], "<>>>"),
+        *_worker_problems(state),
+        *(f"  disabled {name}" for name in state["disabled"]),
+        *([f"  waiting for {state['waits_for']}"] if state["waits_for"] else []),
+        *([f"  {_checkpoint(checkpoint_age(state), saved=saved)}"] if is_training(state) else []),
+    ]
+
+
+def _progress(state: RunDocument) -> str:
+    """Describe a run's progress in one line."""
+    if not is_training(state):
+        return format_activity(state) or str(state["status"])
+    parts = [format_epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
+    speed = f"{state['samples_per_second']:,.0f} examples/s on average"
+    return ", ".join([*parts, speed, format_workers(state)])
+
+
+def _worker_problems(state: RunDocument) -> list[str]:
+    """Return one line per straggler, evicted worker and worker that left."""
+    return [
+        f"  {name} left" if name in state["left"] else f"  {label} {name}: {reason}"
+        for label, workers in (("straggler", state["stragglers"]), ("evicted", state["evicted"]))
+        for name, reason in sorted(workers.items())
+    ]
+
+
+def _checkpoint(age: float, *, saved: bool = True) -> str:
+    """Describe a checkpoint that is ``age`` seconds old, or for how long none was ``saved``."""
+    duration = format_age(age)
+    return f"last checkpoint {duration} ago" if saved else f"no checkpoint for {duration}"
+
+
+def _limit(lines: list[str], plural: str) -> list[str]:
+    if len(lines) <= MAX_LINES:
+        return lines
+    return [*lines[: MAX_LINES - 1], f"{len(lines) - MAX_LINES + 1} more {plural}"]
