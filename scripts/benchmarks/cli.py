@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import os
 import sys
 from pathlib import Path
@@ -14,67 +15,18 @@ from paramserver.base.loop import run_loop
 from paramserver.cli.console import run_app
 from paramserver.cli.signals import Signals
 from paramserver.errors import UserError
-from scripts.benchmarks.harness.cpu_load import MAX_CPU_LOAD, cpu_load
-from scripts.benchmarks.harness.machine import cpu_name
+from scripts.benchmarks.harness.machine import MAX_CPU_LOAD, cpu_load, cpu_name
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites import (
-    billion,
-    checkpoint,
-    codecs,
-    conv,
-    data,
-    durability,
-    engines,
-    faults,
-    gemm,
-    latency,
-    memory,
-    optimizers,
-    replication,
-    scaling,
-    scheduler,
-    serving,
-    slowlink,
-    sparse,
-    start,
-    step,
-    tables,
-    tls,
-    torch,
-    train,
-    wire,
-)
 
+MODULES = (
+    *(f"kernels.{name}" for name in ("gemm", "conv", "step", "optimizers", "codecs")),
+    *("wire", "scheduler", "train", "scaling", "checkpoint", "durability", "memory", "sparse"),
+    *("billion", "start", "tables", "data", "managers", "serving", "torch", "slowlink"),
+)
 SUITES: dict[str, Suite] = {
-    suite.name: suite
-    for suite in (
-        gemm.SUITE,
-        conv.SUITE,
-        step.SUITE,
-        optimizers.SUITE,
-        codecs.SUITE,
-        wire.SUITE,
-        tls.SUITE,
-        latency.SUITE,
-        scheduler.SUITE,
-        train.SUITE,
-        scaling.SUITE,
-        checkpoint.SUITE,
-        durability.SUITE,
-        replication.SUITE,
-        memory.SUITE,
-        sparse.SUITE,
-        billion.SUITE,
-        faults.SUITE,
-        start.SUITE,
-        tables.SUITE,
-        data.SUITE,
-        engines.SUITE,
-        serving.SUITE,
-        torch.SUITE,
-        slowlink.SUITE,
-    )
+    module.rpartition(".")[2]: importlib.import_module(f"{__package__}.suites.{module}").SUITE
+    for module in MODULES
 }
 ALL = "all"
 USAGE = "\n".join(

@@ -2,53 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TypeVar
 
 from paramserver.errors import ParamserverError
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Measurements, Prepared, build_row
 
+T = TypeVar("T")
+
 RESULT_TOLERANCE = 2e-3
 """Relative tolerance between contenders' results, which sum float32 values in different orders."""
 
 
-class Contender(Protocol):
-    """One participant in a benchmark: our implementation or a baseline."""
+class Contender:
+    """One participant in a benchmark: our implementation or a baseline.
 
-    @property
-    def description(self) -> str:
-        """Version, device or similar details; empty if the name is enough."""
+    Attributes:
+        description: Version, device or similar details; empty if the name is enough.
+    """
+
+    description = ""
 
     async def prepare(self, case: Case) -> Prepared:
-        """Set up a benchmark case and warm up."""
+        """Set up a benchmark case and warm up, if that is necessary."""
+        return Prepared()
 
+    @abstractmethod
     async def measure(self) -> dict[str, float]:
         """Time one round; return seconds per run, in the format of `Measurements.rounds`."""
 
     async def wait_idle(self) -> None:
-        """Wait until background work from the last round has stopped."""
+        """Wait until background work from the last round has stopped, if there is any."""
 
 
-class Budget:
+class Budget(Contender):
     """A baseline that always reports a fixed target time."""
-
-    description = ""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
 
-    async def prepare(self, case: Case) -> Prepared:
-        """Do nothing."""
-        return Prepared()
-
     async def measure(self) -> dict[str, float]:
         """Return the budget."""
         return {"seconds": self._seconds}
-
-    async def wait_idle(self) -> None:
-        """Do nothing."""
 
 
 @dataclass(frozen=True)
@@ -82,15 +80,15 @@ async def compare(
     Raises:
         ParamserverError: A contender failed, or the contenders computed different results.
     """
-    cases = [case for case in cases if reporter.selects(case)]
-    for number, case in enumerate(cases, 1):
-        reporter.show_progress(f"{suite} {case.name}", number, len(cases))
-        contenders = [ours, *baselines.values()]
-        prepared = [await _prepare(contender, case) for contender in contenders]
-        for name, theirs in zip(baselines, prepared[1:], strict=True):
-            _check_results_match(f"{suite} {case.name}", prepared[0].result, name, theirs.result)
-        mine, *others = await _alternate(contenders, prepared, rounds)
-        reporter.add(build_row(suite, case, mine, dict(zip(baselines, others, strict=True))))
+    for case in filter(reporter.selects, cases):
+        prepared = {each: await _prepare(each, case) for each in (ours, *baselines.values())}
+        for name, other in baselines.items():
+            _check_results_match(
+                f"{suite} {case.name}", prepared[ours].result, name, prepared[other].result
+            )
+        measured = await _alternate(reporter, f"{suite} {case.name}", prepared, rounds)
+        others = {name: measured[other] for name, other in baselines.items()}
+        reporter.add(build_row(suite, case, measured[ours], others))
 
 
 async def compare_pairings(
@@ -103,13 +101,11 @@ async def compare_pairings(
     """
     pairings = [pairing for pairing in pairings if reporter.selects(pairing.case)]
     prepared: dict[Contender, Prepared] = {}
-    for number, pairing in enumerate(pairings, 1):
-        reporter.show_progress(f"{suite} {pairing.case.name}", number, len(pairings))
+    for pairing in pairings:
         for contender in (pairing.ours, pairing.other):
             if contender not in prepared:
                 prepared[contender] = await _prepare(contender, pairing.case)
-    results = await _alternate(list(prepared), list(prepared.values()), rounds)
-    measured = dict(zip(prepared, results, strict=True))
+    measured = await _alternate(reporter, suite, prepared, rounds)
     for pairing in pairings:
         baseline = {pairing.against: measured[pairing.other]}
         reporter.add(build_row(suite, pairing.case, measured[pairing.ours], baseline))
@@ -122,20 +118,19 @@ async def _prepare(contender: Contender, case: Case) -> Prepared:
 
 
 async def _alternate(
-    contenders: Sequence[Contender], prepared: Sequence[Prepared], rounds: int
-) -> list[Measurements]:
+    reporter: Reporter, case: str, prepared: Mapping[Contender, Prepared], rounds: int
+) -> dict[Contender, Measurements]:
     """Measure each contender once per round."""
-    all_samples: list[list[dict[str, float]]] = [[] for _ in contenders]
-    for _ in range(rounds):
-        for contender, samples in zip(contenders, all_samples, strict=True):
-            samples.append(await contender.measure())
+    samples: dict[Contender, list[dict[str, float]]] = {contender: [] for contender in prepared}
+    for number in range(1, rounds + 1):
+        reporter.show_progress(case, number, rounds)
+        for contender in prepared:
+            samples[contender].append(await contender.measure())
             await contender.wait_idle()
-    return [
-        Measurements(
-            samples, ", ".join(filter(None, (contender.description, info.variant))), info.threads
-        )
-        for contender, samples, info in zip(contenders, all_samples, prepared, strict=True)
-    ]
+    return {
+        c: Measurements(samples[c], ", ".join(filter(None, (c.description, p.variant))), p.threads)
+        for c, p in prepared.items()
+    }
 
 
 def _check_results_match(case: str, mine: float | None, name: str, theirs: float | None) -> None:
@@ -145,3 +140,15 @@ def _check_results_match(case: str, mine: float | None, name: str, theirs: float
     raise ParamserverError(
         f"{case}: result mismatch (ours {mine:.6g}, {name} {theirs:.6g}); timings are not comparable"
     )
+
+
+async def alternate(
+    reporter: Reporter, runs: Mapping[str, Callable[[], Awaitable[T]]], rounds: int
+) -> dict[str, list[T]]:
+    """Call each of ``runs`` once per round, for runs that yield the figures of several cases."""
+    results: dict[str, list[T]] = {name: [] for name in runs}
+    for number in range(1, rounds + 1):
+        for name, run in runs.items():
+            reporter.show_progress(name, number, rounds)
+            results[name].append(await run())
+    return results

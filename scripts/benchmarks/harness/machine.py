@@ -1,9 +1,79 @@
-"""Identifies this machine's CPU, which is printed with the results."""
+"""Reads this machine's processor, its CPU load, and the memory of processes."""
 
 from __future__ import annotations
 
+import asyncio
 import re
+from collections.abc import Sequence
 from pathlib import Path
+
+MAX_CPU_LOAD = 0.1
+"""Background CPU load (0 to 1) above which timings are unreliable. BLAS threads spin-wait for
+each other, so one thread that shares its core delays all of them.
+"""
+
+SAMPLE_DURATION = 0.5
+"""Seconds over which `cpu_load` is measured."""
+
+
+POLL_INTERVAL = 0.01
+"""Seconds between two readings of a process's CPU time."""
+IDLE_THRESHOLD = 0.1
+IDLE_POLLS = 3
+"""Consecutive idle polls required; on a busy machine, a runnable process can look idle for one."""
+IDLE_TIMEOUT = 2.0
+
+
+async def wait_until_idle(pid: int) -> None:
+    """Wait up to `IDLE_TIMEOUT` seconds for a process to stop using the CPU.
+
+    BLAS and OpenMP threads keep spinning after their work is done (2^28 cycles, or 0.1 s, in
+    NumPy's OpenBLAS), which would slow down the next contender.
+    """
+    loop = asyncio.get_running_loop()
+    deadline, before, idle_polls = loop.time() + IDLE_TIMEOUT, _cpu_time(pid), 0
+    while loop.time() < deadline and idle_polls < IDLE_POLLS:
+        start = loop.time()
+        await asyncio.sleep(POLL_INTERVAL)
+        after = _cpu_time(pid)
+        idle_polls = (
+            idle_polls + 1 if after - before < IDLE_THRESHOLD * (loop.time() - start) else 0
+        )
+        before = after
+
+
+def _cpu_time(pid: int) -> float:
+    """Return the total CPU time of all threads of a process, in seconds; see proc(5)."""
+    nanoseconds = 0
+    for path in Path(f"/proc/{pid}/task").glob("*/schedstat"):
+        try:
+            nanoseconds += int(path.read_text().split()[0])
+        except OSError:
+            continue  # the thread has exited
+    return nanoseconds * 1e-9
+
+
+async def cpu_load(cores: Sequence[int]) -> float:
+    """Return the utilization (0 to 1) of the given CPU cores by other processes."""
+    before = _cpu_ticks(cores)
+    await asyncio.sleep(SAMPLE_DURATION)
+    after = _cpu_ticks(cores)
+    elapsed = [b - a for a, b in zip(before, after, strict=True)]
+    return 1 - elapsed[0] / max(elapsed[1], 1)
+
+
+def _cpu_ticks(cores: Sequence[int]) -> tuple[int, int]:
+    """Return the cumulative idle and total time of the given cores, in clock ticks; see proc(5)."""
+    names = {f"cpu{core}" for core in cores}
+    idle = total = 0
+    for line in Path("/proc/stat").read_text().splitlines():
+        name, *fields = line.split()
+        if name in names:
+            ticks = [int(field) for field in fields[:8]]
+            idle += ticks[3] + ticks[4]
+            total += sum(ticks)
+    return idle, total
+
 
 CPUINFO = Path("/proc/cpuinfo")
 

@@ -1,7 +1,8 @@
 """Runs a Python module pinned to CPU cores, and kills it when its parent exits.
 
 Usage: ``python -m scripts.benchmarks.harness.pinning PARENT_PID CORES MODULE ARGUMENTS…``, where
-CORES is comma-separated. The affinity is set before the module's first import.
+CORES is comma-separated. The affinity is set before the module's first import. The module imports
+nothing heavy, because restarted training scripts use it.
 """
 
 from __future__ import annotations
@@ -40,3 +41,13 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+
+
+M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # from glibc's malloc.h
+
+
+def keep_freed_memory() -> None:
+    """Make glibc reuse freed memory; by default, PyTorch page-faults on every large gradient."""
+    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+        mallopt(M_MMAP_MAX, 0)
+        mallopt(M_TRIM_THRESHOLD, 2**31 - 1)

@@ -6,14 +6,15 @@ import asyncio
 import contextlib
 import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from tempfile import TemporaryFile
 from typing import IO, Any
 
 from paramserver.errors import NotReady, from_wire
 from paramserver.monitor.doctor.probe_process import ProbeProcess
 from scripts.benchmarks.harness import environments
-from scripts.benchmarks.harness.cpu_load import wait_until_idle
+from scripts.benchmarks.harness.comparison import Contender
+from scripts.benchmarks.harness.machine import wait_until_idle
 from scripts.benchmarks.harness.pinning import pinned_command
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings
@@ -27,8 +28,8 @@ BASELINE_PREPARE_TIMEOUT = 600.0
 MEASURE_TIMEOUT = 60.0
 
 
-class BenchProcess(ProbeProcess):
-    """Handle to a benchmark child process; implements `Contender`."""
+class BenchProcess(ProbeProcess, Contender):
+    """Handle to a benchmark child process."""
 
     def __init__(
         self,
@@ -42,7 +43,6 @@ class BenchProcess(ProbeProcess):
         self._requests = process.stdin
         self._prepare_timeout = prepare_timeout
         self.name = name
-        self.description = ""
         self.address = ""
         self._case = ""
 
@@ -122,7 +122,7 @@ async def spawn(
         **options: JSON values that are added to the child's settings.
 
     Yields:
-        The child, which may still be starting; see `wait_all_started`.
+        The child, which may still be starting; see `BenchProcess.wait_started`.
     """
     cores = settings.cores if cores is None else cores
     threads = len(set(cores))
@@ -139,7 +139,9 @@ async def spawn(
             env=environments.for_ours(threads) if ours else environments.for_baseline(),
         )
         timeout = PREPARE_TIMEOUT if ours else BASELINE_PREPARE_TIMEOUT
-        child = BenchProcess(f"{suite}, process {name}", process, errors, timeout)
+        child = BenchProcess(
+            f"{suite.rpartition('.')[2]}, process {name}", process, errors, timeout
+        )
         try:
             yield child
         except BaseException:
@@ -149,6 +151,25 @@ async def spawn(
             await child.end()
 
 
-async def wait_all_started(*children: BenchProcess) -> None:
-    """Wait for all children to start; raises like `BenchProcess.read_reply`."""
-    await asyncio.gather(*(child.wait_started() for child in children))
+class Children(AsyncExitStack):
+    """The child processes of a suite, which stop when this context exits."""
+
+    def __init__(self, suite: str, settings: Settings) -> None:
+        super().__init__()
+        self._suite, self.settings = suite, settings
+
+    async def start(self, role: str, *, ours: bool = True, **options: Any) -> BenchProcess:
+        """Start a child with the options of `spawn`, and wait until it is ready."""
+        starting = spawn(self._suite, role, self.settings, ours=ours, **options)
+        child = await self.enter_async_context(starting)
+        await child.wait_started()
+        return child
+
+    async def start_shards(self, replicas: int, **options: Any) -> list[BenchProcess]:
+        """Start a cluster with one shard per replica, from the suite's role "shard"."""
+        shards: list[BenchProcess] = []
+        for index in range(replicas):
+            join = shards[0].address if shards else None
+            options |= {"peer": f"shard-{index}", "join": join, "replicas": replicas}
+            shards.append(await self.start("shard", **options))
+        return shards

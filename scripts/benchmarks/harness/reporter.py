@@ -6,15 +6,16 @@ import contextlib
 import json
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from fnmatch import fnmatchcase
-from typing import TextIO
+from typing import Any, TextIO
 
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
 from paramserver.base.wording import echo
-from scripts.benchmarks.harness.results import Case, Row, geomean
+from scripts.benchmarks.harness.results import Case, Measurements, Row, build_row, geomean
 
 WIDTH = 100
 """Table width in characters when the output is not a terminal."""
@@ -34,6 +35,7 @@ class Reporter:
         self._stream = stream
         self._as_json = as_json
         self._rows: list[Row] = []
+        self._suite = ""
         terminal = stream.isatty()
         self._console = Console(
             file=stream, width=None if terminal else WIDTH, highlight=False, markup=False
@@ -45,7 +47,7 @@ class Reporter:
 
         After an error or a signal, the rows collected so far are printed without the mean.
         """
-        self._rows = []
+        self._rows, self._suite = [], name
         self._print(f"{name}: {summary}", style="bold")
         finished = False
         try:
@@ -84,6 +86,20 @@ class Reporter:
         if self._as_json:
             self._clear()
             self._print_json(row)
+
+    def add_costs(
+        self,
+        case: Case,
+        ours: Sequence[float],
+        other: Sequence[float],
+        against: str = "budget",
+        **metadata: Any,
+    ) -> None:
+        """Add a selected case's row from one cost per round, such as seconds or megabytes."""
+        if self.selects(case):
+            mine, theirs = (Measurements([{"seconds": x} for x in c]) for c in (ours, other))
+            row = build_row(self._suite, case, mine, {against: theirs})
+            self.add(replace(row, metadata=metadata))
 
     def _print(self, text: str, style: str = "") -> None:
         self._clear()

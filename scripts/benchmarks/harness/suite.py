@@ -35,6 +35,9 @@ class Settings:
         return self.cores[0], self.cores[min(1, len(self.cores) - 1)]
 
 
+Run = Callable[[Settings, Reporter], Awaitable[None]]
+
+
 @dataclass(frozen=True)
 class Suite:
     """A benchmark suite.
@@ -49,4 +52,14 @@ class Suite:
     name: str
     summary: str
     notes: tuple[str, ...]
-    run: Callable[[Settings, Reporter], Awaitable[None]]
+    run: Run
+
+
+def in_turn(*parts: Run) -> Run:
+    """Return the function of a suite whose ``parts`` each contribute some rows."""
+
+    async def run(settings: Settings, reporter: Reporter) -> None:
+        for part in parts:
+            await part(settings, reporter)
+
+    return run

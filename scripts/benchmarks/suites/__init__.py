@@ -1,1 +1,1 @@
-"""Benchmark suites (one module each) and their baselines (one module per library)."""
+"""Benchmark suites: each module or package that defines ``SUITE`` is one."""

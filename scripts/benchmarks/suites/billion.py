@@ -29,13 +29,12 @@ from paramserver.rpc.requests import byte_view
 from paramserver.rpc.wire.registry import encode
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.machine import megabytes
-from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
+from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.reporter import Reporter
-from scripts.benchmarks.harness.results import Case, Prepared, Row
+from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.cluster import client_role
+from scripts.benchmarks.suites.cluster import Shards, client_role, durable_shards
 from scripts.benchmarks.suites.sparse import workload
-from scripts.benchmarks.suites.standing_cluster import Shards, durable_shards
 
 ROWS, QUICK_ROWS = 64_000_000, 1_000_000
 SMALL_FRACTION = 64
@@ -97,21 +96,26 @@ class _Bench:
         async with (
             durable_shards(self._directory, SHARDS, self._settings) as shards,
             paramserver.connect(shards.address, timeout=TIMEOUT) as client,
-            self._worker(shards) as small,
-            self._worker(shards) as large,
+            Children(SUITE.name, self._settings) as children,
         ):
-            await wait_all_started(small, large)
+            small, large = [
+                await children.start("worker", address=shards.address) for _ in range(2)
+            ]
             tables = {name: await _create(client, name) for name in ("small", "large")}
             before = (await client.cluster_map()).tables
             await self._grow(small, "small", self._rows // SMALL_FRACTION)
             with self._timed(f"growing to {self._rows:,} rows"):
                 growing = asyncio.create_task(self._grow(large, "large", self._rows))
-                self._add(PAUSE, await _longest_pull(tables["small"], growing), FAILOVER_SECONDS)
+                self._reporter.add_costs(
+                    PAUSE, [await _longest_pull(tables["small"], growing)], [FAILOVER_SECONDS]
+                )
             baseline = {f"{self._rows // SMALL_FRACTION:,} rows": small}
             rounds = self._settings.rounds
             await compare(self._reporter, SUITE.name, [STEP], large, baseline, rounds)
             await self._measure_traffic(tables["large"])
-            self._add(WORKER_MEMORY, megabytes(large.pid, "VmHWM"), WORKER_MEGABYTES)
+            self._reporter.add_costs(
+                WORKER_MEMORY, [megabytes(large.pid, "VmHWM")], [WORKER_MEGABYTES]
+            )
             self._add_memory(SHARD_MEMORY, shards)
             await tables["small"].checkpoint()
             with self._timed("the checkpoint"):
@@ -138,9 +142,6 @@ class _Bench:
             self._reporter.note(f"all {self._rows:,} restored rows are bit-identical")
             self._add_memory(RESTORED_MEMORY, shards)
 
-    def _worker(self, shards: Shards) -> contextlib.AbstractAsyncContextManager[BenchProcess]:
-        return spawn(SUITE.name, "worker", self._settings, ours=True, address=shards.address)
-
     async def _grow(self, worker: BenchProcess, name: str, rows: int) -> None:
         await worker.request(f"growing table {name!r}", TIMEOUT, prepare={"grow": (name, rows)})
 
@@ -149,18 +150,15 @@ class _Bench:
         with _count_traffic() as (sent, received):
             await workload.time_steps(table, batches)
         budget = TRAFFIC_FACTOR * workload.BATCH * TOUCHED_BYTES / 1e6
-        self._add(SENT, sent.bytes / len(batches) / 1e6, budget)
-        self._add(RECEIVED, received.bytes / len(batches) / 1e6, budget)
+        self._reporter.add_costs(SENT, [sent.bytes / len(batches) / 1e6], [budget])
+        self._reporter.add_costs(RECEIVED, [received.bytes / len(batches) / 1e6], [budget])
 
     def _add_memory(self, case: Case, shards: Shards) -> None:
         if self._settings.quick:  # the idle processes alone exceed the budget
             case = replace(case, target=None)
-        self._add(case, sum(megabytes(pid, "VmHWM") for pid in shards.pids), self._budget / 1e6)
-
-    def _add(self, case: Case, ours: float, budget: float) -> None:
-        if self._reporter.selects(case):
-            values = ours, budget, "budget", case.unit, budget / ours, (budget / ours,)
-            self._reporter.add(Row(SUITE.name, case.name, *values, target=case.target))
+        self._reporter.add_costs(
+            case, [sum(megabytes(pid, "VmHWM") for pid in shards.pids)], [self._budget / 1e6]
+        )
 
     @contextlib.contextmanager
     def _timed(self, stage: str) -> Iterator[None]:

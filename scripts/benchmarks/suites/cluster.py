@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
 from functools import partial
+from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -16,6 +20,9 @@ from paramserver.errors import DeadlineExceeded
 from paramserver.peer.peer import Peer
 from paramserver_kernels.factory import open_optimizer_device
 from scripts.benchmarks.harness.channel import ParentChannel, Workload
+from scripts.benchmarks.harness.commands import running
+from scripts.benchmarks.harness.suite import Settings
+from scripts.benchmarks.suites.jobs import set_options
 
 TIMEOUT = 10.0
 
@@ -26,12 +33,18 @@ def secret_of(channel: ParentChannel) -> bytes:
 
 
 async def shard_role(channel: ParentChannel) -> None:
-    """Run the only shard of a cluster. With a secret, it is reached over TLS."""
-    engine = partial(open_optimizer_device, channel.settings["device"])
-    secret = secret_of(channel)
+    """Run a shard of `Children.start_shards`. With a secret, it is reached over TLS."""
+    settings, secret = channel.settings, secret_of(channel)
     # A peer that advertises another address than its own offers no Unix socket.
-    config = PeerConfig(cluster=ClusterConfig(advertise="localhost" if secret else None))
-    peer = Peer(config, new_identity("shard"), secret, shard=True, open_optimizer_device=engine)
+    config = ClusterConfig(advertise="localhost" if secret else None, replicas=settings["replicas"])
+    peer = Peer(
+        PeerConfig(cluster=config),
+        new_identity(settings["peer"]),
+        secret,
+        shard=True,
+        join=settings["join"],
+        open_optimizer_device=partial(open_optimizer_device, settings["device"]),
+    )
     async with peer.running():
         await channel.serve(peer.address)
 
@@ -70,3 +83,26 @@ def client_role(
             await channel.serve_requests("", create_workload(client, quick=settings["quick"]))
 
     return role
+
+
+class Shards(NamedTuple):
+    """The address of the first shard, and the process ids of all."""
+
+    address: str
+    pids: list[int]
+
+
+@contextlib.asynccontextmanager
+async def durable_shards(directory: Path, count: int, settings: Settings) -> AsyncIterator[Shards]:
+    """Start ``count`` shards that checkpoint to ``directory`` on request; kill them on exit."""
+    keys = {"cluster.storage": str(directory), "cluster.checkpoint_interval": 86400}
+    options = [f"--set={text}" for text in set_options({**keys, "device.select": settings.device})]
+    address, pids = "", []
+    async with AsyncExitStack() as stack:
+        for _ in range(count):
+            command = "paramserver", "start", f"--join={address}" if address else "--embedded"
+            shard = await stack.enter_async_context(running([*command, *options], settings.cores))
+            listening = await shard.until_logged(r"listening on (\S+)")
+            address = address or listening[1]
+            pids.append(shard.process.pid)
+        yield Shards(address, pids)

@@ -10,7 +10,7 @@ import time
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
-from tempfile import TemporaryDirectory, mkdtemp
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import numpy as np
@@ -19,19 +19,13 @@ from numpy.lib import format as npy
 
 from nodes.builtin.data.blocks.cache import DIRECTORY_VARIABLE, SIZE_VARIABLE
 from paramserver.errors import NotReady
-from scripts.benchmarks.harness.comparison import compare
+from scripts.benchmarks.harness.commands import running
+from scripts.benchmarks.harness.comparison import Contender, compare
 from scripts.benchmarks.harness.reporter import Reporter
-from scripts.benchmarks.harness.results import Case, Prepared, Row
+from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.steady_run import Job, SteadyRun, kill_run
-from scripts.benchmarks.suites.training_run import (
-    CLASSES,
-    FEATURES,
-    log_tail,
-    read_events,
-    set_options,
-    start_training,
-)
+from scripts.benchmarks.suites.jobs import CLASSES, FEATURES, Job
+from scripts.benchmarks.suites.steady_run import SteadyRun, first_step
 
 CSV_BYTES, QUICK_CSV_BYTES = 10**9, 20 * 10**6
 ARRAY_BYTES, QUICK_ARRAY_BYTES = 10**10, 100 * 10**6
@@ -45,8 +39,8 @@ MEMORY_BUDGET = 1000.0
 """Anonymous memory per process, in MB."""
 SPEED_TARGET = 0.85
 ROUNDS = 3
-START_TIMEOUT = 1800.0
-POLL_INTERVAL = 0.05
+
+
 MODEL = {"model.layers": [{"units": 128, "activation": "relu"}, {}], "train.batch_size": 512}
 """A small model, so that it consumes data quickly."""
 
@@ -89,11 +83,10 @@ def write_arrays(path: Path, size: int) -> Job:
     return Job("mnist", {"data.source": "npz", "data.path": str(path), **MODEL})
 
 
-class FirstStep:
-    """A `Contender` that times `paramserver train` from its launch to its first step.
+class FirstStep(Contender):
+    """Times `paramserver train` from its launch to its first step.
 
     Args:
-        directory: A directory for the runs.
         settings: The device and the cores.
         job: What to train.
         emptied: The data cache, if every round is to start without it.
@@ -103,18 +96,10 @@ class FirstStep:
         peak: The most anonymous memory that any process had, in MB.
     """
 
-    description = ""
-
     def __init__(
-        self,
-        directory: Path,
-        settings: Settings,
-        job: Job,
-        *,
-        emptied: Path | None = None,
-        allowance: float = 0.0,
+        self, settings: Settings, job: Job, *, emptied: Path | None = None, allowance: float = 0.0
     ) -> None:
-        self._directory, self._cores = directory, settings.cores
+        self._cores = settings.cores
         self._job = job.with_keys({"device.select": settings.device})
         self._emptied, self._allowance = emptied, allowance
         self.peak = 0.0
@@ -141,32 +126,15 @@ class FirstStep:
         Raises:
             NotReady: The command failed or timed out.
         """
-        scratch = Path(mkdtemp(dir=self._directory))
-        output, log, start = scratch / "run", scratch / "log", time.time()
-        options = set_options(self._job.overrides)
-        process = await start_training(self._job.recipe, options, self._cores, output, log)
-        first: float | None = None
-        try:
-            async with asyncio.timeout(START_TIMEOUT):
-                while first is None or time.time() < first + train_for:
-                    ended = process.returncode is not None
-                    first = first or _first_step(output)
-                    if ended and (first is None or process.returncode):
-                        raise NotReady(f"paramserver train failed: {log_tail(log)}")
-                    self.peak = max([self.peak, *_anonymous_megabytes(process.pid)])
-                    await asyncio.sleep(POLL_INTERVAL)
-        except TimeoutError:
-            raise NotReady(f"paramserver train timed out: {log_tail(log)}") from None
-        finally:
-            await kill_run(process)
-            shutil.rmtree(scratch, ignore_errors=True)
-        return first - start
+        start = time.time()
+        async with running(self._job.command(), self._cores) as run:
 
+            def trained() -> float | None:
+                self.peak = max([self.peak, *_anonymous_megabytes(run.process.pid)])
+                first, is_done = first_step(run.events), run.process.returncode == 0
+                return first if first and (is_done or time.time() >= first + train_for) else None
 
-def _first_step(output: Path) -> float | None:
-    """Return the time of a run's first step; None if it has not taken one."""
-    events = (event for event in read_events(output) if event["kind"] in ("progress", "epoch"))
-    return next((event["time"] for event in events if event.get("step", 1)), None)
+            return await run.until(trained, "train") - start
 
 
 def _anonymous_megabytes(launcher: int) -> Iterator[float]:
@@ -179,10 +147,8 @@ def _anonymous_megabytes(launcher: int) -> Iterator[float]:
             yield (memory.rss - memory.shared) / 1e6
 
 
-class ToParquet:
-    """A `Contender` that converts a CSV file to Parquet with DuckDB's defaults."""
-
-    description = ""
+class ToParquet(Contender):
+    """Converts a CSV file to Parquet with DuckDB's defaults."""
 
     def __init__(self, path: Path, settings: Settings) -> None:
         self._path, self._threads = path, len(settings.cores)
@@ -204,15 +170,12 @@ class ToParquet:
         target.unlink()
         return {"seconds": seconds}
 
-    async def wait_idle(self) -> None:
-        """Do nothing: the conversion is complete."""
-
 
 class CachedRun(SteadyRun):
     """A `SteadyRun` that starts with the data cache either in or out of the page cache."""
 
     def __init__(self, cache: Path, settings: Settings, job: Job, *, evict: bool) -> None:
-        super().__init__(cache.parent, settings, settings.cores, job)
+        super().__init__(settings, settings.cores, job)
         self._cache, self._evict = cache, evict
 
     async def measure(self) -> dict[str, float]:
@@ -239,14 +202,14 @@ async def _run_csv(directory: Path, cache: Path, settings: Settings, reporter: R
     write_csv(path, QUICK_CSV_BYTES if settings.quick else CSV_BYTES)
     reporter.note(f"csv: {path.stat().st_size / 1e6:,.0f} MB")
     job = Job(str(path), {"data.label": "label"})
-    startup = FirstStep(directory, settings, Job("digits"), allowance=CACHED_SECONDS)
+    startup = FirstStep(settings, Job("digits"), allowance=CACHED_SECONDS)
     await startup.run()  # compiles the kernels
-    ours = FirstStep(directory, settings, job, emptied=cache)
+    ours = FirstStep(settings, job, emptied=cache)
     await compare(reporter, "data", [first], ours, {"duckdb": ToParquet(path, settings)}, rounds)
     if ours.peak:
         reporter.note(f"csv: at most {ours.peak:,.0f} MB of anonymous memory in a process")
     baseline = {f"digits + {CACHED_SECONDS:g} s": startup}
-    await compare(reporter, "data", [cached], FirstStep(directory, settings, job), baseline, rounds)
+    await compare(reporter, "data", [cached], FirstStep(settings, job), baseline, rounds)
     path.unlink()
     shutil.rmtree(cache)
 
@@ -263,14 +226,11 @@ async def _run_arrays(directory: Path, cache: Path, settings: Settings, reporter
         raise NotReady(f"{directory} needs {2.2 * size / 1e9:.0f} GB of free space: set TMPDIR")
     large = write_arrays(directory / "large.npz", size)
     small = write_arrays(directory / "small.npz", QUICK_RESIDENT_BYTES if quick else RESIDENT_BYTES)
-    preparing = FirstStep(directory, settings, large)
+    preparing = FirstStep(settings, large)
     seconds = await preparing.run(train_for=0.5 if quick else 30.0)
     reporter.note(f"large: {size / 1e6:,} MB, {seconds:.1f} s to the first step when not cached")
-    if reporter.selects(memory):
-        ratio = MEMORY_BUDGET / preparing.peak
-        values = preparing.peak, MEMORY_BUDGET, "budget", memory.unit, ratio, (ratio,)
-        reporter.add(Row("data", memory.name, *values, target=memory.target))
-    baseline = {"in memory": SteadyRun(directory, settings, settings.cores, small)}
+    reporter.add_costs(memory, [preparing.peak], [MEMORY_BUDGET])
+    baseline = {"in memory": SteadyRun(settings, settings.cores, small)}
     for case in (speed, evicted):
         ours = CachedRun(cache, settings, large, evict=case is evicted)
         await compare(reporter, "data", [case], ours, baseline, settings.rounds_or(ROUNDS, quick=1))

@@ -1,52 +1,57 @@
-"""The baseline of the ``train`` suite: PyTorch's DistributedDataParallel over Gloo, tuned per case."""
+"""The baseline for recipes: PyTorch's DistributedDataParallel (DDP) over Gloo, in two processes.
+
+The model, the initial weights, the order of the examples, the optimizer, its schedule and the
+validation data are the recipe's. The suite ``train`` times `Ranks` on this machine, and ``slowlink``
+on two hosts.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import copy
 import datetime
 import itertools
+import json
 import math
 import os
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from nodes.builtin.data import load_dataset
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import TrainConfig
 from nodes.builtin.recipe.loading import load_recipe
-from paramserver.errors import NotReady, ParamserverError
-from scripts.benchmarks.harness.allocator import keep_freed_memory
+from paramserver.errors import NotReady
 from scripts.benchmarks.harness.channel import ParentChannel
+from scripts.benchmarks.harness.comparison import Contender
+from scripts.benchmarks.harness.frameworks import load
+from scripts.benchmarks.harness.pinning import keep_freed_memory
 from scripts.benchmarks.harness.processes import BenchProcess
 from scripts.benchmarks.harness.results import Case, Prepared
-from scripts.benchmarks.suites.networks import has_images
-from scripts.benchmarks.suites.torch_baseline import LAYOUTS, Torch
-from scripts.benchmarks.suites.torch_network import build_network
-from scripts.benchmarks.suites.training_run import PEERS
+from scripts.benchmarks.suites.jobs import PEERS
+from scripts.benchmarks.suites.kernels.networks import has_images
+from scripts.benchmarks.suites.kernels.torch_baseline import LAYOUTS, Torch
+from scripts.benchmarks.suites.kernels.torch_network import build_network
 
-WARMUP_STEPS = 3
-"""Untimed steps of a new model; DDP rebuilds its buckets after the first."""
+WARMUP_STEPS = 6
+"""Untimed steps: DDP rebuilds its buckets, PowerSGD starts, and TCP's window opens."""
 MIN_STEPS = 3
 TRIAL_SECONDS, ROUND_SECONDS, QUICK_SECONDS = 1.0, 3.0, 0.1
-RATES = {"sgd": 0.01, "nesterov": 0.01, "adam": 0.0005, "adamw": 0.0005}
-"""Constant learning rates; a schedule would only add to the baseline's time."""
+VALIDATION_BATCH = 64
+ONE_BUCKET = 1024
+"""In MB. PowerSGD takes three all-reduces per bucket. The others are faster with DDP's default."""
+HOOKS = "torch.distributed.algorithms.ddp_comm_hooks"
 TIMEOUT = datetime.timedelta(seconds=600)
 """Limit on waiting for the other rank, which may be compiling."""
 
-Step = Callable[[], None]
 
+class Ranks(Contender):
+    """The processes of all ranks."""
 
-class Ranks:
-    """A `Contender` that consists of all DDP rank processes."""
-
-    def __init__(self, processes: list[BenchProcess]) -> None:
-        self._processes = processes
-
-    @property
-    def description(self) -> str:
-        """The description of rank 0, available once it has started."""
-        return self._processes[0].description
+    def __init__(self, processes: Sequence[BenchProcess]) -> None:
+        self._processes, self.description = processes, processes[0].description
 
     async def prepare(self, case: Case) -> Prepared:
         """Prepare all ranks concurrently."""
@@ -63,53 +68,166 @@ class Ranks:
         await asyncio.gather(*(process.wait_idle() for process in self._processes))
 
 
-class Rank:
-    """One process of DDP, which trains the model of a recipe with the recipe's optimizer."""
+def join_group(torch: Any, rendezvous: str, rank: int) -> None:
+    """Set up this process as a rank with one thread, and wait for the other rank."""
+    keep_freed_memory()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    torch.distributed.init_process_group("gloo", rendezvous, TIMEOUT, world_size=PEERS, rank=rank)
 
-    def __init__(self, settings: dict[str, Any]) -> None:
-        keep_freed_memory()
-        self._rank, self._quick = settings["rank"], settings["quick"]
-        try:
-            self._library = Torch(compiled=settings["compile"])
-        except NotReady:  # no C++ compiler; the row's variant then says "eager"
-            self._library = Torch()
-        self._torch = torch = self._library.api
-        torch.set_num_threads(settings["threads"])
-        torch.set_flush_denormal(True)
-        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        torch.distributed.init_process_group(
-            "gloo", settings["rendezvous"], TIMEOUT, world_size=PEERS, rank=self._rank
+
+class Rank:
+    """Trains this process's half of each minibatch of a recipe.
+
+    Args:
+        library: PyTorch, after `join_group`.
+        task: The recipe with its model and data.
+        method: "ddp"; "fp16" or "powersgd" for DDP with that hook; or "local" for post-local SGD.
+        options: Keyword arguments of `PowerSGDState` or `PeriodicModelAverager`.
+        layout: The memory format of the convolutions.
+        compiled: Whether to use `torch.compile`.
+    """
+
+    def __init__(
+        self,
+        library: Torch,
+        task: RecipeTask,
+        method: str = "ddp",
+        options: Mapping[str, Any] = {},
+        layout: str = LAYOUTS[0],
+        compiled: bool = False,
+    ) -> None:
+        self._torch = torch = library.api
+        self._rank, self._is_local = torch.distributed.get_rank(), method == "local"
+        self._recipe, self._dataset = task.recipe, task.dataset
+        module = build_network(torch, task.model, task.model.initial_weights(task.recipe.seed))
+        self._module = self._network = module.to(memory_format=getattr(torch, layout))
+        self._optimizer = _fused_optimizer(torch, list(module.parameters()), task.recipe.train)
+        if self._is_local:  # without a warm-up, post-local SGD never averages gradients
+            averagers = load("torch.distributed.algorithms.model_averaging.averagers")
+            self._optimizer = load("torch.distributed.optim").PostLocalSGDOptimizer(
+                self._optimizer, averagers.PeriodicModelAverager(**options)
+            )
+            return
+        self._network = torch.nn.parallel.DistributedDataParallel(
+            library.compile(module) if compiled else module,  # this keeps the model in one graph
+            gradient_as_bucket_view=True,
+            static_graph=method == "ddp",
+            bucket_cap_mb=ONE_BUCKET if method == "powersgd" else None,
         )
-        capability = torch.backends.cpu.get_cpu_capability()
-        self.description = f"torch {torch.__version__}, {capability}, {PEERS} processes of 1 thread"
+        if method == "fp16":
+            self._network.register_comm_hook(
+                None, load(f"{HOOKS}.default_hooks").fp16_compress_hook
+            )
+        elif method == "powersgd":
+            hooks = load(f"{HOOKS}.powerSGD_hook")
+            state = hooks.PowerSGDState(None, batch_tensors_with_same_shape=True, **options)
+            self._network.register_comm_hook(state, hooks.powerSGD_hook)
+
+    def train(self) -> list[tuple[int, float]]:
+        """Train for the recipe's epochs; return the step and the validation loss after each."""
+        steps, curve, schedule = 0, [], self._recipe.train.build_optimizer()
+        for epoch in range(self._recipe.train.epochs):
+            for x, y in self._minibatches(epoch):
+                for group in self._optimizer.param_groups:
+                    group["lr"] = schedule.rate_at(steps)
+                self._step(x, y)
+                steps += 1
+            curve.append((steps, self._validate()))
+        return curve
+
+    def time(self, count: int) -> float:
+        """Return the slowest rank's mean seconds for ``count`` steps, so that all decide alike.
+
+        The minibatches are already shuffled and preprocessed, and the learning rate is constant.
+        """
+        batches = itertools.cycle(list(itertools.islice(self._minibatches(0), count)))
+        self._torch.distributed.barrier()
+        start = time.perf_counter()
+        for x, y in itertools.islice(batches, count):
+            self._step(x, y)
+        seconds = self._torch.tensor([time.perf_counter() - start])
+        self._torch.distributed.all_reduce(seconds, self._torch.distributed.ReduceOp.MAX)
+        return float(seconds) / count
+
+    def _minibatches(self, epoch: int) -> Iterator[tuple[Any, Any]]:
+        size = self._recipe.train.batch_size
+        for start in range(0, self._dataset.examples - size + 1, size):
+            x, y = self._dataset.buffers(size // PEERS)
+            first = start + self._rank * len(x)
+            self._dataset.minibatch(self._recipe.seed, epoch, first, first + len(x), x, y)
+            yield self._tensors(x, y)
+
+    def _step(self, x: Any, y: Any) -> None:
+        self._optimizer.zero_grad()
+        self._loss(self._network, x, y).backward()
+        if (norm := self._recipe.train.clip_norm) is not None:
+            self._torch.nn.utils.clip_grad_norm_(self._module.parameters(), norm, foreach=True)
+        self._optimizer.step()
+
+    def _validate(self) -> float:
+        """Return the validation loss; in local SGD, that of the ranks' mean weights."""
+        torch, module, rows = self._torch, self._module, len(self._dataset.validation)
+        total = torch.zeros((), dtype=torch.float64)
+        with torch.no_grad():
+            if self._is_local:
+                module = copy.deepcopy(module)
+                for parameter in module.parameters():
+                    torch.distributed.all_reduce(parameter.div_(PEERS))
+            for start in range(0, rows, VALIDATION_BATCH)[self._rank :: PEERS]:
+                x, y = self._dataset.buffers(min(VALIDATION_BATCH, rows - start))
+                self._dataset.validation_batch(start, start + len(x), x, y)
+                total += self._loss(module, *self._tensors(x, y)) * len(x)
+        torch.distributed.all_reduce(total)
+        return float(total) / rows
+
+    def _tensors(self, x: Any, y: Any) -> tuple[Any, Any]:
+        return self._torch.from_numpy(x), self._torch.from_numpy(y).long().reshape(-1)
+
+    def _loss(self, network: Any, x: Any, y: Any) -> Any:
+        return self._torch.nn.functional.cross_entropy(network(x).reshape(len(y), -1), y)
+
+
+def _fused_optimizer(torch: Any, parameters: list[Any], train: TrainConfig) -> Any:
+    """Return PyTorch's single-pass implementation of a recipe's optimizer."""
+    name, rate = train.optimizer, 0.0005 if train.optimizer.startswith("adam") else 0.01
+    common = {"lr": rate, "weight_decay": train.weight_decay, "fused": True}
+    if name in ("sgd", "nesterov"):
+        momentum = {"momentum": train.momentum, "nesterov": True} if name == "nesterov" else {}
+        return torch.optim.SGD(parameters, **momentum, **common)
+    adam = {"adam": torch.optim.Adam, "adamw": torch.optim.AdamW}[name]
+    return adam(parameters, betas=(train.beta1, train.beta2), **common)
+
+
+def _load_task(recipe: str, sets: list[str]) -> RecipeTask:
+    config = load_recipe(recipe, sets=sets).config
+    return RecipeTask(config, load_dataset(config.data))
+
+
+class TunedRank:
+    """The `Workload` of a rank in the suite ``train``: the fastest variant of `Rank` for each case."""
+
+    def __init__(self, library: Torch, *, quick: bool) -> None:
+        self._library, self._quick = library, quick
 
     async def prepare(self, recipe: str, options: list[str]) -> Prepared:
         """Build a recipe's model, and select the fastest memory layout and execution mode."""
-        config = load_recipe(recipe, sets=options).config
-        task = RecipeTask(config, load_dataset(config.data))
-        self._batch_size = config.train.batch_size
-        build = self._step_builder(task)
-        self._seconds = math.inf
-        variant = ("", "")
-
-        def consider(layout: str, mode: str) -> None:
-            nonlocal variant
-            step = build(layout, mode == "compiled")
-            self._time(step, WARMUP_STEPS)
-            seconds = self._time(step, self._steps_in(TRIAL_SECONDS, self._time(step, 1)))
-            if seconds < self._seconds:
-                self._step, self._seconds, variant = step, seconds, (layout, mode)
-
-        for layout in LAYOUTS if has_images(task.model) else LAYOUTS[:1]:
-            consider(layout, "eager")
-        if self._library.compiled:
-            consider(variant[0], "compiled")  # the compiler chooses its own layouts
-        return Prepared(variant=", ".join(variant))
+        task = _load_task(recipe, options)
+        self._batch_size, self._seconds = task.recipe.train.batch_size, math.inf
+        variants = [(layout, False) for layout in LAYOUTS[: 2 if has_images(task.model) else 1]]
+        # The compiler chooses its own layouts.
+        for layout, compiled in variants + [(LAYOUTS[0], True)] * self._library.compiled:
+            rank = Rank(self._library, task, layout=layout, compiled=compiled)
+            rank.time(WARMUP_STEPS)
+            if (seconds := rank.time(self._steps_in(TRIAL_SECONDS, rank.time(1)))) < self._seconds:
+                self._rank, self._seconds = rank, seconds
+                variant = "compiled" if compiled else f"{layout}, eager"
+        return Prepared(variant=variant)
 
     async def measure(self) -> dict[str, float]:
         """Train for one round, and return the seconds per example of the global minibatch."""
-        self._step()
-        seconds = self._time(self._step, self._steps_in(ROUND_SECONDS, self._seconds))
+        self._rank.time(1)
+        seconds = self._rank.time(self._steps_in(ROUND_SECONDS, self._seconds))
         return {"seconds": seconds / self._batch_size}
 
     def _steps_in(self, duration: float, seconds_per_step: float) -> int:
@@ -117,69 +235,30 @@ class Rank:
             round((QUICK_SECONDS if self._quick else duration) / seconds_per_step), MIN_STEPS
         )
 
-    def _time(self, step: Step, count: int) -> float:
-        """Return the slowest rank's seconds per step, so that all ranks decide alike."""
-        distributed = self._torch.distributed
-        distributed.barrier()
-        start = time.perf_counter()
-        for _ in range(count):
-            step()
-        seconds = self._torch.tensor([time.perf_counter() - start])
-        distributed.all_reduce(seconds, distributed.ReduceOp.MAX)
-        return float(seconds) / count
-
-    def _step_builder(self, task: RecipeTask) -> Callable[[str, bool], Step]:
-        """Preprocess this rank's minibatches, and return a function of (layout, compiled)."""
-        torch, dataset, train = self._torch, task.dataset, task.recipe.train
-        weights, batch = task.model.initial_weights(1), train.batch_size // PEERS
-        order = dataset.order(1, 0)[self._rank :: PEERS]
-        inputs, labels = dataset.buffers(len(order))
-        dataset.batch(order, inputs, labels)
-        x, y = torch.from_numpy(inputs), torch.from_numpy(labels).long()
-
-        def build(layout: str, compiled: bool) -> Step:
-            module = build_network(torch, task.model, weights)
-            module = module.to(memory_format=getattr(torch, layout))
-            # Compiling inside DDP keeps the model in one graph.
-            network = torch.nn.parallel.DistributedDataParallel(
-                self._library.compile(module) if compiled else module,
-                gradient_as_bucket_view=True,
-                static_graph=True,
-            )
-            parameters = list(module.parameters())
-            optimizer = fused_optimizer(torch, parameters, train)
-            starts = itertools.cycle(range(0, len(x) - batch + 1, batch))
-
-            def step() -> None:
-                start = next(starts)
-                targets = y[start : start + batch].reshape(-1)
-                optimizer.zero_grad()
-                outputs = network(x[start : start + batch]).reshape(len(targets), -1)
-                torch.nn.functional.cross_entropy(outputs, targets).backward()
-                if train.clip_norm is not None:
-                    torch.nn.utils.clip_grad_norm_(parameters, train.clip_norm, foreach=True)
-                optimizer.step()
-
-            return step
-
-        return build
-
-
-def fused_optimizer(torch: Any, parameters: list[Any], train: TrainConfig) -> Any:
-    """Return PyTorch's single-pass implementation of a recipe's optimizer."""
-    name = train.optimizer
-    if name not in RATES:
-        raise ParamserverError(f"the PyTorch baseline does not implement optimizer {name}")
-    common = {"lr": RATES[name], "weight_decay": train.weight_decay, "fused": True}
-    if name == "sgd":
-        return torch.optim.SGD(parameters, **common)
-    if name == "nesterov":
-        return torch.optim.SGD(parameters, momentum=train.momentum, nesterov=True, **common)
-    adam = torch.optim.Adam if name == "adam" else torch.optim.AdamW
-    return adam(parameters, betas=(train.beta1, train.beta2), **common)
-
 
 async def rank_role(channel: ParentChannel) -> None:
-    """Run one DDP rank."""
-    rank = Rank(channel.settings)
-    await channel.serve_requests(rank.description, rank)
+    """Run one rank of the suite ``train``."""
+    settings = channel.settings
+    try:
+        library = Torch(compiled=settings["compile"])
+    except NotReady:  # no C++ compiler; the row's variant then says "eager"
+        library = Torch()
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    join_group(library.api, settings["rendezvous"], settings["rank"])
+    await channel.serve_requests(library.description, TunedRank(library, quick=settings["quick"]))
+
+
+def main() -> None:
+    """Run one rank of ``slowlink``: train, or time ``timed_steps``. Argument and result are JSON."""
+    job, library = json.loads(sys.argv[1]), Torch()
+    join_group(library.api, job["rendezvous"], job["rank"])
+    rank = Rank(library, _load_task(job["recipe"], job["sets"]), job["method"], job["options"])
+    if count := job["timed_steps"]:
+        rank.time(WARMUP_STEPS)
+    print(json.dumps({"seconds": rank.time(count)} if count else {"curve": rank.train()}))
+    library.api.distributed.barrier()
+    library.api.distributed.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

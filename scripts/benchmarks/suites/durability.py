@@ -23,7 +23,7 @@ from paramserver.shard.messages import Push
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Measurements, build_row
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.standing_cluster import durable_shards
+from scripts.benchmarks.suites.cluster import durable_shards
 
 ROUNDS, QUICK_ROUNDS = 5, 2
 BYTES, QUICK_BYTES = 10**9, 16 * 10**6

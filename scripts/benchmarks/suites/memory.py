@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
 
 import numpy as np
 
@@ -12,12 +11,11 @@ from paramserver.client.connect import Client
 from paramserver.client.table import PartialSum, PulledTable
 from paramserver.config.spec.table import Optimizer, TableSpec
 from scripts.benchmarks.harness.machine import megabytes
-from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
+from scripts.benchmarks.harness.processes import Children
 from scripts.benchmarks.harness.reporter import Reporter
-from scripts.benchmarks.harness.results import Case, Prepared, Row
+from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.cluster import TIMEOUT, client_role
-from scripts.benchmarks.suites.replication import shard_role
+from scripts.benchmarks.suites.cluster import TIMEOUT, client_role, shard_role
 
 PARAMETERS = 80_000_000
 QUICK_PARAMETERS = 1_000_000
@@ -37,10 +35,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         if reporter.selects(case):
             idle, peak = await _measure(settings, size, replicas)
             held = BYTES_PER_PARAMETER * size / 1e6
-            budget = ALLOWED_FACTOR * held + idle
-            ratio, extra = budget / peak, {"held": held, "idle": idle}
-            values = peak, budget, "budget", case.unit, ratio, (ratio,), extra
-            reporter.add(Row("memory", case.name, *values, target=case.target))
+            reporter.add_costs(case, [peak], [ALLOWED_FACTOR * held + idle], held=held, idle=idle)
 
 
 SUITE = Suite(
@@ -56,19 +51,11 @@ SUITE = Suite(
 
 async def _measure(settings: Settings, size: int, replicas: int) -> tuple[float, float]:
     """Train on ``replicas`` shards; return the idle and the peak memory of the largest, in MB."""
-    async with AsyncExitStack() as stack:
-
-        async def launch(role: str, **options: object) -> BenchProcess:
-            child = await stack.enter_async_context(
-                spawn("memory", role, settings, ours=True, cores=settings.cores, **options)
-            )
-            await wait_all_started(child)
-            return child
-
-        shards = [await launch("shard", replicas=replicas, join=None)]
-        for _ in range(replicas - 1):
-            shards.append(await launch("shard", replicas=replicas, join=shards[0].address))
-        workers = [await launch("worker", address=shards[0].address) for _ in range(WORKERS)]
+    async with Children("memory", settings) as children:
+        shards = await children.start_shards(replicas)
+        workers = [
+            await children.start("worker", address=shards[0].address) for _ in range(WORKERS)
+        ]
         idle = max(megabytes(shard.pid, "VmRSS") for shard in shards)
         for index, worker in enumerate(workers):
             await worker.prepare(Case("the table", "MB", params={"size": size, "index": index}))

@@ -29,7 +29,7 @@ from paramserver.scheduler.messages import (
     Work,
 )
 from paramserver.scheduler.run import Run
-from scripts.benchmarks.harness.comparison import Budget, compare
+from scripts.benchmarks.harness.comparison import Budget, Contender, compare
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
@@ -46,14 +46,12 @@ QUICK_REPORTS = 2048
 """Reports per round: a whole number of steps, and of epochs except at the largest worker count."""
 
 
-class SchedulerWorkload:
+class SchedulerWorkload(Contender):
     """A `Contender` that times how long the scheduler takes to handle worker reports.
 
     The reports are recorded once. Each round replays them into a new scheduler state, so only the
     scheduler is timed.
     """
-
-    description = ""
 
     def __init__(self, *, quick: bool) -> None:
         self._count = QUICK_REPORTS if quick else REPORTS
@@ -83,9 +81,6 @@ class SchedulerWorkload:
         for report in self._reports:
             handle(run, report, 0.0)
         return {"seconds": (time.thread_time() - start) / self._count}
-
-    async def wait_idle(self) -> None:
-        """Do nothing: there is no background work."""
 
 
 def record_reports(spec: RunSpec, workers: int, count: int) -> list[Report]:

@@ -6,7 +6,6 @@ import asyncio
 import json
 import re
 import time
-from contextlib import AsyncExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -18,8 +17,8 @@ import paramserver
 from paramserver.config.address import join_address, split_address
 from paramserver.errors import ParamserverError
 from scripts.benchmarks.harness.channel import ParentChannel
-from scripts.benchmarks.harness.comparison import compare
-from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
+from scripts.benchmarks.harness.comparison import Contender, compare
+from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
@@ -51,13 +50,11 @@ async def serve_echo(channel: ParentChannel) -> None:
         await channel.serve(join_address(*listener.sockets[0].getsockname()))
 
 
-class Load:
-    """A `Contender`: clients that each post a row as soon as their last one is answered.
+class Load(Contender):
+    """Clients that each post a row as soon as their last one is answered.
 
     They write raw HTTP, because an HTTP client library would be slower than either server.
     """
-
-    description = ""
 
     def __init__(self, server: BenchProcess) -> None:
         self._server = server
@@ -94,33 +91,18 @@ class Load:
         writer.close()
         return count
 
-    async def wait_idle(self) -> None:
-        """Do nothing: all requests were answered."""
-
 
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure requests per second, and the service's memory."""
     case = Case(f"pumps/{CLIENTS}-clients", "requests/s", 1.0, target=0.5)
     if not reporter.selects(case):
         return
-    async with AsyncExitStack() as stack:
-        model = stack.enter_context(TemporaryDirectory(prefix="bench-"))
+    async with Children(SUITE.name, settings) as children:
+        model = children.enter_context(TemporaryDirectory(prefix="bench-"))
         options: dict[str, Any] = {"label": "state", "epochs": 1, "peers": 1, "device": "numpy"}
         await asyncio.to_thread(paramserver.train, PUMPS, output=model, progress=False, **options)
-        servers = [
-            await stack.enter_async_context(
-                spawn(
-                    SUITE.name,
-                    role,
-                    settings,
-                    ours=role == "model",
-                    cores=settings.pair[:1],
-                    model=model,
-                )
-            )
-            for role in ROLES
-        ]
-        await wait_all_started(*servers)
+        own: dict[str, Any] = {"cores": settings.pair[:1], "model": model}
+        servers = [await children.start(role, ours=role == "model", **own) for role in ROLES]
         ours, echo = map(Load, servers)
         await compare(reporter, SUITE.name, [case], ours, {"echo": echo}, settings.rounds)
         first, last = (size / 1e6 for size in (ours.resident[0], ours.resident[-1]))

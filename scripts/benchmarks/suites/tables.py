@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import statistics
 from collections.abc import Mapping, Sequence
@@ -14,18 +13,12 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.errors import NotReady
+from scripts.benchmarks.harness.commands import running
 from scripts.benchmarks.harness.frameworks import load
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Row
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.training_run import (
-    RUN_TIMEOUT,
-    log_tail,
-    set_options,
-    start_training,
-    terminate,
-)
+from scripts.benchmarks.suites.jobs import Job
 
 SPLITS = 5
 TEST_FRACTION = 0.2
@@ -77,7 +70,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         train, test = root / "banking77/train.csv", root / "banking77/test.csv"
         if not settings.quick and _is_wanted(Case("banking77", "accuracy"), train, reporter):
             reporter.show_progress("banking77", 1, 1)
-            ours = await _train(train, test, {}, Path(scratch) / "banking77", settings)
+            ours = await _train(train, test, {}, settings)
             other = await asyncio.to_thread(_score_words, train, test)
             scores = {"linear": [other]}
             reporter.add(_row("banking77", "accuracy", [ours["accuracy"]], scores))
@@ -103,30 +96,18 @@ async def _compare(
         for file, part in zip((test, train), np.split(order, [round(held)]), strict=True):
             file.write_text("\n".join([*head, *(rows[index] for index in part), ""]))
         keys = {"data.drop": list(table.leaks)} if table.leaks else {}
-        metrics = await _train(train, test, keys, scratch / f"{table.name}-{seed}", settings)
+        metrics = await _train(train, test, keys, settings)
         ours.append(metrics[METRICS[table.unit]])
         for name, score in (await asyncio.to_thread(_score_baselines, table, train, test)).items():
             baselines.setdefault(name, []).append(score)
     return _row(table.name, table.unit, ours, baselines)
 
 
-async def _train(
-    train: Path, test: Path, keys: Mapping[str, object], output: Path, settings: Settings
-) -> Any:
+async def _train(train: Path, test: Path, keys: Mapping[str, object], settings: Settings) -> Any:
     """Run `paramserver train` on a file, and return its test metrics."""
-    options = set_options({"data.test_path": str(test), "device.select": settings.device, **keys})
-    log = output.with_suffix(".log")
-    process = await start_training(str(train), options, settings.cores, output, log)
-    try:
-        async with asyncio.timeout(RUN_TIMEOUT):
-            out, _ = await process.communicate()
-    except TimeoutError:
-        raise NotReady(f"paramserver train {train} timed out after {RUN_TIMEOUT:g} s") from None
-    finally:
-        await terminate(process)
-    if process.returncode != 0:
-        raise NotReady(f"paramserver train exited with code {process.returncode}: {log_tail(log)}")
-    return json.loads(out)["metrics"]
+    job = Job(str(train), {"data.test_path": str(test), "device.select": settings.device, **keys})
+    async with running(job.command(), settings.cores) as run:
+        return (await run.result())["metrics"]
 
 
 def _score_baselines(table: Table, train: Path, test: Path) -> dict[str, float]:

@@ -1,11 +1,11 @@
-"""Benchmarks the goodput of push and pull between two processes, against a raw socket."""
+"""Benchmarks the latency and the goodput of push and pull against a raw socket."""
 
 from __future__ import annotations
 
+import secrets
 import socket
 import struct
 import time
-from contextlib import AsyncExitStack
 
 import numpy as np
 
@@ -18,15 +18,15 @@ from paramserver.errors import ConnectionLost
 from paramserver.rpc.tcp.tls.credentials import load_credentials
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
-from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
+from scripts.benchmarks.harness.processes import Children
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.cluster import client_role, create, pull, secret_of, shard_role
 
-KINDS = ("pull", "received", "applied")
-SIZES = (1, 4, 16, 64)
-"""Transfer sizes in MiB."""
+SIZES = {"1KiB": 1 << 10, "1MiB": 1 << 20, "4MiB": 4 << 20, "16MiB": 16 << 20, "64MiB": 64 << 20}
+TLS_TARGET = 0.85
+MAX_TRANSFERS = 1000
 BYTES_PER_ROUND = 128 << 20
 QUICK_BYTES_PER_ROUND = 4 << 20
 """Bytes transferred per round; a round has at least two transfers."""
@@ -38,65 +38,39 @@ ACK = b"."
 
 def receive(source: socket.socket, view: memoryview) -> bool:
     """Fill ``view`` from a blocking socket; return False on EOF."""
-    filled = 0
-    while filled < len(view):
-        count = source.recv_into(view[filled:])
-        if not count:
-            return False
-        filled += count
-    return True
+    while view and (count := source.recv_into(view)):
+        view = view[count:]
+    return not view
 
 
-def cases(quick: bool) -> list[Case]:
-    """Return the transfers, named by kind and size."""
+def cases(prefix: str, *, quick: bool) -> list[Case]:
+    """Return the transfers, named by kind and size. The smallest measures latency, not goodput."""
     return [
-        Case(f"{kind}/{mib}MiB", "GB/s", 1e-9 * (mib << 20), {"kind": kind, "size": mib << 20})
-        for kind in KINDS
-        for mib in (SIZES[:1] if quick else SIZES)
+        Case(
+            f"{prefix}{kind}/{name}",
+            "µs" if name == "1KiB" else "GB/s",
+            1e-9 * size,
+            {"kind": kind, "size": size},
+            TLS_TARGET if prefix and name != "1KiB" and kind != "applied" else None,
+        )
+        for kind in ("pull", "received", "applied")
+        for name, size in list(SIZES.items())[: 2 if quick else None]
     ]
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
-    """Measure every transfer case."""
-    await measure(settings, reporter, "wire", cases(settings.quick))
-
-
-async def measure(
-    settings: Settings,
-    reporter: Reporter,
-    suite: str,
-    transfers: list[Case],
-    secret: str = "",
-    *,
-    roles: str = "wire",
-) -> None:
-    """Measure ``transfers``; with a secret, both we and the baseline use TLS.
-
-    ``roles`` names the suite whose roles "shard" and "ours" are our two processes.
-    """
-    async with AsyncExitStack() as stack:
-
-        async def launch(name: str, address: str = "", *, ours: bool) -> BenchProcess:
-            return await stack.enter_async_context(
-                spawn(
-                    roles if ours else "wire",
-                    name,
-                    settings,
-                    ours=ours,
-                    address=address,
-                    secret=secret,
-                )
+    """Measure every transfer as on one machine, and then with TLS on both sides."""
+    for prefix, secret in (("", ""), ("tls/", secrets.token_hex(32))):
+        if not any(map(reporter.selects, transfers := cases(prefix, quick=settings.quick))):
+            continue
+        async with Children("wire", settings) as children:
+            (shard,) = await children.start_shards(1, secret=secret)
+            raw = await children.start("raw_server", ours=False, secret=secret)
+            ours = await children.start("ours", address=shard.address, secret=secret)
+            other = await children.start(
+                "raw_client", ours=False, address=raw.address, secret=secret
             )
-
-        shard = await launch("shard", ours=True)
-        raw = await launch("raw_server", ours=False)
-        await wait_all_started(shard, raw)
-        ours = await launch("ours", shard.address, ours=True)
-        other = await launch("raw_client", raw.address, ours=False)
-        await wait_all_started(ours, other)
-        reporter.note(f"all processes on cores {', '.join(str(core) for core in settings.cores)}")
-        baseline = {"TLS socket" if secret else "raw socket": other}
-        await compare(reporter, suite, transfers, ours, baseline, settings.rounds)
+            await compare(reporter, "wire", transfers, ours, {"socket": other}, settings.rounds)
 
 
 SUITE = Suite(
@@ -105,6 +79,7 @@ SUITE = Suite(
     (
         "received: BSP push until checked for NaN (of a closed step); applied: ASP push, SGD",
         "sequential transfers between two processes; ours use a Unix socket and shared memory",
+        "tls: as between machines; both sides use TLS 1.3 over loopback TCP",
     ),
     run,
 )
@@ -112,7 +87,7 @@ SUITE = Suite(
 
 def transfer_count(size: int, *, quick: bool) -> int:
     """Return the number of transfers per round."""
-    return max((QUICK_BYTES_PER_ROUND if quick else BYTES_PER_ROUND) // size, 2)
+    return min(max((QUICK_BYTES_PER_ROUND if quick else BYTES_PER_ROUND) // size, 2), MAX_TRANSFERS)
 
 
 class Ours:
@@ -172,7 +147,7 @@ class RawSocket:
 
     async def prepare(self, kind: str, size: int) -> Prepared:
         """Allocate the buffer, and run one round to fault in its memory."""
-        self._is_pull = kind in ("pull", "download")
+        self._is_pull = kind == "pull"
         self._buffer = bytearray(size)
         await self.measure()
         return Prepared()

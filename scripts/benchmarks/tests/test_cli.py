@@ -11,18 +11,13 @@ from typing import Any
 
 import pytest
 
-from scripts.benchmarks.harness.tuning import thread_counts
+from scripts.benchmarks import cli
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 BENCH = (sys.executable, "-m", "scripts.benchmarks")
 FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"}
-SUITES = (
-    "gemm, conv, step, optimizers, codecs, wire, tls, latency, scheduler, train, scaling, "
-    "checkpoint, "
-    "durability, replication, memory, sparse, billion, faults, start, tables, data, engines, "
-    "serving, torch, slowlink"
-)
+SUITES = ", ".join(cli.SUITES)
 
 
 def bench(*arguments: str, status: int = 0) -> subprocess.CompletedProcess[str]:
@@ -39,11 +34,10 @@ def test_json_rows_end_with_geometric_mean() -> None:
     result = bench("optimizers", "--quick", "--json")
     *cases, mean = parse_rows(result)
     assert [row["case"] for row in cases] == ["sgd/64KiB", "momentum/64KiB", "adam/64KiB"]
-    extra = {"reference", "copy", "ours_info", "other_info", "other_threads"}
+    extra = {"ours_info", "other_info"}
     for row in cases:
         assert row.keys() == FIELDS | extra
-        assert row["other_info"].startswith("numpy ")
-        assert row["other_threads"] == 1
+        assert "numpy" in row["other_info"].lower()
         assert (row["suite"], row["against"], row["unit"]) == ("optimizers", "numpy", "GB/s")
         assert row["ratio"] == pytest.approx(row["ours"] / row["other"], rel=1e-3)
     ratios = [row["ratio"] for row in cases]
@@ -56,12 +50,12 @@ def test_json_rows_end_with_geometric_mean() -> None:
 
 @pytest.mark.long
 def test_table_is_aligned_and_fits_100_columns() -> None:
-    lines = bench("latency", "--quick").stdout.splitlines()
-    assert lines[0].startswith("latency: round-trip time of a 1 kB push and pull, ")
+    lines = bench("wire", "--quick", "--case=[ap]*/1KiB").stdout.splitlines()
+    assert lines[0].startswith("wire: pushes and pulls ")
     assert max(len(line) for line in lines) <= 100
     header = next(line for line in lines if line.startswith("case"))
-    assert header.split() == ["case", "ours", "uvloop", "echo", "unit", "ratio", "spread", "target"]
-    for case in ("push/1kB", "pull/1kB"):
+    assert header.split() == ["case", "ours", "socket", "unit", "ratio", "spread"]
+    for case in ("applied/1KiB", "pull/1KiB"):
         row = next(line for line in lines if line.startswith(case))
         _, ours, other, unit, ratio, *_ = row.replace(",", "").split()
         assert row.index(unit) == header.index("unit")
@@ -91,23 +85,17 @@ def test_child_error_is_one_line_naming_the_process() -> None:
 
 
 @pytest.mark.long
-def test_missing_or_broken_frameworks_fall_back_to_numpy(
+def test_missing_and_broken_frameworks_are_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
     (tmp_path / "jax.py").write_text("raise OSError('libjax.so: no such file')\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    result = bench("step", "--quick", "--json", "--device=numpy")
+    result = bench("step", "--quick", "--json", "--device=numpy", status=3)
     assert "bench: PyTorch is not installed and is skipped; " in result.stderr
     error = "step, process jax: cannot import jax: OSError: libjax.so: no such file"
     assert f"bench: jax is skipped: {error}\n" in result.stderr
-    *rows, mean = parse_rows(result)
-    assert [row["case"] for row in rows] == ["64-64-10/batch32", "64-64-10/batch128"]
-    for row in rows:
-        assert row["against"] == "numpy"
-        assert row["other_info"].startswith("numpy ")
-        assert row["other_threads"] in thread_counts(len(os.sched_getaffinity(0)))
-    assert mean["against"] == "numpy"
+    assert "step needs one of these baselines" in result.stderr
 
 
 @pytest.mark.integration

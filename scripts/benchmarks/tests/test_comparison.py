@@ -12,13 +12,12 @@ from typing import Any
 import pytest
 
 from paramserver.errors import NotReady, ParamserverError
-from scripts.benchmarks.harness.baselines import drop_failed
-from scripts.benchmarks.harness.comparison import Pairing, compare, compare_pairings
+from scripts.benchmarks.harness.comparison import Contender, Pairing, compare, compare_pairings
 from scripts.benchmarks.harness.frameworks import is_installed, load
 from scripts.benchmarks.harness.machine import cpu_name
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Measurements, Prepared, build_row
-from scripts.benchmarks.harness.tuning import Variant, select_fastest, thread_counts
+from scripts.benchmarks.harness.timing import Variant, select_fastest, thread_counts
 
 
 @pytest.mark.parametrize(
@@ -65,7 +64,7 @@ def test_single_variant_is_not_timed() -> None:
     assert isinstance(loop, FakeLoop)
 
 
-class FakeContender:
+class FakeContender(Contender):
     """A contender that returns preset durations, one per round."""
 
     def __init__(self, description: str, prepared: Prepared, *seconds: float) -> None:
@@ -78,9 +77,6 @@ class FakeContender:
 
     async def measure(self) -> dict[str, float]:
         return {"seconds": self._seconds.pop(0)}
-
-    async def wait_idle(self) -> None:
-        pass
 
 
 def run_comparison(*, as_json: bool) -> str:
@@ -164,34 +160,6 @@ def test_every_baseline_must_match_our_result() -> None:
                 baselines,
                 1,
             )
-        )
-
-
-class FakeProcess:
-    """A process that starts, or fails to start with ``error``."""
-
-    def __init__(self, error: Exception | None = None) -> None:
-        self._error = error
-        self.killed = False
-
-    async def wait_started(self) -> None:
-        if self._error is not None:
-            raise self._error
-
-    def kill(self) -> None:
-        self.killed = True
-
-
-def test_baseline_that_fails_to_start_is_skipped_and_reported() -> None:
-    stream = io.StringIO()
-    processes = {"torch": FakeProcess(), "torch.compile": FakeProcess(NotReady("no C++ compiler"))}
-    survivors = asyncio.run(drop_failed(processes, Reporter(stream, as_json=False)))
-    assert list(survivors) == ["torch"]
-    assert processes["torch.compile"].killed
-    assert stream.getvalue() == "  torch.compile is skipped: no C++ compiler\n"
-    with pytest.raises(ZeroDivisionError):
-        asyncio.run(
-            drop_failed({"jax": FakeProcess(ZeroDivisionError())}, Reporter(stream, as_json=False))
         )
 
 

@@ -13,8 +13,8 @@ import pytest
 from nodes.run.peers import environment
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness import environments
-from scripts.benchmarks.harness.cpu_load import wait_until_idle
-from scripts.benchmarks.harness.processes import spawn, wait_all_started
+from scripts.benchmarks.harness.machine import wait_until_idle
+from scripts.benchmarks.harness.processes import spawn
 from scripts.benchmarks.harness.suite import Settings
 
 TUNING_VARIABLES = {
@@ -56,8 +56,8 @@ def test_each_child_gets_its_environment(monkeypatch: pytest.MonkeyPatch) -> Non
 
     async def child_environment(*, ours: bool) -> dict[str, str]:
         settings = Settings(device="numpy", cores=(0,), quick=True)
-        async with spawn("optimizers", "numpy", settings, ours=ours) as child:
-            await wait_all_started(child)
+        async with spawn("kernels.optimizers", "numpy", settings, ours=ours) as child:
+            await child.wait_started()
             return read_environ(child.pid)
 
     other = asyncio.run(child_environment(ours=False))
@@ -71,7 +71,7 @@ async def test_timeout_names_the_process_and_the_operation() -> None:
     settings = Settings(device="numpy", cores=(0,), quick=True)
 
     async def prepare() -> None:
-        async with spawn("optimizers", "numpy", settings, ours=False) as child:
+        async with spawn("kernels.optimizers", "numpy", settings, ours=False) as child:
             await child.wait_started()
             params = {"optimizer": "adam", "size": 1 << 22}
             await child.request("preparing adam/1", 0.001, prepare=params)

@@ -15,9 +15,9 @@ import pytest
 
 from paramserver.errors import UserError
 from scripts.benchmarks.harness.results import geomean
-from scripts.benchmarks.suites.slowlink.journal import Journal, Record
 from scripts.benchmarks.suites.slowlink.link_check import measure_link
 from scripts.benchmarks.suites.slowlink.network import equal_links, open_network
+from scripts.benchmarks.suites.slowlink.runner import Journal, Record
 from scripts.benchmarks.suites.slowlink.time_to_loss import crossing, time_row
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -117,7 +117,7 @@ def _is_server(process: psutil.Process) -> bool:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("_namespaces")
-def test_traffic_is_counted_once_and_runs_are_reused(tmp_path: Path) -> None:
+def test_traffic_is_counted_once_and_runs_are_reused() -> None:
     options = "--device=numpy", "--reuse=runs.jsonl", "--case=traffic/mnist/int8"
     rows, _ = bench(*options)
     int8 = rows["traffic/mnist/int8"]
@@ -125,7 +125,6 @@ def test_traffic_is_counted_once_and_runs_are_reused(tmp_path: Path) -> None:
     # On a busy machine, one of them may take over the other's microbatch.
     assert 0.5 < int8["other"] * 1e6 / (2 * MNIST_BYTES * MNIST_STEPS) < 1.7
     assert int8["ratio"] > 1.5
-    assert "mnist" in (tmp_path / "runs-traffic.svg").read_text()
     again, notes = bench(*options)
     assert again == rows
     assert "2 runs reused" in notes

@@ -8,15 +8,10 @@ import pytest
 from nodes.builtin.data import load_dataset
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.loading import load_recipe
+from scripts.benchmarks.suites.jobs import Job, image_keys, set_options, text_keys
 from scripts.benchmarks.suites.scaling.emulated import seconds_per_step
-from scripts.benchmarks.suites.steady_run import Job, Period, Periods, seconds_per_example
+from scripts.benchmarks.suites.steady_run import Period, Periods, seconds_per_example
 from scripts.benchmarks.suites.train import workloads
-from scripts.benchmarks.suites.training_run import (
-    data_keys,
-    prepare_data,
-    prepare_text,
-    set_options,
-)
 
 PERIODS = Periods(warmup=Period(1.0, 3), window=Period(2.0, 4))
 
@@ -57,10 +52,13 @@ def test_train_cases_name_their_batch_and_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("PARAMSERVER_DATA", raising=False)
-    images, text = prepare_data(tmp_path, quick=True)[0], prepare_text(tmp_path)[0]
-    jobs = [Job(name, data_keys(images)) for name in ("mnist", "lenet")]
-    sizes = []
-    for job, variations in workloads(*jobs, Job("charlm-transformer", data_keys(text))):
+    images, sizes = image_keys(tmp_path, quick=True), []
+    jobs = (
+        Job("mnist", images),
+        Job("lenet", images),
+        Job("charlm-transformer", text_keys(tmp_path)),
+    )
+    for job, variations in workloads(*jobs):
         recipe = load_recipe(job.recipe, sets=set_options(job.overrides)).config
         for name, _, _ in variations:
             assert name.split("/")[1] == f"batch{recipe.train.batch_size}"

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from scripts.benchmarks.suites.torch.progress import UnderKills, under_kills
+from scripts.benchmarks.suites.torch.runs import UnderKills, under_kills
 
 BATCH = 10
 

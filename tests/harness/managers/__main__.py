@@ -25,7 +25,7 @@ from tests.harness.managers.spark import open_spark
 from tests.harness.process import environment
 
 MANAGERS: dict[str, Callable[[Path], AbstractContextManager[Manager]]] = {
-    "ray": lambda _: open_ray(nodes=3),  # one is a spare
+    "ray": lambda _: open_ray(nodes=3, cpus=2),  # each has room for a worker and a shard
     "spark": open_spark,
     "slurm": lambda _: run_slurm(),
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,15 +15,15 @@ from paramserver.base.identity import new_identity
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import suppress_echo
 from paramserver.cluster.map import ClusterMap
-from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.config.sections import PeerConfig
 from paramserver.errors import NotReady
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, new_run_name
 from paramserver.training.result import Result
-from scripts.benchmarks.harness.comparison import Budget, Pairing, compare_pairings
-from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
+from scripts.benchmarks.harness.comparison import Budget, Contender, Pairing, compare_pairings
+from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings
@@ -71,12 +71,11 @@ class Scenario:
     weights: int = WEIGHTS
 
 
-class Cluster:
+class Cluster(Children):
     """Shards, a driver's peer, and worker processes that join the cluster for one run at a time."""
 
-    def __init__(self, stack: AsyncExitStack, settings: Settings) -> None:
-        self._stack = stack
-        self.settings = settings
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(MODULE, settings)
         self.workers: list[BenchProcess] = []
         self._address: str | None = None
         self._peer: Peer
@@ -84,37 +83,27 @@ class Cluster:
     async def provide(self, workers: int) -> None:
         """Start the processes that are missing for a run with that many workers."""
         if self._address is None:
-            replicas = ClusterConfig().replicas
-            for core in self.settings.pair:
-                shard = await self._spawn("shard", (core,), replicas=replicas, join=self._address)
-                await wait_all_started(shard)
-                self._address = self._address or shard.address
+            for index, core in enumerate(self.settings.pair):
+                await self.add_shard(f"shard-{index}", (core,))
             identity = new_identity("driver")
             self._peer = Peer(PeerConfig(), identity, b"", join=self._address, candidate=False)
-            await self._stack.enter_async_context(self._peer.running())
-        added = [
-            await self._spawn("worker", None, worker=_name(index), address=self._address)
-            for index in range(len(self.workers), workers)
-        ]
-        await wait_all_started(*added)
-        self.workers += added
+            await self.enter_async_context(self._peer.running())
+        for index in range(len(self.workers), workers):
+            self.workers.append(
+                await self.start("worker", worker=_name(index), address=self._address)
+            )
 
-    async def add_shard(self, name: str) -> None:
+    async def add_shard(self, name: str, cores: tuple[int, ...] | None = None) -> None:
         """Start another shard, and wait until it has joined."""
-        options = {"replicas": ClusterConfig().replicas, "join": self._address, "peer": name}
-        await wait_all_started(await self._spawn("shard", None, **options))
+        shard = await self.start(
+            "shard", cores=cores, replicas=SHARDS, join=self._address, peer=name
+        )
+        self._address = self._address or shard.address
 
     @property
     def map(self) -> ClusterMap:
         """The current cluster map."""
         return self._peer.view.map
-
-    async def _spawn(
-        self, role: str, cores: tuple[int, ...] | None, **options: Any
-    ) -> BenchProcess:
-        return await self._stack.enter_async_context(
-            spawn(MODULE, role, self.settings, ours=True, cores=cores, **options)
-        )
 
     @asynccontextmanager
     async def training(
@@ -235,8 +224,8 @@ def seconds_per_step(step_starts: Mapping[int, float], first: int) -> float:
     return (step_starts[last] - step_starts[first]) / (last - first)
 
 
-class Throughput:
-    """A `Contender` that trains a scenario once per round.
+class Throughput(Contender):
+    """Trains a scenario once per round.
 
     Args:
         cluster: Where to train.
@@ -269,12 +258,9 @@ class Throughput:
         examples = scenario.units * UNIT_EXAMPLES * self._factor
         return {"seconds": seconds_per_step(training.step_starts, first) / examples}
 
-    async def wait_idle(self) -> None:
-        """Do nothing: the workers have left."""
-
 
 class TimeToWork(Throughput):
-    """A `Contender` that times how long a late worker takes to contribute to a step."""
+    """Times how long a late worker takes to contribute to a step."""
 
     async def measure(self) -> dict[str, float]:
         """Return the seconds from joining until the scheduler has counted its first examples."""
@@ -326,8 +312,8 @@ def pairings(cluster: Cluster) -> list[list[Pairing]]:
 
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure the cases with emulated devices."""
-    async with AsyncExitStack() as stack:
-        groups = pairings(Cluster(stack, settings))
+    async with Cluster(settings) as cluster:
+        groups = pairings(cluster)
         if any(reporter.selects(pairing.case) for group in groups for pairing in group):
             reporter.note(
                 f"emulated: a device waits {UNIT_SECONDS:g} s per {UNIT_EXAMPLES} examples; 1 MB of "

@@ -35,7 +35,7 @@ from paramserver.training.task import (
 from paramserver.training.worker.role import WorkerRole
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.results import Prepared
-from scripts.benchmarks.suites.replication import shard_role
+from scripts.benchmarks.suites.cluster import shard_role
 
 WEIGHTS = 250_000
 """Number of float32 weights: 1 MB."""

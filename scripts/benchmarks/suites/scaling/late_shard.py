@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import time
-from contextlib import AsyncExitStack
 from itertools import pairwise
 from statistics import median
 
 from paramserver.cluster.map import ClusterMap
 from scripts.benchmarks.harness.reporter import Reporter
-from scripts.benchmarks.harness.results import Case, Row
+from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.scaling.emulated import PERIODS, SHARDS, Cluster, Scenario
 from scripts.benchmarks.suites.steady_run import Period
@@ -17,7 +16,7 @@ from scripts.benchmarks.suites.steady_run import Period
 WEIGHTS, QUICK_WEIGHTS = 24 << 20, 1 << 21
 """Number of float32 weights: 101 MB in 24 slices, which three shards can share evenly."""
 PAUSE_BUDGET = 0.5
-SHARE = Case("late-shard/share", "% of replicas", target=1.0)
+SHARE = Case("late-shard/share", "% of replicas", 100.0, target=1.0)
 PAUSE = Case("late-shard/pause", "s", target=1.0)
 LATE = "late"
 MOVES_TIMEOUT = 100.0
@@ -42,8 +41,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         return
     weights, fair = QUICK_WEIGHTS if settings.quick else WEIGHTS, 1 / (SHARDS + 1)
     periods = PERIODS.under(settings)
-    async with AsyncExitStack() as stack:
-        cluster = Cluster(stack, settings)
+    async with Cluster(settings) as cluster:
         await cluster.provide(1)
         async with cluster.training(Scenario((1,), 1, weights=weights)) as training:
             await training.warm_up(periods.warmup)
@@ -71,10 +69,5 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         f"late-shard: {weights * 4 / 1e6:.0f} MB of weights, moved in {seconds:.1f} s; the pause is "
         f"the longest step meanwhile, less the {usual:.2f} s of a step before"
     )
-    for case, ours, other, against, ratio in (
-        (SHARE, 100 * share, 100 * fair, "even", share / fair),
-        (PAUSE, pause, PAUSE_BUDGET, "budget", PAUSE_BUDGET / pause),
-    ):
-        if reporter.selects(case):
-            values = ours, other, against, case.unit, ratio, (ratio,)
-            reporter.add(Row("scaling", case.name, *values, target=case.target))
+    reporter.add_costs(SHARE, [1 / max(share, 1e-6)], [1 / fair], "even")
+    reporter.add_costs(PAUSE, [pause], [PAUSE_BUDGET])

@@ -10,7 +10,8 @@ from scripts.benchmarks.harness.comparison import Pairing, compare_pairings
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings
-from scripts.benchmarks.suites.steady_run import PERIODS, Job, SteadyRun, prepare_jobs
+from scripts.benchmarks.suites.jobs import Job, prepare_jobs
+from scripts.benchmarks.suites.steady_run import PERIODS, SteadyRun
 
 ROUNDS = 3
 ONE_CORE = "1 core"
@@ -40,7 +41,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         mnist, lenet, transformer = prepare_jobs(directory, settings, reporter)
 
         def on_cores(count: int, job: Job) -> SteadyRun:
-            return SteadyRun(directory, settings, settings.cores[:count], job)
+            return SteadyRun(settings, settings.cores[:count], job)
 
         # The recipe's rate diverges at twice its batch size. The rate does not affect the speed.
         lenet = lenet.with_keys({"train.learning_rate": 0.01})

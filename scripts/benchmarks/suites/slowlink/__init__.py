@@ -3,10 +3,10 @@
 settings       the link, the recipe keys of every case, and the targets
 network        hosts as network namespaces, with shaped links
 cluster        real peers and a driver on those hosts
-runner         the runs that cases share; journal remembers them
+runner         the runs that cases share, and the journal that remembers them
 link_check     the rate and the round trip that a link achieves
-traffic        traffic against quality; plot draws it
-time_to_loss   two hosts against one, and against PyTorch: torch_ranks starts torch_rank
+traffic        traffic against quality
+time_to_loss   two hosts against one, and against PyTorch
 straggler      one slow worker of four
 kills          the loss when workers are killed
 prediction     what `paramserver plan` predicts, against real runs

@@ -5,7 +5,6 @@ As a module, it is one end of the measurement: ``link_check serve ADDRESS`` or `
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import socket
@@ -13,12 +12,9 @@ import statistics
 import sys
 import time
 from dataclasses import dataclass
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
-from paramserver.errors import NotReady
 from scripts.benchmarks.harness.reporter import Reporter
-from scripts.benchmarks.harness.results import Case, Measurements, build_row
+from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.slowlink.network import Network, equal_links, open_network
 from scripts.benchmarks.suites.slowlink.settings import RATE, RTT
@@ -27,7 +23,6 @@ PORT = 7100
 PINGS = 11
 WARMUP_SECONDS, WINDOW_SECONDS = 1.0, 1.5
 """The warm-up covers TCP's slow start."""
-TIMEOUT = 60.0
 
 
 @dataclass(frozen=True)
@@ -37,12 +32,10 @@ class MeasuredLink:
     Attributes:
         rtt: The median round trip of one byte, in seconds.
         rate: Bits per second of one TCP stream's payload; the headers take 4.4 % of a link.
-        delay_load: The CPU cores that the delay processes used during that stream.
     """
 
     rtt: float
     rate: float
-    delay_load: float
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
@@ -53,12 +46,10 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         return
     async with open_network(equal_links(2, RATE, RTT), settings.pair) as network:
         link = await measure_link(network)
-        delay = f"wirefilter, using {link.delay_load:.0%} of a core" if network.delays else "netem"
+        delay = "wirefilter" if network.delays else "netem"
     reporter.note(f"link: one TCP stream's payload; delayed by {delay}")
-    for case, *seconds in ((rate, 1 / link.rate, 1 / RATE), (rtt, link.rtt, RTT)):
-        if reporter.selects(case):
-            ours, nominal = (Measurements([{"seconds": value}]) for value in seconds)
-            reporter.add(build_row("slowlink", case, ours, {"nominal": nominal}))
+    reporter.add_costs(rate, [1 / link.rate], [1 / RATE], "nominal")
+    reporter.add_costs(rtt, [link.rtt], [RTT], "nominal")
 
 
 async def measure_link(network: Network) -> MeasuredLink:
@@ -68,34 +59,15 @@ async def measure_link(network: Network) -> MeasuredLink:
         NotReady: They cannot reach each other.
     """
     near, far, *_ = network.hosts
-    with TemporaryDirectory(prefix="bench-") as directory:
-        logs = Path(directory, "serve.log"), Path(directory, "connect.log")
-        try:
-            async with (
-                asyncio.timeout(TIMEOUT),
-                far.running(__name__, "serve", far.address, log=logs[0]) as server,
-            ):
-                await _read(server)
-                async with near.running(__name__, "connect", far.address, log=logs[1]) as client:
-                    rtt = await _read(client)
-                    start, used = time.monotonic(), network.delay_cpu_seconds
-                    rate = await _read(client)
-                    load = (network.delay_cpu_seconds - used) / (time.monotonic() - start)
-        except (TimeoutError, ValueError):
-            lines = [line for log in logs if log.exists() for line in log.read_text().splitlines()]
-            reason = lines[-1] if lines else f"no result in {TIMEOUT:g} s"
-            raise NotReady(f"cannot measure the link to {far.name}: {reason}") from None
-    return MeasuredLink(rtt, rate, load)
-
-
-async def _read(process: asyncio.subprocess.Process) -> float:
-    assert process.stdout is not None
-    return float(json.loads(await process.stdout.readline()))
+    async with far.running(__name__, "serve", far.address) as server:
+        await server.until_logged("listening")
+        async with near.running(__name__, "connect", far.address) as client:
+            return MeasuredLink(**await client.result())
 
 
 def _serve(address: str) -> None:
     with socket.create_server((address, PORT)) as listener:
-        print(PORT, flush=True)
+        print("listening", file=sys.stderr, flush=True)
         connection, _ = listener.accept()
     with connection, contextlib.suppress(ConnectionError):
         for _ in range(PINGS):
@@ -113,13 +85,12 @@ def _connect(address: str) -> None:
             connection.sendall(b"?")
             connection.recv(1)
             times.append(time.monotonic() - start)
-        print(statistics.median(times), flush=True)
         connection.sendall(b"!")
         for seconds in (WARMUP_SECONDS, WINDOW_SECONDS):
             start, received = time.monotonic(), 0
             while (elapsed := time.monotonic() - start) < seconds:
                 received += len(connection.recv(1 << 20))
-        print(8 * received / elapsed, flush=True)
+        print(json.dumps({"rtt": statistics.median(times), "rate": 8 * received / elapsed}))
 
 
 if __name__ == "__main__":

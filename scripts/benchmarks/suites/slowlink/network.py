@@ -12,16 +12,17 @@ import os
 import shutil
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from subprocess import DEVNULL, PIPE, STDOUT
+from subprocess import PIPE, STDOUT
 from tempfile import TemporaryDirectory
 
 import psutil
 
 from paramserver.errors import NotReady
-from scripts.benchmarks.harness.pinning import pinned_command
+from scripts.benchmarks.harness import environments
+from scripts.benchmarks.harness.commands import Command, running
 
 INTERFACE = "eth0"
 QUEUE_SECONDS = 0.1
@@ -70,28 +71,12 @@ class Host:
     cores: tuple[int, ...]
     pid: int
 
-    def command(self, module: str, *arguments: str) -> list[str]:
-        """Return a command that runs ``python -m module`` here, and dies with this process."""
-        return [*_enter(self.pid), *pinned_command(self.cores, module, *arguments)]
-
-    @asynccontextmanager
-    async def running(
-        self, module: str, *arguments: str, log: Path, env: Mapping[str, str] | None = None
-    ) -> AsyncIterator[asyncio.subprocess.Process]:
-        """Run `command` with its stdout in a pipe and its stderr in ``log``; kill it on exit."""
-        with log.open("wb") as errors:
-            process = await asyncio.create_subprocess_exec(
-                *self.command(module, *arguments),
-                stdin=DEVNULL,
-                stdout=PIPE,
-                stderr=errors,
-                start_new_session=True,
-                env=env,
-            )
-        try:
-            yield process
-        finally:
-            await _kill(process)
+    def running(
+        self, *arguments: str, env: Mapping[str, str] | None = None
+    ) -> AbstractAsyncContextManager[Command]:
+        """Run a Python module on this host, by default with the environment of a peer."""
+        env = env or environments.for_ours(len(self.cores))
+        return running(arguments, self.cores, env, prefix=_enter(self.pid))
 
     @property
     def sent(self) -> int:

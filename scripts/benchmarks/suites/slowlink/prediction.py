@@ -2,31 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from paramserver.base.waiting import cancel_and_wait
-from paramserver.errors import NotReady
-from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Row
 from scripts.benchmarks.harness.suite import Settings
+from scripts.benchmarks.suites.jobs import Job, image_keys, set_options, text_keys
 from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
 from scripts.benchmarks.suites.slowlink.network import equal_links, open_network
-from scripts.benchmarks.suites.steady_run import POLL_INTERVAL, Period, Periods, seconds_per_example
-from scripts.benchmarks.suites.training_run import (
-    RUN_TIMEOUT,
-    data_keys,
-    log_tail,
-    prepare_data,
-    prepare_text,
-    set_options,
-)
+from scripts.benchmarks.suites.steady_run import Period, Periods, steady_state
 
 PERIODS = Periods(warmup=Period(3.0, 2), window=Period(9.0, 4))
 EPOCHS = 1000
@@ -109,60 +97,26 @@ async def _compare(case: Case, setup: Setup, settings: Settings) -> Row:
     links = equal_links(len(setup.roles), setup.mbit * 1e6, setup.rtt / 1e3)
     with TemporaryDirectory(prefix="bench-") as name:
         directory, is_text = Path(name), setup.recipe.startswith("charlm")
-        data, _ = prepare_text(directory) if is_text else prepare_data(directory, quick=False)
-        keys = {**data_keys(data), **setup.keys, "train.epochs": EPOCHS}
-        keys["train.learning_rate"] = LEARNING_RATE
-        replicas = {"cluster.replicas": setup.replicas}
+        data = text_keys(directory) if is_text else image_keys(directory, quick=False)
+        keys = {**data, **setup.keys, "train.epochs": EPOCHS, "train.learning_rate": LEARNING_RATE}
         async with (
             open_network(links, settings.cores) as network,
-            Cluster(network, setup.roles, settings.device, replicas) as cluster,
+            Cluster(
+                network, setup.roles, settings.device, {"cluster.replicas": setup.replicas}
+            ) as cluster,
         ):
-            sets = set_options({**keys, "device.select": settings.device})
-            plan = await _plan(cluster, setup.recipe, sets, directory / "plan.log")
-            measured = await _measure(cluster, setup.recipe, keys, PERIODS.under(settings))
+            await cluster.start()
+            sets = (
+                f"--set={text}" for text in set_options({**keys, "device.select": settings.device})
+            )
+            # `plan` runs on the last host, where it measures its step and its links.
+            command = "paramserver", "plan", setup.recipe, "--json", *sets, *cluster.join_options
+            async with network.hosts[-1].running(*command) as planning:
+                plan = await planning.result()
+            async with cluster.training(Job(setup.recipe, keys)) as training:
+                measured = 1 / await steady_state(training, PERIODS.under(settings))
     predicted = plan["configured"]["examples_per_second"]
     ratio = max(1 - abs(predicted / measured - 1), 0.01)
     metadata = {key: plan[key] for key in ("configured", "link", "cluster", "timings")}
-    return Row(
-        "slowlink",
-        case.name,
-        predicted,
-        measured,
-        "measured",
-        case.unit,
-        ratio,
-        (ratio,),
-        metadata=metadata,
-        target=TARGET,
-    )
-
-
-async def _plan(cluster: Cluster, recipe: str, sets: list[str], log: Path) -> dict[str, Any]:
-    """Run `paramserver plan` on the last host, which measures its step and its links."""
-    host = cluster.network.hosts[-1]
-    arguments = "plan", recipe, "--json", *(f"--set={text}" for text in sets), *cluster.join_options
-    env = environments.for_ours(len(host.cores))
-    async with host.running("paramserver", *arguments, log=log, env=env) as process:
-        try:
-            out, _ = await asyncio.wait_for(process.communicate(), RUN_TIMEOUT)
-        except TimeoutError:
-            raise NotReady(f"paramserver plan timed out after {RUN_TIMEOUT:g} s") from None
-    if process.returncode != 0:
-        raise NotReady(f"paramserver plan exited with code {process.returncode}: {log_tail(log)}")
-    return dict(json.loads(out))
-
-
-async def _measure(
-    cluster: Cluster, recipe: str, keys: Mapping[str, Any], periods: Periods
-) -> float:
-    """Train until the window is complete, and return its examples per second."""
-    training = asyncio.create_task(cluster.train(recipe, keys))
-    try:
-        while True:
-            await asyncio.wait([training], timeout=POLL_INTERVAL)
-            if (seconds := seconds_per_example(cluster.events, periods)) is not None:
-                return 1 / seconds
-            if training.done():
-                raise NotReady(f"paramserver train ended early: {training.result()['status']}")
-    finally:
-        await cancel_and_wait(training)
+    figures = predicted, measured, "measured", case.unit, ratio, (ratio,)
+    return Row("slowlink", case.name, *figures, metadata=metadata, target=TARGET)

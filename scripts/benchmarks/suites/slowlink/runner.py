@@ -4,26 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import statistics
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from tempfile import mkdtemp
 from typing import Any
 
-from scripts.benchmarks.harness.cpu_load import cpu_load
+from paramserver.base.waiting import cancel_and_wait
+from paramserver.errors import UserError
+from scripts.benchmarks.harness.commands import Command
+from scripts.benchmarks.harness.machine import cpu_load
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Row
 from scripts.benchmarks.harness.suite import Settings
-from scripts.benchmarks.suites.slowlink.cluster import (
-    BOTH,
-    POLL_INTERVAL,
-    Cluster,
-    run_driver,
-    train,
-)
-from scripts.benchmarks.suites.slowlink.journal import Journal, Record
+from scripts.benchmarks.suites.jobs import Job, image_keys, text_keys
+from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
 from scripts.benchmarks.suites.slowlink.network import Link, open_network
 from scripts.benchmarks.suites.slowlink.settings import (
     QUICK,
@@ -32,10 +28,15 @@ from scripts.benchmarks.suites.slowlink.settings import (
     SEEDS,
     Keys,
 )
-from scripts.benchmarks.suites.training_run import data_keys, prepare_data, prepare_text
 
 SUITE = "slowlink"
 QUICK_KILL_DELAY = 0.3
+
+
+VERSION = 1
+
+Record = dict[str, Any]
+"""What was measured in one run, as JSON values."""
 
 
 class Runner:
@@ -71,9 +72,8 @@ class Runner:
     def data(self, model: str) -> Keys:
         """Return the keys of a model's data: with ``--quick`` there is no download."""
         if self.settings.quick and not self._data:
-            images, _ = prepare_data(self.directory, quick=True)
-            text, _ = prepare_text(self.directory)
-            self._data = {"mnist": data_keys(images), "charlm": data_keys(text)}
+            images = image_keys(self.directory, quick=True)
+            self._data = {"mnist": images, "charlm": text_keys(self.directory)}
         return self._data.get(model, {})
 
     async def record(
@@ -110,38 +110,38 @@ class Runner:
         """
         values, device = self.keys(model, keys, seed), self.settings.device
         roles = roles or [BOTH] * len(links)
+        job = Job(RECIPES[model], {**values, **self.data(model)})
+        victims = [index for index, role in enumerate(roles) if role == "worker" and kill_interval]
         kills = 0
 
-        async def kill(cluster: Cluster) -> None:
+        async def kill(cluster: Cluster, run: Command) -> None:
             nonlocal kills
-            assert kill_interval is not None
-            while not any(e.get("phase") == "train" for e in cluster.events):  # noqa: ASYNC110
-                await asyncio.sleep(POLL_INTERVAL)
-            start, victims = time.monotonic(), (i for i, r in enumerate(roles) if r == "worker")
-            delays = itertools.count(kill_interval, kill_interval)
-            for delay, victim in zip(
-                [QUICK_KILL_DELAY] if self.settings.quick else delays, itertools.cycle(victims)
-            ):
-                await asyncio.sleep(start + delay - time.monotonic())
-                if any(event.get("phase") == "finished" for event in cluster.events):
+            await run.until(lambda: any(e.get("phase") == "train" for e in run.events), "train")
+            for victim in victims[:1] if self.settings.quick else itertools.cycle(victims):
+                await asyncio.sleep(QUICK_KILL_DELAY if self.settings.quick else kill_interval or 0)
+                if any(event.get("phase") == "finished" for event in run.events):
                     return
-                await cluster.restart(victim)
+                await cluster.start_peer(victim)
                 kills += 1
 
         async def measure() -> Record:
-            recipe, everything = RECIPES[model], {**values, **self.data(model)}
             async with open_network(links, self.settings.pair) as network:
                 if len(links) == 1:
-                    output = Path(mkdtemp(dir=self.directory)) / "run"
-                    options = "--peers=1", f"--device={device}"
-                    host = network.hosts[0]
-                    return _summarize(await run_driver(host, recipe, everything, output, *options))
-                during = kill if kill_interval else None
-                run = await train(
-                    network, recipe, everything, roles=roles, device=device, during=during
-                )
-            measured = {"traffic": run.traffic, "delay_cpu_seconds": run.delay_cpu_seconds}
-            return {**_summarize(run.result), **measured, "kills": kills}
+                    command = job.command("--peers=1", f"--device={device}")
+                    async with network.hosts[0].running(*command) as run:
+                        return _summarize(await run.result())
+                async with Cluster(network, roles, device, values) as cluster:
+                    await cluster.start()
+                    run = await cluster.enter_async_context(cluster.training(job))
+                    cluster.push_async_callback(
+                        cancel_and_wait, asyncio.create_task(kill(cluster, run))
+                    )
+                    record = _summarize(await run.result())
+                    costs = {
+                        "traffic": network.traffic,
+                        "delay_cpu_seconds": network.delay_cpu_seconds,
+                    }
+                    return {**record, **costs, "kills": kills}
 
         description = {
             "recipe": RECIPES[model],
@@ -194,3 +194,56 @@ def describe(values: Sequence[float], spec: str) -> str:
     """Format a median, with the minimum and the maximum if they differ."""
     spread = f" ({min(values):{spec}} to {max(values):{spec}})" if len(set(values)) > 1 else ""
     return f"{statistics.median(values):{spec}}{spread}"
+
+
+class Journal:
+    """Records by the description of their run. Changed settings are thus measured anew.
+
+    Args:
+        path: A JSON Lines file to read and to append to, or None. It does not know the version of
+            the code that it measured.
+
+    Attributes:
+        reused: The descriptions of the runs that came from the file and were asked for.
+
+    Raises:
+        UserError: The file is not writable, or has other content.
+    """
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._records: dict[str, Record] = {}
+        self.reused: set[str] = set()
+        if path is not None:
+            try:
+                path.touch()
+                lines = path.read_bytes().splitlines()
+            except OSError as error:
+                raise UserError(f"--reuse {path}: {error.strerror}") from None
+            for number, line in enumerate(lines, 1):
+                try:
+                    entry = json.loads(line)
+                    if entry["version"] != VERSION:
+                        raise ValueError
+                    self._records[_key(entry["run"])] = dict(entry["record"])
+                except (ValueError, KeyError, TypeError):
+                    raise UserError(f"--reuse {path}: line {number} is not a run") from None
+        self._loaded = set(self._records)
+
+    async def get(self, run: Mapping[str, Any], measure: Callable[[], Awaitable[Record]]) -> Record:
+        """Return the record of a run; if there is none, ``measure`` it and keep the result."""
+        key = _key(run)
+        if key in self._loaded:
+            self.reused.add(key)
+        if key not in self._records:
+            record = self._records[key] = await measure()
+            if self._path is not None:
+                with self._path.open("a") as file:
+                    file.write(
+                        json.dumps({"version": VERSION, "run": run, "record": record}) + "\n"
+                    )
+        return self._records[key]
+
+
+def _key(run: Mapping[str, Any]) -> str:
+    return json.dumps(run, sort_keys=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from functools import partial
 
@@ -12,15 +11,14 @@ from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
-from scripts.benchmarks.harness.results import Case, Measurements, build_row
+from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.suites.scaling.emulated import Cluster, Scenario
 from scripts.benchmarks.suites.scaling.emulated_task import (
     UNIT_EXAMPLES,
     UNIT_SECONDS,
     EmulatedTask,
 )
-from scripts.benchmarks.suites.slowlink.journal import Record
-from scripts.benchmarks.suites.slowlink.runner import SUITE, Runner
+from scripts.benchmarks.suites.slowlink.runner import Record, Runner
 from scripts.benchmarks.suites.slowlink.settings import (
     QUICK_LOCAL_STEPS,
     STRAGGLER_LOCAL_STEPS,
@@ -69,8 +67,7 @@ async def run(runner: Runner) -> None:
     local_steps = QUICK_LOCAL_STEPS if runner.settings.quick else STRAGGLER_LOCAL_STEPS
     task = EmulatedDiloco(batch_size, None, local_steps=local_steps)
     records: dict[float, list[Record]] = {STRAGGLER_SPEED: [], 1.0: []}
-    async with AsyncExitStack() as stack:
-        cluster = Cluster(stack, runner.settings)
+    async with Cluster(runner.settings) as cluster:
         for seed in runner.seeds:
             runner.reporter.show_progress(CASE.name, seed, len(runner.seeds))
             for speed, rounds in records.items():
@@ -82,8 +79,8 @@ async def run(runner: Runner) -> None:
         f"{CASE.name}: all but one of {STRAGGLER_WORKERS} emulated devices, when that one has speed "
         f"{STRAGGLER_SPEED:g}; on loopback"
     )
-    slowed, equal = (Measurements([{"seconds": r["seconds"]} for r in x]) for x in records.values())
-    runner.reporter.add(build_row(SUITE, CASE, slowed, {"equal": equal}))
+    slowed, equal = ([record["seconds"] for record in rounds] for rounds in records.values())
+    runner.reporter.add_costs(CASE, slowed, equal, "equal")
 
 
 async def _measure(cluster: Cluster, task: EmulatedDiloco, speeds: tuple[float, ...]) -> Record:

@@ -2,17 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import math
 import statistics
 from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import asdict
+from pathlib import Path
+from tempfile import mkdtemp
 
-from scripts.benchmarks.harness.cpu_load import MAX_CPU_LOAD
+from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.frameworks import is_installed
+from scripts.benchmarks.harness.machine import MAX_CPU_LOAD
 from scripts.benchmarks.harness.results import Row
-from scripts.benchmarks.suites.slowlink import torch_ranks
-from scripts.benchmarks.suites.slowlink.journal import Record
-from scripts.benchmarks.suites.slowlink.network import Link, equal_links
-from scripts.benchmarks.suites.slowlink.runner import SUITE, Runner, cost_row, describe, final_loss
+from scripts.benchmarks.suites import ddp
+from scripts.benchmarks.suites.jobs import set_options
+from scripts.benchmarks.suites.slowlink.network import INTERFACE, Link, equal_links, open_network
+from scripts.benchmarks.suites.slowlink.runner import (
+    SUITE,
+    Record,
+    Runner,
+    cost_row,
+    describe,
+    final_loss,
+)
 from scripts.benchmarks.suites.slowlink.settings import (
     COMPUTE_TARGET,
     HOOK_TARGET,
@@ -20,11 +34,13 @@ from scripts.benchmarks.suites.slowlink.settings import (
     LOSS_TOLERANCE,
     ONE_HOST,
     RATE,
+    RECIPES,
     RTT,
     SPEEDUP_TARGET,
     TORCH,
     TORCH_SEEDS,
     TWO_HOSTS,
+    TorchSetting,
 )
 
 KIND = "time-to-loss"
@@ -131,9 +147,9 @@ async def _compare_with_torch(
     reached = {}
     for name in wanted:
         runner.reporter.show_progress(f"{KIND}, PyTorch", wanted.index(name) + 1, len(wanted))
-        timed = await torch_ranks.time_steps(runner, TORCH[name])
+        timed = await time_torch_steps(runner, TORCH[name])
         seeds = runner.seeds[:TORCH_SEEDS]
-        records = [await torch_ranks.train(runner, TORCH[name], seed) for seed in seeds]
+        records = [await train_torch(runner, TORCH[name], seed) for seed in seeds]
         steps = [crossing(record["curve"], target) for record in records]
         times = [count * timed["seconds"] for count in steps]
         _note(runner, name, times, records, [timed])
@@ -162,3 +178,47 @@ def _note(
     busy = "; NOT IDLE when timed" if any(r["load"] > MAX_CPU_LOAD for r in timed) else ""
     losses = describe([final_loss(record) for record in records], ".3f")
     runner.reporter.note(f"{name}: at the target after {seconds}; final loss {losses}{busy}")
+
+
+TIMED_STEPS, QUICK_TIMED_STEPS = 30, 4
+
+
+async def train_torch(runner: Runner, setting: TorchSetting, seed: int) -> Record:
+    """Train on an unshaped link; the record's ``curve`` has the step and loss of each validation."""
+    return await _run_ranks(runner, setting, seed, equal_links(2), None)
+
+
+async def time_torch_steps(runner: Runner, setting: TorchSetting) -> Record:
+    """Take some steps on the slow link; the record has the ``seconds`` per step."""
+    steps = QUICK_TIMED_STEPS if runner.settings.quick else TIMED_STEPS
+    period = setting.options.get("period", 1)
+    return await _run_ranks(
+        runner, setting, 1, equal_links(2, RATE, RTT), -(-steps // period) * period
+    )
+
+
+async def _run_ranks(
+    runner: Runner, setting: TorchSetting, seed: int, links: Sequence[Link], timed: int | None
+) -> Record:
+    keys = runner.keys("charlm", setting.keys, seed)
+    job = {
+        "recipe": RECIPES["charlm"],
+        "method": setting.method,
+        "options": dict(setting.options),
+        "timed_steps": timed,
+    }
+
+    async def measure() -> Record:
+        directory = Path(mkdtemp(dir=runner.directory))
+        sets = set_options({**keys, **runner.data("charlm")})
+        shared = {**job, "sets": sets, "rendezvous": (directory / "rendezvous").as_uri()}
+        env = {**environments.for_baseline(), "GLOO_SOCKET_IFNAME": INTERFACE}
+        async with open_network(links, runner.settings.pair) as network, AsyncExitStack() as stack:
+            ranks = []
+            for rank, host in enumerate(network.hosts):
+                command = host.running(ddp.__name__, json.dumps({**shared, "rank": rank}), env=env)
+                ranks.append(await stack.enter_async_context(command))
+            record, _ = await asyncio.gather(*(rank.result() for rank in ranks))
+            return {**record, "traffic": network.traffic}
+
+    return await runner.record({**job, "keys": keys, "links": [asdict(x) for x in links]}, measure)

@@ -3,46 +3,39 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from paramserver.errors import NotReady
-from scripts.benchmarks.harness.frameworks import is_installed
-from scripts.benchmarks.suites.slowlink.journal import Record
 from scripts.benchmarks.suites.slowlink.network import equal_links
-from scripts.benchmarks.suites.slowlink.plot import Outcome, Panel, save_plot
-from scripts.benchmarks.suites.slowlink.runner import Runner, cost_row, describe, final_loss
+from scripts.benchmarks.suites.slowlink.runner import Record, Runner, cost_row, describe, final_loss
 from scripts.benchmarks.suites.slowlink.settings import (
     ACCURACY_TOLERANCE,
     BEST_TARGET,
     INT8_TARGET,
     LOSS_TOLERANCE,
-    RECIPES,
     TRAFFIC,
 )
 
 BASELINES = {1: "none", 2: "none-r2"}
 """Uncompressed BSP, by the number of replicas. Both compute the same weights."""
-QUALITY = {"mnist": ("% error", "test error (%)"), "charlm": ("nats", "validation loss (nats)")}
-DEFAULT_PLOT = Path("runs/slowlink")
+QUALITY = {"mnist": "% error", "charlm": "nats"}
+
+
+class Outcome(NamedTuple):
+    """One setting's traffic and its error or loss, for each seed."""
+
+    megabytes: Sequence[float]
+    costs: Sequence[float]
+    replicas: int
 
 
 async def run(runner: Runner) -> None:
-    """Report the traffic and the quality of the selected settings, and plot them."""
-    panels: list[Panel] = []
+    """Report the traffic and the quality of the selected settings."""
     for model in TRAFFIC:
         if outcomes := await _measure(runner, model):
-            if not panels:
-                runner.reporter.note(
-                    "traffic: whole runs on two hosts that already have the data; "
-                    "r2 has two replicas"
-                )
-            limit = _limit(model, outcomes[BASELINES[1]])
-            panels.append(Panel(RECIPES[model], QUALITY[model][1], outcomes, limit))
-            _report(runner, model, outcomes, limit)
-    if panels and is_installed("matplotlib", runner.reporter):
-        paths = save_plot(panels, runner.settings.reuse or DEFAULT_PLOT)
-        runner.reporter.note(f"plot: {' and '.join(map(str, paths))}")
+            runner.reporter.note(f"{model}: whole runs on two hosts that already have the data")
+            _report(runner, model, outcomes, _limit(model, outcomes[BASELINES[1]]))
 
 
 async def _measure(runner: Runner, model: str) -> dict[str, Outcome]:
@@ -71,7 +64,7 @@ async def _measure(runner: Runner, model: str) -> dict[str, Outcome]:
 
 
 def _report(runner: Runner, model: str, outcomes: Mapping[str, Outcome], limit: float) -> None:
-    reporter, unit, exact = runner.reporter, QUALITY[model][0], outcomes[BASELINES[1]]
+    reporter, unit, exact = runner.reporter, QUALITY[model], outcomes[BASELINES[1]]
     for name, outcome in outcomes.items():
         reporter.note(
             f"{model}/{name}: {describe(outcome.megabytes, ',.1f')} MB, "

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from scripts.benchmarks.harness.reporter import Reporter
-from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.cluster import client_role
-from scripts.benchmarks.suites.replication import shard_role
+from scripts.benchmarks.harness.reporter import Reporter as Reporter
+from scripts.benchmarks.harness.suite import Settings as Settings
+from scripts.benchmarks.harness.suite import Suite, in_turn
+from scripts.benchmarks.suites.cluster import client_role, shard_role
 from scripts.benchmarks.suites.sparse import (
     clicks,
     redis_baseline,
@@ -15,16 +15,6 @@ from scripts.benchmarks.suites.sparse import (
 )
 from scripts.benchmarks.suites.sparse.workload import BATCH, DIM, EXPONENT
 
-PARTS = (throughput.run, clicks.run)
-"""Each part starts its processes only if `Reporter.selects` one of its cases."""
-
-
-async def run(settings: Settings, reporter: Reporter) -> None:
-    """Measure the cases of every part."""
-    for part in PARTS:
-        await part(settings, reporter)
-
-
 SUITE = Suite(
     "sparse",
     "rows pulled and pushed, vs. Redis and PyTorch; click prediction, vs. Vowpal Wabbit",
@@ -33,7 +23,7 @@ SUITE = Suite(
         "ours and PyTorch apply AdaGrad; Redis only returns and stores the rows (MGET and MSET)",
         "clicks: one pass from each side's cache; `command` adds startup, saving and testing",
     ),
-    run,
+    in_turn(throughput.run, clicks.run),
 )
 
 ROLES = {

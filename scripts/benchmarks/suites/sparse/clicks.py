@@ -6,27 +6,24 @@ import asyncio
 import json
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from nodes.builtin.data.blocks.cache import DIRECTORY_VARIABLE
 from paramserver.errors import NotReady
+from scripts.benchmarks.harness.commands import running
+from scripts.benchmarks.harness.comparison import alternate
 from scripts.benchmarks.harness.frameworks import is_installed
 from scripts.benchmarks.harness.processes import BenchProcess, spawn
 from scripts.benchmarks.harness.reporter import Reporter
-from scripts.benchmarks.harness.results import Case, Measurements, build_row
+from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings
+from scripts.benchmarks.suites.jobs import Job
 from scripts.benchmarks.suites.sparse.click_data import CARDINALITIES, LABEL, write_clicks
 from scripts.benchmarks.suites.sparse.vowpal_baseline import CANDIDATES, PACKAGE
-from scripts.benchmarks.suites.training_run import (
-    RUN_TIMEOUT,
-    log_tail,
-    start_module,
-    terminate,
-    train_arguments,
-)
 
 SIZES = {"train": 1_000_000, "validation": 50_000, "test": 100_000}
 QUICK_DIVISOR = 50
@@ -60,8 +57,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     if not cases or not is_installed(PACKAGE, reporter):
         return
     sizes, cores = _sizes(settings), tuple(dict.fromkeys(settings.pair))
-    ours: dict[str, list[Sample]] = {cluster: [] for _, cluster, _ in cases}
-    theirs: list[Sample] = []
+    clusters = dict.fromkeys(cluster for _, cluster, _ in cases)
     with TemporaryDirectory(prefix="bench-") as scratch:
         directory = Path(scratch)
         best, distinct = await asyncio.to_thread(write_clicks, directory, sizes)
@@ -69,7 +65,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             f"clicks: {sizes['train']:,} examples of {len(CARDINALITIES)} ids, {distinct:,} distinct; "
             f"the true weights have a log loss of {best:.4f}"
         )
-        first = await _train(directory, next(iter(ours)), "first", cores, settings)
+        first = await _train(directory, next(iter(clusters)), cores, settings)
         reporter.note(f"our first run, from Parquet: {first['command']:.1f} s")
         async with spawn(
             "sparse", "vowpal", settings, ours=False, cores=cores, directory=scratch
@@ -77,24 +73,20 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             await vowpal.wait_started()
             options = await _tune(vowpal, reporter)
             await _configure(vowpal, options, "test")
+            runs: dict[str, Callable[[], Awaitable[Sample]]] = {
+                name: partial(_train, directory, name, cores, settings) for name in clusters
+            }
             rounds = settings.rounds_or(ROUNDS, quick=1)
-            for number in range(1, rounds + 1):
-                reporter.show_progress("sparse clicks", number, rounds)
-                for cluster, samples in ours.items():
-                    samples.append(await _train(directory, cluster, str(number), cores, settings))
-                theirs.append(await vowpal.measure())
+            samples = await alternate(reporter, {**runs, "vowpal": vowpal.measure}, rounds)
     for case, cluster, figure in cases:
-        baseline = _measurements(theirs, figure, f"{vowpal.description}, {options}")
-        mine = _measurements(ours[cluster], figure, cluster)
-        reporter.add(build_row("sparse", case, mine, {"vowpal": baseline}))
+        ours, other = ([sample[figure] for sample in samples[name]] for name in (cluster, "vowpal"))
+        reporter.add_costs(
+            case, ours, other, "vowpal", other_info=f"{vowpal.description}, {options}"
+        )
 
 
 def _sizes(settings: Settings) -> dict[str, int]:
     return {split: n // QUICK_DIVISOR if settings.quick else n for split, n in SIZES.items()}
-
-
-def _measurements(samples: Sequence[Sample], figure: str, description: str) -> Measurements:
-    return Measurements([{"seconds": sample[figure]} for sample in samples], description)
 
 
 async def _configure(vowpal: BenchProcess, options: str, split: str) -> None:
@@ -116,7 +108,7 @@ async def _tune(vowpal: BenchProcess, reporter: Reporter) -> str:
 
 
 async def _train(
-    directory: Path, cluster: str, name: str, cores: tuple[int, ...], settings: Settings
+    directory: Path, cluster: str, cores: tuple[int, ...], settings: Settings
 ) -> Sample:
     """Run `paramserver train`; return the same figures as `Vowpal.measure`.
 
@@ -146,25 +138,14 @@ async def _train(
         "device.cores": 1,
         **CLUSTERS[cluster],
     }
-    recipe, output = directory / "clicks.toml", directory / f"{cluster}-{name}"
+    recipe = directory / "clicks.toml"
     toml = json.JSONEncoder(ensure_ascii=False, separators=(", ", " = ")).encode
     text = "".join(f"{key} = {toml(value)}\n" for key, value in keys.items())
     await asyncio.to_thread(recipe.write_text, text, "utf-8")
-    command = ["paramserver", *train_arguments(str(recipe), [], output)]
-    log, env = output.with_suffix(".log"), {**os.environ, DIRECTORY_VARIABLE: f"{directory}/blocks"}
-    start = time.perf_counter()
-    process = await start_module(command, cores, log, env)
-    try:
-        async with asyncio.timeout(RUN_TIMEOUT):
-            out, _ = await process.communicate()
-    except TimeoutError:
-        raise NotReady(f"paramserver train timed out after {RUN_TIMEOUT:g} s") from None
-    finally:
-        await terminate(process)
-    seconds = time.perf_counter() - start
-    if process.returncode != 0:
-        raise NotReady(f"paramserver train exited with code {process.returncode}: {log_tail(log)}")
-    result = json.loads(out)
+    env, start = {**os.environ, DIRECTORY_VARIABLE: f"{directory}/blocks"}, time.perf_counter()
+    async with running(Job(str(recipe)).command(), cores, env) as run:
+        result = await run.result()
+        seconds = time.perf_counter() - start
     if result["examples"] != examples:
         raise NotReady(f"paramserver train used {result['examples']} of the {examples} examples")
     return {"training": result["seconds"], "command": seconds, "loss": result["test_loss"]}

@@ -32,7 +32,6 @@ from scripts.benchmarks.harness.processes import MEASURE_TIMEOUT, START_TIMEOUT
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Prepared
 from scripts.benchmarks.suites.sparse import workload
-from scripts.benchmarks.suites.training_run import log_tail
 
 UNPACKED = Path(sys.prefix) / "redis" / "usr"
 """Where ``scripts/bench`` unpacks Debian's packages; installing them would start a service."""
@@ -73,7 +72,7 @@ async def serve(core: int) -> AsyncIterator[str]:
             deadline = time.monotonic() + START_TIMEOUT
             while "ready to accept" not in log.read_text().lower():
                 if process.returncode is not None or time.monotonic() > deadline:
-                    raise NotReady(f"redis-server did not start: {log_tail(log)}")
+                    raise NotReady(f"redis-server did not start: {log.read_text()[-300:]!r}")
                 await asyncio.sleep(POLL_INTERVAL)
             yield str(address)
         finally:

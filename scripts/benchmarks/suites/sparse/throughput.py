@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
-
 import numpy as np
 
 from paramserver.client.connect import Client
 from paramserver.config.spec.rows import SparseOptimizer
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.frameworks import is_installed
-from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
+from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings
@@ -25,30 +23,20 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     """Compare each baseline with one shard, and with two shards that replicate each other."""
     server, client = settings.pair
     both = tuple(dict.fromkeys(settings.pair))
-    async with AsyncExitStack() as stack:
-
-        async def launch(role: str, cores: tuple[int, ...], **options: object) -> BenchProcess:
-            ours = role not in TARGETS
-            child = await stack.enter_async_context(
-                spawn("sparse", role, settings, ours=ours, cores=cores, **options)
-            )
-            await wait_all_started(child)
-            return child
+    async with Children("sparse", settings) as children:
 
         async def start_ours(replicas: int) -> BenchProcess:
-            cores = (server,) if replicas == 1 else both
-            first = await launch("shard", cores, replicas=replicas, join=None)
-            for _ in range(replicas - 1):
-                await launch("shard", cores, replicas=replicas, join=first.address)
-            return await launch("ours", (client,) if replicas == 1 else both, address=first.address)
+            shards, own = ((server,), (client,)) if replicas == 1 else (both, both)
+            first, *_ = await children.start_shards(replicas, cores=shards)
+            return await children.start("ours", cores=own, address=first.address)
 
         async def start_baseline(name: str) -> BenchProcess | None:
-            if name == "torch":
-                return await launch(name, both) if is_installed(name, reporter) else None
-            if not redis_baseline.is_installed(reporter):
-                return None
-            address = await stack.enter_async_context(redis_baseline.serve(server))
-            return await launch(name, (client,), address=address)
+            if name == "torch" and is_installed(name, reporter):
+                return await children.start(name, ours=False, cores=both)
+            if name == "redis" and redis_baseline.is_installed(reporter):
+                address = await children.enter_async_context(redis_baseline.serve(server))
+                return await children.start(name, ours=False, cores=(client,), address=address)
+            return None
 
         ours: dict[int, BenchProcess] = {}
         for name, target in TARGETS.items():

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import time
 
-from scripts.benchmarks.harness.allocator import keep_freed_memory
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.frameworks import load
+from scripts.benchmarks.harness.pinning import keep_freed_memory
 from scripts.benchmarks.harness.results import Prepared
-from scripts.benchmarks.harness.tuning import thread_counts
+from scripts.benchmarks.harness.timing import thread_counts
 from scripts.benchmarks.suites.sparse import workload
 
 

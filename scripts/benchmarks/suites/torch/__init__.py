@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
 from paramserver.errors import NotReady
+from scripts.benchmarks.harness.comparison import alternate
 from scripts.benchmarks.harness.frameworks import is_installed, load
 from scripts.benchmarks.harness.reporter import Reporter
-from scripts.benchmarks.harness.results import Case, Measurements, build_row
+from scripts.benchmarks.harness.results import Case
+from scripts.benchmarks.harness.results import Measurements as Measurements
+from scripts.benchmarks.harness.results import build_row as build_row
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.faults import KILL_INTERVAL
+from scripts.benchmarks.suites.jobs import text_keys
+from scripts.benchmarks.suites.slowlink.settings import KILL_INTERVAL
 from scripts.benchmarks.suites.steady_run import Period, Periods
 from scripts.benchmarks.suites.torch import script
-from scripts.benchmarks.suites.torch.runs import Ddp, Paramserver, System, Torchft
-from scripts.benchmarks.suites.training_run import prepare_text
-
-T = TypeVar("T")
+from scripts.benchmarks.suites.torch.runs import System
 
 ROUNDS = 3
 PRETRAINED = "distilbert/distilgpt2"
@@ -84,7 +86,7 @@ async def _steady_state(
     if not (speed or memory) or not all(is_installed(name, reporter) for name in model.packages):
         return
     try:
-        workload = _workload(model, directory, settings, faults=False)
+        workload = prepare_script(model, directory, settings, faults=False)
     except NotReady as error:
         reporter.note(f"{model.name} is skipped: {error}")
         return
@@ -103,15 +105,13 @@ async def _compare(
     """Report figures of the steady state against DDP's."""
     if not figures:
         return
-    systems: dict[str, System] = {f"{n} replicas": Paramserver(workload, n) for _, n, _ in figures}
-    systems[DDP] = Ddp(workload)
-    results = await _alternate(systems, lambda s: s.steady_state(periods), rounds, reporter)
+    systems = {f"{n} replicas": System(workload, n) for _, n, _ in figures}
+    systems[DDP] = System(workload._replace(system="ddp"))
+    runs = {name: partial(system.steady_state, periods) for name, system in systems.items()}
+    results = await alternate(reporter, runs, rounds)
     for case, replicas, key in figures:
-        ours, theirs = (
-            _figures([result[key] for result in results[name]])
-            for name in (f"{replicas} replicas", DDP)
-        )
-        reporter.add(build_row(SUITE.name, case, ours, {DDP: theirs}))
+        ours, other = ([r[key] for r in results[name]] for name in (f"{replicas} replicas", DDP))
+        reporter.add_costs(case, ours, other, DDP)
 
 
 async def _kills(directory: Path, settings: Settings, reporter: Reporter) -> None:
@@ -126,53 +126,32 @@ async def _kills(directory: Path, settings: Settings, reporter: Reporter) -> Non
         del goodput[TORCHFT]
     if not goodput and not reporter.selects(pause):
         return
-    workload = _workload(CNN, directory, settings, faults=True)
-    baselines = {TORCHRUN: Ddp(workload), TORCHFT: Torchft(workload)}
-    systems = {OURS: Paramserver(workload, 2), **{name: baselines[name] for name in goodput}}
-    rounds = settings.rounds_or(ROUNDS, quick=1)
-    results = await _alternate(
-        systems, lambda system: system.with_kills(quick=settings.quick), rounds, reporter
-    )
-    seconds = {name: _figures([r.seconds for r in runs]) for name, runs in results.items()}
+    workload = prepare_script(CNN, directory, settings, faults=True)
+    systems = {OURS: "paramserver", TORCHRUN: "ddp", TORCHFT: "torchft"}
+    runs = {
+        name: partial(
+            System(workload._replace(system=systems[name])).with_kills, quick=settings.quick
+        )
+        for name in (OURS, *goodput)
+    }
+    results = await alternate(reporter, runs, settings.rounds_or(ROUNDS, quick=1))
+    seconds = {name: [r.seconds for r in runs] for name, runs in results.items()}
     longest = {name: max(r.pause for r in runs) for name, runs in results.items()}
     lost = {name: sum(r.lost for r in runs) for name, runs in results.items()}
     for name, case in goodput.items():
-        row = build_row(SUITE.name, case, seconds[OURS], {name: seconds[name]})
         details = {"ours_lost": lost[OURS], "other_lost": lost[name], "other_pause": longest[name]}
-        reporter.add(replace(row, metadata=details))
-    if reporter.selects(pause):
-        ours, budget = _figures([longest[OURS]]), _figures([MAX_PAUSE])
-        reporter.add(build_row(SUITE.name, pause, ours, {"budget": budget}))
-    for name in systems:
+        reporter.add_costs(case, seconds[OURS], seconds[name], name, **details)
+    reporter.add_costs(pause, [longest[OURS]], [MAX_PAUSE])
+    for name in results:
         reporter.note(f"{name}: {lost[name]:,} examples lost, longest pause {longest[name]:.2f} s")
 
 
-async def _alternate(
-    systems: Mapping[str, System],
-    measure: Callable[[System], Awaitable[T]],
-    rounds: int,
-    reporter: Reporter,
-) -> dict[str, list[T]]:
-    """Measure each system once per round."""
-    results: dict[str, list[T]] = {name: [] for name in systems}
-    for index in range(rounds):
-        for name, system in systems.items():
-            reporter.show_progress(f"{SUITE.name}, {name}", index + 1, rounds)
-            results[name].append(await measure(system))
-    return results
-
-
-def _figures(values: Sequence[float]) -> Measurements:
-    """Wrap one figure per round, of which less is better."""
-    return Measurements([{"seconds": value} for value in values])
-
-
-def _workload(
+def prepare_script(
     model: Model, directory: Path, settings: Settings, *, faults: bool
 ) -> script.Settings:
     """Write a model's data; raise `NotReady` if its pretrained weights cannot be downloaded."""
     data, pretrained = directory / f"{model.key}.npy", ""
-    if model is CNN:
+    if model.key in ("mlp", "cnn"):
         np.save(data, np.random.default_rng(1).integers(0, 256, (IMAGES, 32, 32, 3), np.uint8))
     else:
         hub, files = load("huggingface_hub"), ["*.json", "model.safetensors"]
@@ -181,11 +160,11 @@ def _workload(
         except OSError as error:
             raise NotReady(f"cannot download {PRETRAINED}: {error}") from None
         tokenizer = load("tokenizers").Tokenizer.from_file(f"{pretrained}/tokenizer.json")
-        tokens = tokenizer.encode(Path(prepare_text(directory)[0]["path"]).read_text()).ids
+        tokens = tokenizer.encode(Path(text_keys(directory)["data.path"]).read_text()).ids
         np.save(data, np.array(tokens[: len(tokens) // TOKENS * TOKENS]).reshape(-1, TOKENS))
     batch = QUICK_BATCH if settings.quick else model.batch
     where = str(directory), list(settings.pair)
-    return script.Settings("", model.key, batch, str(data), pretrained, faults, *where)
+    return script.Settings("paramserver", model.key, batch, str(data), pretrained, faults, *where)
 
 
 SUITE = Suite(

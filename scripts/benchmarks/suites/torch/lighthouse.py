@@ -1,6 +1,7 @@
 """Runs torchft's coordinator on loopback, and prints its address."""
 
 import signal
+import sys
 
 from scripts.benchmarks.harness.frameworks import load
 
@@ -17,7 +18,7 @@ def main() -> None:
         quorum_tick_ms=10,
         heartbeat_timeout_ms=HEARTBEAT_TIMEOUT_MS,
     )
-    print(f"http://127.0.0.1:{server.address().rpartition(':')[2]}", flush=True)
+    print(f"listening on port {server.address().rpartition(':')[2]}.", file=sys.stderr, flush=True)
     signal.pause()
 
 

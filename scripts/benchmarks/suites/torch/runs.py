@@ -5,198 +5,176 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import shutil
+import random
+import statistics
 import time
-from abc import ABC, abstractmethod
-from asyncio.subprocess import Process
-from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass, field
-from pathlib import Path
-from tempfile import mkdtemp
-from typing import TypeVar
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Any, NamedTuple
 
 import psutil
 
-from paramserver.errors import NotReady
-from scripts.benchmarks.harness.environments import for_baseline
+from scripts.benchmarks.harness import environments
+from scripts.benchmarks.harness.commands import OUTPUT, Command, Event, kill, running
 from scripts.benchmarks.harness.machine import megabytes
-from scripts.benchmarks.suites.faults import KILL_INTERVAL, ProcessKiller
-from scripts.benchmarks.suites.steady_run import (
-    POLL_INTERVAL,
-    Period,
-    Periods,
-    kill_run,
-    seconds_per_example,
-)
+from scripts.benchmarks.suites.jobs import PEERS
+from scripts.benchmarks.suites.steady_run import Period, Periods, seconds_per_example
 from scripts.benchmarks.suites.torch import lighthouse, script
-from scripts.benchmarks.suites.torch.progress import UnderKills, advances, under_kills
-from scripts.benchmarks.suites.torchrun import start_torchrun
-from scripts.benchmarks.suites.training_run import (
-    PEERS,
-    RUN_TIMEOUT,
-    Event,
-    log_tail,
-    read_events,
-    start_module,
-)
 
-T = TypeVar("T")
-
+KILL_INTERVAL = 15.0
 KILLS = 2
 """A round lasts this many intervals, each of which begins with a kill."""
-BEFORE_KILLS = Period(2.0, 6)
+BEFORE_KILLS = Periods(warmup=Period(0.0, 0), window=Period(2.0, 6))
 """Training with both workers before the first kill."""
+TORCHRUN_ENVIRONMENT = {
+    "GLOO_SOCKET_IFNAME": "lo",
+    "OMP_NUM_THREADS": "1",
+    # Otherwise restarted ranks read the addresses of dead ranks from the shared rendezvous store.
+    "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
+}
 
 
-@dataclass
-class Running:
-    """A started run: its directory, and its launchers."""
+class UnderKills(NamedTuple):
+    """How a run fared while its workers were killed.
 
-    directory: Path
-    launchers: list[Process] = field(default_factory=list)
+    Attributes:
+        seconds: The time per example that entered the weights, including all recovery.
+        pause: The longest time without progress, less a usual step, in seconds.
+        lost: The examples of completed steps whose gradients are not in the weights.
+    """
 
-    def log(self, index: int = 0) -> Path:
-        """Return the file with a launcher's standard error."""
-        return self.directory / f"launcher-{index}.log"
+    seconds: float
+    pause: float
+    lost: int
 
-    def lines(self) -> list[Event]:
-        """Return what the copies of the script have logged so far."""
-        return read_events(self.directory)
 
-    def workers(self) -> list[int]:
-        """Return the live processes that have computed, oldest first."""
-        return [pid for pid in sorted({e["pid"] for e in self.lines()}) if psutil.pid_exists(pid)]
+def workers(run: Command) -> list[psutil.Process]:
+    """Return the live processes that have computed, oldest first."""
+    pids = sorted({line["pid"] for line in run.events})
+    return [psutil.Process(pid) for pid in pids if psutil.pid_exists(pid)]
 
-    def together(self) -> list[Event]:
-        """Return the lines from the first one of the worker that started last."""
-        lines, seen = self.lines(), set()
+
+async def until_steady(run: Command, periods: Periods) -> float:
+    """Wait until both workers have trained for ``periods``, and return the seconds per example."""
+
+    def seconds() -> float | None:
+        lines, seen = run.events, set()
         for index, line in enumerate(lines):
             seen.add(line["pid"])
             if len(seen) == PEERS:
-                return lines[index:]
-        return []
+                return seconds_per_example(advances(lines[index:]), periods)
+        return None
 
-    async def until(self, result: Callable[[], T | None]) -> T:
-        """Poll until ``result()`` is not None; raise `NotReady` if the run ends or takes too long."""
-        deadline = time.monotonic() + RUN_TIMEOUT
-        while (value := result()) is None:
-            for index, launcher in enumerate(self.launchers):
-                if launcher.returncode is not None:
-                    raise NotReady(f"the run exited early: {log_tail(self.log(index))}")
-            if time.monotonic() > deadline:
-                raise NotReady(f"the run timed out after {RUN_TIMEOUT:g} s: {log_tail(self.log())}")
-            await asyncio.sleep(POLL_INTERVAL)
-        return value
+    return await run.until(seconds, "train with two workers")
 
 
-class System(ABC):
-    """A way to train the script with two workers. Each measurement starts a new run."""
+def replaced_at(run: Command) -> float | None:
+    """Return when a third process began to compute, once the run has made progress after that."""
+    lines = run.events
+    starts = sorted({line["pid"]: line["time"] for line in reversed(lines)}.values())[PEERS:]
+    return starts[0] if starts and starts[0] < advances(lines)[-3]["time"] else None
 
-    def __init__(self, settings: script.Settings) -> None:
-        self._settings = settings
-        self._cores = tuple(dict.fromkeys(settings.cores))
-        self._killer: ProcessKiller | None = None
 
-    @abstractmethod
-    async def _start(self, run: Running) -> None:
-        """Start the launchers, and add each to ``run``."""
+@dataclass
+class System:
+    """A way to train the script with two workers. Each measurement starts a new run.
 
-    def _script(self, run: Running, system: str, **more: object) -> tuple[str, str]:
-        own = {"system": system, "directory": str(run.directory), **more}
-        return script.__file__, json.dumps(self._settings._asdict() | own)
+    Attributes:
+        settings: The script's settings; `Settings.system` selects the launcher.
+        replicas: The number of replicas under `paramserver run`, which otherwise has its defaults.
+    """
+
+    settings: script.Settings
+    replicas: int = 2
+    _rounds: int = 0
+
+    def script(self, **changes: Any) -> tuple[str, str]:
+        """Return the script and its argument."""
+        return script.__file__, json.dumps(
+            self.settings._asdict() | {"directory": OUTPUT} | changes
+        )
+
+    def paramserver_command(self, *options: str) -> list[str]:
+        """Return the command that trains the script with paramserver."""
+        own = (
+            f"--peers={PEERS}",
+            f"--set=cluster.replicas={self.replicas}",
+            f"--output={OUTPUT}-own",
+        )
+        return ["paramserver", "run", *own, *options, *self.script()]
 
     @contextlib.asynccontextmanager
-    async def _running(self) -> AsyncIterator[Running]:
-        run = Running(Path(mkdtemp(dir=self._settings.directory)))
-        try:
-            await self._start(run)
-            yield run
-        finally:
-            for launcher in run.launchers:
-                await kill_run(launcher)
-            shutil.rmtree(run.directory, ignore_errors=True)
+    async def _running(self) -> AsyncIterator[Command]:
+        cores, env = tuple(self.settings.cores), environments.for_baseline()
+        async with AsyncExitStack() as stack:
+
+            async def torchrun(ranks: int, **changes: Any) -> Command:
+                options = "--standalone", f"--nproc-per-node={ranks}", "--max-restarts=1000"
+                command = ["torch.distributed.run", *options, *self.script(**changes)]
+                return await stack.enter_async_context(
+                    running(command, cores, env | TORCHRUN_ENVIRONMENT)
+                )
+
+            if self.settings.system == "paramserver":
+                yield await stack.enter_async_context(
+                    running(self.paramserver_command(), cores, env)
+                )
+            elif self.settings.system == "ddp":
+                yield await torchrun(PEERS)
+            else:  # torchft's coordinator, and two replica groups that each have their own torchrun
+                server = await stack.enter_async_context(running([lighthouse.__name__], cores, env))
+                port = (await server.until_logged(r"listening on port (\d+)\."))[1]
+                shared = {"lighthouse": f"http://127.0.0.1:{port}", "directory": str(server.output)}
+                for replica in range(PEERS):
+                    last = await torchrun(1, replica=replica, **shared)
+                yield replace(last, output=server.output)
 
     async def steady_state(self, periods: Periods) -> dict[str, float]:
         """Return the "seconds" per example, and the peak MB of a "worker" and in "total"."""
         async with self._running() as run:
-            seconds = await run.until(
-                lambda: seconds_per_example(advances(run.together()), periods)
-            )
-            roots = [psutil.Process(launcher.pid) for launcher in run.launchers]
-            processes = roots + [child for root in roots for child in root.children(recursive=True)]
             return {
-                "seconds": seconds,
-                "worker": max(megabytes(pid, "VmHWM") for pid in run.workers()),
-                "total": sum(megabytes(process.pid, "VmHWM") for process in processes),
+                "seconds": await until_steady(run, periods),
+                "worker": max(megabytes(process.pid, "VmHWM") for process in workers(run)),
+                "total": sum(megabytes(process.pid, "VmHWM") for process in run.family()),
             }
 
     async def with_kills(self, *, quick: bool) -> UnderKills:
-        """Kill a worker every `KILL_INTERVAL` seconds; if ``quick``, only once."""
-        self._killer = self._killer or ProcessKiller(quick=quick, first=0.0)
+        """Kill a random worker every `KILL_INTERVAL` seconds; if ``quick``, only once."""
+        self._rounds += 1
+        rng = random.Random(self._rounds)  # every system gets the same victims
         async with self._running() as run:
-            await run.until(lambda: _is_steady(advances(run.together())) or None)
+            await until_steady(run, BEFORE_KILLS)
             start = time.time()
-            stop = start + KILLS * KILL_INTERVAL
-            killing = asyncio.create_task(self._killer.inject_faults(run.workers))
-
-            def end() -> float | None:
-                if not quick:
-                    return stop if time.time() > stop else None
-                # The third process has replaced the dead one.
-                events = advances(lines := run.lines())
-                pids = {line["pid"] for line in lines if line["time"] < events[-3]["time"]}
-                return time.time() if len(pids) > PEERS else None
-
-            try:
-                stop = await run.until(end)
-            finally:
-                killing.cancel()
-            return under_kills(run.lines(), start, stop, self._settings.batch)
+            for number in range(1, 2 if quick else KILLS + 1):
+                kill([rng.choice(workers(run))])
+                if quick:
+                    await run.until(lambda: replaced_at(run), "replace its worker")
+                else:
+                    await asyncio.sleep(start + number * KILL_INTERVAL - time.time())
+            await run.until(lambda: run.process.returncode is None, "survive")
+            return under_kills(run.events, start, time.time(), self.settings.batch)
 
 
-def _is_steady(events: list[Event]) -> bool:
-    return bool(events) and BEFORE_KILLS.covered_by(
-        events[-1]["time"] - events[0]["time"], len(events) - 1
+def advances(lines: Sequence[Event]) -> list[Event]:
+    """Return the lines whose weights hold more examples than any before, as progress events."""
+    events: list[Event] = []
+    for line in lines:
+        if not events or line["examples"] > events[-1]["examples"]:
+            events.append({**line, "kind": "progress"})
+    return events
+
+
+def under_kills(lines: Sequence[Event], start: float, stop: float, batch: int) -> UnderKills:
+    """Summarize the Unix times from ``start`` to ``stop``, for steps of ``batch`` examples."""
+    events = [event for event in advances(lines) if event["time"] <= stop]
+    before = [event for event in events if event["time"] <= start]
+    usual = statistics.median(b["time"] - a["time"] for a, b in pairwise(before))
+    times = [event["time"] for event in events[len(before) - 1 :]] + [stop]
+    return UnderKills(
+        seconds=(stop - start) / max(events[-1]["examples"] - before[-1]["examples"], 1),
+        pause=max(b - a for a, b in pairwise(times)) - usual,
+        # A joining worker measures its speed on the current weights under a later step's number.
+        lost=min(event["step"] * batch - event["examples"] for event in events[-3:]),
     )
-
-
-class Paramserver(System):
-    """`paramserver run` with its defaults, except for the number of ``replicas``."""
-
-    def __init__(self, settings: script.Settings, replicas: int) -> None:
-        super().__init__(settings)
-        self._replicas = replicas
-
-    async def _start(self, run: Running) -> None:
-        options = f"--peers={PEERS}", f"--set=cluster.replicas={self._replicas}"
-        output = f"--output={run.directory / 'run'}"
-        command = ["paramserver", "run", *options, output, *self._script(run, "paramserver")]
-        run.launchers.append(await start_module(command, self._cores, run.log(), for_baseline()))
-
-
-class Ddp(System):
-    """DistributedDataParallel under torchrun."""
-
-    async def _start(self, run: Running) -> None:
-        script = self._script(run, "ddp")
-        run.launchers.append(await start_torchrun(PEERS, self._cores, run.log(), *script))
-
-
-class Torchft(System):
-    """torchft's coordinator, and two replica groups that each have their own torchrun."""
-
-    async def _start(self, run: Running) -> None:
-        server = await start_module([lighthouse.__name__], self._cores, run.log(), for_baseline())
-        run.launchers.append(server)
-        assert server.stdout is not None
-        address = ""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RUN_TIMEOUT):
-                address = (await server.stdout.readline()).decode().strip()
-        if not address:
-            raise NotReady(f"torchft's lighthouse did not start: {log_tail(run.log())}")
-        for replica in range(PEERS):
-            script = self._script(run, "torchft", replica=replica, lighthouse=address)
-            run.launchers.append(
-                await start_torchrun(1, self._cores, run.log(1 + replica), *script)
-            )

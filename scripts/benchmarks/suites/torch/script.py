@@ -19,13 +19,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from scripts.benchmarks.harness.allocator import keep_freed_memory
-from scripts.benchmarks.harness.pinning import pin_process
+from scripts.benchmarks.harness.pinning import keep_freed_memory, pin_process
 
 EXAMPLES = 1 << 17
-"""The length of the data set, which repeats the stored examples. No run finishes an epoch."""
-CHECKPOINT_INTERVAL = 2
-"""Steps between DDP's checkpoints, near Young's optimum for 15 ms each and a kill every 15 s."""
+"""The length of the data set, which repeats the stored examples. Only the MLP finishes an epoch."""
+CHECKPOINT_INTERVALS = {"cnn": 2, "mlp": 10}
+"""Steps between DDP's checkpoints. The CNN's is near Young's optimum for a kill every 15 s."""
 TORCHFT_TIMEOUT = timedelta(seconds=10)
 
 
@@ -33,12 +32,12 @@ class Settings(NamedTuple):
     """What to train, and how.
 
     Attributes:
-        system: "paramserver", "ddp" or "torchft".
-        model: "cnn", "gpt2" or "lora".
+        system: "paramserver", "ddp", "torchft" or "ray".
+        model: "mlp", "cnn", "gpt2" or "lora".
         batch: Examples per step, over all workers.
         data: A .npy file of images, uint8 [n, 32, 32, 3], or of tokens, int64 [n, length].
         pretrained: The folder of the language model.
-        faults: True to keep a ledger of the trained examples, and to write DDP's checkpoints.
+        faults: True to keep a ledger of the trained examples, and to write torchrun's checkpoints.
         directory: Receives the log and the checkpoints.
         cores: One core per rank of a baseline.
         keep_freed: True to make the allocator keep freed memory: faster, but fragmented.
@@ -83,11 +82,14 @@ class Workload:
         torch.set_flush_denormal(True)
         torch.manual_seed(1)
         self.settings, self.dataset = settings, Examples(settings.data)
-        self.clip_norm = None if settings.model == "cnn" else 1.0
-        self.model = self._cnn() if settings.model == "cnn" else self._language_model()
+        self._has_images = settings.model in ("mlp", "cnn")
+        self.clip_norm = None if self._has_images else 1.0
+        self.model = {"mlp": self._mlp, "cnn": self._cnn}.get(
+            settings.model, self._language_model
+        )()
         self.model.train()
         self.trained = [p for p in self.model.parameters() if p.requires_grad]
-        if settings.model == "cnn":
+        if self._has_images:
             options = {"lr": 0.01, "momentum": 0.9, "weight_decay": 5e-4}
             self.optimizer = torch.optim.SGD(self.trained, **options, fused=True)
         else:
@@ -97,8 +99,14 @@ class Workload:
             self.model.ledger = torch.nn.Parameter(torch.zeros(EXAMPLES))
             plain = {"momentum": 0.0, "weight_decay": 0.0}
             self.optimizer.add_param_group({"params": [self.model.ledger], **plain})
+        Path(settings.directory).mkdir(exist_ok=True)
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
         self._log = os.open(Path(settings.directory, "events.jsonl"), flags)
+
+    def _mlp(self) -> Any:
+        """Return a small network, whose steps are much shorter than any pause."""
+        nn = self.torch.nn
+        return nn.Sequential(nn.Flatten(), nn.Linear(3072, 128), nn.ReLU(), nn.Linear(128, 10))
 
     def _cnn(self) -> Any:
         """Return a VGG-style network for CIFAR-10 with 0.55M parameters."""
@@ -128,18 +136,21 @@ class Workload:
         examples = int(self.model.ledger.count_nonzero()) if faults else step * self.settings.batch
         line = {"time": time.time(), "pid": os.getpid(), "step": step, "examples": examples}
         os.write(self._log, json.dumps(line).encode() + b"\n")
-        if self.settings.model != "cnn":
+        if not self._has_images:
             return network(input_ids=inputs, labels=inputs, use_cache=False).loss
         logits = network(inputs.permute(0, 3, 1, 2) / 127.5 - 1)
         loss = self.torch.nn.functional.cross_entropy(logits, indices % 10)
         return loss + self.model.ledger[indices].mean() if faults else loss
 
-    def share(self, rank: int) -> Any:
+    def share(self, rank: int, ranks: int) -> Any:
         """Return a function from a step to one rank's share of its batch."""
-        torch, size, ranks = self.torch, self.settings.batch, len(self.settings.cores)
+        torch, size = self.torch, self.settings.batch
         order = torch.randperm(EXAMPLES, generator=torch.Generator().manual_seed(1))
         return lambda step: torch.utils.data.default_collate(
-            [self.dataset[index] for index in order.view(-1, size)[step, rank::ranks].tolist()]
+            [
+                self.dataset[index]
+                for index in order[step * size % EXAMPLES :][rank:size:ranks].tolist()
+            ]
         )
 
     def state(self) -> dict[str, Any]:
@@ -158,19 +169,42 @@ def train_with_paramserver(settings: Settings) -> None:
     loader = work.torch.utils.data.DataLoader(work.dataset, settings.batch, shuffle=True)
     prepare = importlib.import_module("paramserver.torch").prepare
     run = prepare(work.model, work.optimizer, loader, clip_norm=work.clip_norm)
-    for batch in run.batches(epochs=1):
+    for batch in run.batches(epochs=1000):
         work.optimizer.zero_grad()
         run.backward(work.loss(work.model, run.step, *batch))
         work.optimizer.step()
 
 
-def train_with_ddp(settings: Settings) -> None:
-    """Train as a rank of torchrun, from the checkpoint if there is one."""
+def train_with_torchrun(settings: Settings) -> None:
+    """Train as a rank of torchrun."""
     rank = int(os.environ["RANK"])
     pin_process(os.getppid(), settings.cores[rank : rank + 1])
+    importlib.import_module("torch").distributed.init_process_group("gloo")
+    train_with_ddp(settings)
+
+
+def train_with_ray(settings: Settings) -> None:
+    """Train with Ray Train on the cluster at ``$RAY_ADDRESS``, set up to recover as fast as it can.
+
+    It is elastic, and polls its workers every 0.1 s instead of every 2 s.
+    """
+    os.environ["RAY_TRAIN_HEALTH_CHECK_INTERVAL_S"] = "0.1"
+    train, backend = map(importlib.import_module, ("ray.train", "ray.train.torch"))
+    backend.TorchTrainer(
+        lambda: train_with_ddp(settings),
+        torch_config=backend.TorchConfig(backend="gloo"),
+        scaling_config=train.ScalingConfig(num_workers=(1, 2), placement_strategy="STRICT_SPREAD"),
+        run_config=train.RunConfig(
+            storage_path=settings.directory, failure_config=train.FailureConfig(max_failures=-1)
+        ),
+    ).fit()
+
+
+def train_with_ddp(settings: Settings) -> None:
+    """Train as a rank of an initialized process group, from the checkpoint if there is one."""
     work = Workload(settings)
     torch, checkpoint, first = work.torch, Path(settings.directory, "checkpoint.pt"), 0
-    torch.distributed.init_process_group("gloo")
+    rank, has_faults = torch.distributed.get_rank(), settings.faults or settings.system == "ray"
     if checkpoint.exists():
         work.load(saved := torch.load(checkpoint))
         first = saved["step"]
@@ -181,14 +215,14 @@ def train_with_ddp(settings: Settings) -> None:
         forward_sync_buffers=False,
         init_sync=False,
     )
-    share = work.share(rank)
+    share = work.share(rank, torch.distributed.get_world_size())
     for step in itertools.count(first):
         work.optimizer.zero_grad()
         work.loss(network, step, *share(step)).backward()
         if work.clip_norm is not None:
             torch.nn.utils.clip_grad_norm_(work.trained, work.clip_norm, foreach=True)
         work.optimizer.step()
-        if settings.faults and rank == 0 and (step + 1) % CHECKPOINT_INTERVAL == 0:
+        if has_faults and rank == 0 and (step + 1) % CHECKPOINT_INTERVALS[settings.model] == 0:
             torch.save(work.state() | {"step": step + 1}, checkpoint.with_suffix(".new"))
             checkpoint.with_suffix(".new").replace(checkpoint)
 
@@ -211,7 +245,10 @@ def train_with_torchft(settings: Settings) -> None:
         hostname="127.0.0.1",
         init_sync=False,
     )
-    optimizer, share = torchft.Optimizer(manager, work.optimizer), work.share(settings.replica)
+    optimizer, share = (
+        torchft.Optimizer(manager, work.optimizer),
+        work.share(settings.replica, len(settings.cores)),
+    )
     while True:
         optimizer.zero_grad()
         step = manager.current_step()
@@ -229,7 +266,8 @@ def train_with_torchft(settings: Settings) -> None:
 
 SYSTEMS = {
     "paramserver": train_with_paramserver,
-    "ddp": train_with_ddp,
+    "ddp": train_with_torchrun,
+    "ray": train_with_ray,
     "torchft": train_with_torchft,
 }
 

@@ -1,4 +1,4 @@
-"""Benchmarks forward and backward convolutions against PyTorch and JAX, or else NumPy."""
+"""Benchmarks forward and backward convolutions against PyTorch and JAX."""
 
 from __future__ import annotations
 
@@ -7,15 +7,13 @@ from typing import Any
 import numpy as np
 
 from paramserver_kernels.engine.interface import Array, Engine, Replay
-from scripts.benchmarks.harness.baselines import start_contenders
-from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.harness.timing import LoopWorkload, TimingLoop
-from scripts.benchmarks.suites import jax_baseline, numpy_baseline, torch_baseline
-from scripts.benchmarks.suites.engine import engine_role
-from scripts.benchmarks.suites.problems import Convolution, checksum
+from scripts.benchmarks.suites.kernels import jax_baseline, torch_baseline
+from scripts.benchmarks.suites.kernels.comparison import compare_kernels, engine_role
+from scripts.benchmarks.suites.kernels.problems import Convolution, checksum
 
 BASELINES = ("torch", "jax")
 """`torch.compile` is omitted: for a single convolution it calls the same kernel as eager mode."""
@@ -51,14 +49,13 @@ def cases(quick: bool) -> list[Case]:
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
-    """Measure every convolution case."""
-    async with start_contenders("conv", BASELINES, settings, reporter) as (ours, baselines):
-        await compare(reporter, "conv", cases(settings.quick), ours, baselines, settings.rounds)
+    """Measure every case."""
+    await compare_kernels("conv", BASELINES, cases(settings.quick), settings, reporter)
 
 
 SUITE = Suite(
     "conv",
-    "convolutions forward and backward, vs. the faster of PyTorch and JAX, or else NumPy",
+    "convolutions forward and backward, vs. the faster of PyTorch and JAX",
     ("backward computes the weight and input gradients (first layer: only the weight gradient)",),
     run,
 )
@@ -107,5 +104,4 @@ ROLES = {
     "ours": engine_role(Ours),
     "torch": torch_baseline.convolve,
     "jax": jax_baseline.convolve,
-    "numpy": numpy_baseline.convolve,
 }

@@ -11,12 +11,11 @@ from paramserver.config.spec.table import DEFAULT_DENSITY
 from paramserver_kernels.codec import REFERENCE, Codec, CodecName, CodecRunner
 from paramserver_kernels.device.selection import select_device
 from scripts.benchmarks.harness.channel import ParentChannel
-from scripts.benchmarks.harness.comparison import compare
-from scripts.benchmarks.harness.processes import spawn, wait_all_started
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.harness.timing import LoopWorkload, TimingLoop, buffer_set_count
+from scripts.benchmarks.suites.kernels.comparison import compare_kernels
 
 SIZES = {"128KiB": 1 << 15, "4MiB": 1 << 20}
 """Values in the smallest slice for which a kernel is used, and in a large model's slices."""
@@ -38,16 +37,8 @@ def cases(quick: bool) -> list[Case]:
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
-    """Measure both operations of every codec."""
-    async with (
-        spawn("codecs", "ours", settings, ours=True) as ours,
-        spawn("codecs", "numpy", settings, ours=False) as other,
-    ):
-        await wait_all_started(ours, other)
-        reporter.note(f"ours: {ours.description}")
-        reporter.note(f"baseline: {other.description}")
-        selected = cases(settings.quick)
-        await compare(reporter, "codecs", selected, ours, {"numpy": other}, settings.rounds)
+    """Measure every case."""
+    await compare_kernels("codecs", ["numpy"], cases(settings.quick), settings, reporter)
 
 
 SUITE = Suite(

@@ -5,15 +5,13 @@ from __future__ import annotations
 import numpy as np
 
 from paramserver_kernels.engine.interface import Array, Engine, GemmLayout, Replay
-from scripts.benchmarks.harness.baselines import start_contenders
-from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.harness.timing import TimingLoop
-from scripts.benchmarks.suites import numpy_baseline
-from scripts.benchmarks.suites.engine import engine_role
-from scripts.benchmarks.suites.problems import checksum, factors
+from scripts.benchmarks.suites.kernels import numpy_baseline
+from scripts.benchmarks.suites.kernels.comparison import compare_kernels, engine_role
+from scripts.benchmarks.suites.kernels.problems import checksum, factors
 
 ROWS = (32, 128, 512)
 LAYERS = (
@@ -47,9 +45,8 @@ def _case(form: str, m: int, n: int, k: int) -> Case:
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
-    """Measure every GEMM case."""
-    async with start_contenders("gemm", [], settings, reporter) as (ours, baselines):
-        await compare(reporter, "gemm", cases(settings.quick), ours, baselines, settings.rounds)
+    """Measure every case."""
+    await compare_kernels("gemm", ["numpy"], cases(settings.quick), settings, reporter)
 
 
 SUITE = Suite(

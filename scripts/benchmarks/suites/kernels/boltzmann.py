@@ -15,7 +15,7 @@ from nodes.builtin.data.schema import Schema
 from nodes.builtin.models import Model
 from nodes.builtin.models.pretraining.config import PretrainConfig
 from nodes.builtin.models.pretraining.plan import Pretraining
-from scripts.benchmarks.suites.networks import LEARNING_RATE, initial_tensors, minibatches
+from scripts.benchmarks.suites.kernels.networks import LEARNING_RATE, initial_tensors, minibatches
 
 NETWORK = "rbm"
 

@@ -1,4 +1,4 @@
-"""Benchmarks one training step against PyTorch and JAX, or else plain NumPy."""
+"""Benchmarks one training step against PyTorch and JAX."""
 
 from __future__ import annotations
 
@@ -6,21 +6,24 @@ from nodes.builtin.worker.learner import Learner
 from paramserver.base.arrays import aligned
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update
-from scripts.benchmarks.harness.baselines import FALLBACK, start_contenders
-from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.harness.timing import LoopWorkload, TimingLoop
-from scripts.benchmarks.suites import jax_baseline, numpy_baseline, torch_baseline
-from scripts.benchmarks.suites.boltzmann import NETWORK, build_pretraining
-from scripts.benchmarks.suites.engine import engine_role
-from scripts.benchmarks.suites.networks import CHECKED_STEP, LEARNING_RATE, build_model, minibatches
+from scripts.benchmarks.suites.kernels import jax_baseline, torch_baseline
+from scripts.benchmarks.suites.kernels.boltzmann import NETWORK, build_pretraining
+from scripts.benchmarks.suites.kernels.comparison import compare_kernels, engine_role
+from scripts.benchmarks.suites.kernels.networks import (
+    CHECKED_STEP,
+    LEARNING_RATE,
+    build_model,
+    minibatches,
+)
 
 DENSE = ((64, 64, 10), (784, 512, 512, 10), (784, 2048, 2048, 10))
 BATCHES = (32, 128, 512)
-FRAMEWORK_ONLY = (("transformer", 12), ("lstm", 32), (NETWORK, 100))
-"""(network, minibatch size) of the cases that the NumPy baseline does not implement."""
+OTHERS = (("transformer", 12), ("lstm", 32), (NETWORK, 100))
+"""(network, minibatch size) of the cases that have only one size."""
 TARGET = 0.9
 BASELINES = ("torch", "torch.compile", "jax")
 
@@ -32,24 +35,19 @@ def cases(quick: bool) -> list[Case]:
     pairs = [(name, batch) for name in (names[:1] if quick else names) for batch in batches]
     return [
         Case(f"{name}/batch{batch}", "ms", params={"network": name, "batch": batch}, target=TARGET)
-        for name, batch in [*pairs, *([] if quick else FRAMEWORK_ONLY)]
+        for name, batch in [*pairs, *([] if quick else OTHERS)]
     ]
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure every training step case."""
     names = [name for name in BASELINES if settings.torch_compile or name != "torch.compile"]
-    async with start_contenders("step", names, settings, reporter) as (ours, baselines):
-        steps = cases(settings.quick)
-        if FALLBACK in baselines:
-            digits = tuple("0123456789")
-            steps = [case for case in steps if case.name.startswith(digits)]
-        await compare(reporter, "step", steps, ours, baselines, settings.rounds)
+    await compare_kernels("step", names, cases(settings.quick), settings, reporter)
 
 
 SUITE = Suite(
     "step",
-    "one training step vs. the fastest of PyTorch, torch.compile and JAX, or else NumPy",
+    "one training step vs. the fastest of PyTorch, torch.compile and JAX",
     ("forward, loss, backward, SGD update; the minibatch comes from host memory",),
     run,
 )
@@ -90,5 +88,4 @@ ROLES = {
     "torch": torch_baseline.step,
     "torch.compile": torch_baseline.compiled_step,
     "jax": jax_baseline.step,
-    "numpy": numpy_baseline.step,
 }

@@ -10,10 +10,15 @@ from paramserver.errors import NotReady
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.frameworks import load
 from scripts.benchmarks.harness.results import Prepared
-from scripts.benchmarks.harness.timing import LoopWorkload, TimingLoop
-from scripts.benchmarks.harness.tuning import Variant, select_fastest, thread_counts
-from scripts.benchmarks.suites.boltzmann import NETWORK, torch_step
-from scripts.benchmarks.suites.networks import (
+from scripts.benchmarks.harness.timing import (
+    LoopWorkload,
+    TimingLoop,
+    Variant,
+    select_fastest,
+    thread_counts,
+)
+from scripts.benchmarks.suites.kernels.boltzmann import NETWORK, torch_step
+from scripts.benchmarks.suites.kernels.networks import (
     CHECKED_STEP,
     LEARNING_RATE,
     MINIBATCHES,
@@ -21,8 +26,8 @@ from scripts.benchmarks.suites.networks import (
     has_images,
     minibatches,
 )
-from scripts.benchmarks.suites.problems import Convolution, checksum
-from scripts.benchmarks.suites.torch_network import build_network
+from scripts.benchmarks.suites.kernels.problems import Convolution, checksum
+from scripts.benchmarks.suites.kernels.torch_network import build_network
 
 LAYOUTS = ("contiguous_format", "channels_last")
 """PyTorch memory formats; which one is faster depends on the convolution."""
