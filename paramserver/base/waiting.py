@@ -1,4 +1,4 @@
-"""Asyncio helpers: waiting for a condition, running coroutines concurrently, canceling tasks."""
+"""Asyncio helpers: backoff, waiting for a condition, running and canceling concurrent tasks."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, TypeVar
 
 from paramserver.base.clock import Clock
+from paramserver.base.timing import MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.errors import NotReady, ParamserverError, Rejected, UserError
 
 T = TypeVar("T")
@@ -20,6 +21,34 @@ def precise_clock() -> Clock:
     """
     loop = asyncio.get_running_loop()
     return time.monotonic if type(loop).__module__.startswith("uvloop") else loop.time
+
+
+class Backoff:
+    """Exponential backoff: the delay between attempts starts at ``first`` seconds and grows.
+
+    The delays have no jitter, so that a simulation is reproducible from its seed.
+
+    Attributes:
+        delay: The next delay in seconds, at most ``limit``.
+    """
+
+    def __init__(
+        self, first: float = MIN_RETRY_DELAY, limit: float = MAX_RETRY_DELAY, factor: float = 2
+    ) -> None:
+        self.delay, self._first, self._limit, self._factor = first, first, limit, factor
+
+    def reset(self) -> None:
+        """Go back to the first delay, because an attempt has succeeded."""
+        self.delay = self._first
+
+    def next(self) -> float:
+        """Return the seconds to wait now, and lengthen the following delay."""
+        delay, self.delay = self.delay, min(self._factor * self.delay, self._limit)
+        return delay
+
+    async def sleep(self) -> None:
+        """Wait for the `next` delay."""
+        await asyncio.sleep(self.next())
 
 
 class Notifier:

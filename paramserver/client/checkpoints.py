@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION, MAX_RETRY_DELAY, MIN_RETRY_DELAY
-from paramserver.client.retry import Deadline, RetryState, send_to_all
-from paramserver.client.routing import Router, SliceGroup, slice_refs
-from paramserver.cluster.map import TableEntry
+from paramserver.base.timing import LONG_POLL_FRACTION
+from paramserver.base.waiting import Backoff
+from paramserver.client.retry import Deadline, RetryState
+from paramserver.client.routing import Router
 from paramserver.errors import (
     DeadlineExceeded,
     Moved,
@@ -21,19 +20,15 @@ from paramserver.errors import (
     UserError,
     WrongAttempt,
 )
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.shard.messages import CheckpointTable, CountUnloaded, SlicesLeft
+from paramserver.shard.messages import CheckpointTable, CountUnloaded
 
 MAX_TRIES = 3
 """Tries that a checkpoint gets even if they take longer than the timeout: each may be slow."""
 
 
 async def request_checkpoint(
-    pool: ConnectionPool,
     router: Router,
-    name: str,
     *,
-    timeout: float,
     retry_for: float,
     leaving: PeerId | None = None,
     is_done: Callable[[], bool] = lambda: False,
@@ -41,10 +36,7 @@ async def request_checkpoint(
     """Wait for a checkpoint that starts after this call, for as long as the shards work on it.
 
     Args:
-        pool: Connections to the shards.
-        router: Finds the table's primaries.
-        name: The table's name.
-        timeout: Seconds in which a shard must reply.
+        router: The table's router.
         retry_for: Seconds after the first failure in which others are retried.
         leaving: See `CheckpointTable`.
         is_done: Returns True if the checkpoint is no longer needed.
@@ -55,11 +47,12 @@ async def request_checkpoint(
         RequestFailed, NotReady: A shard did not respond.
         UnknownTable: The table was dropped or rolled back.
     """
+    name, timeout = router.table, router.timeout
     ticket, retry, failures = None, None, 0
     router.poller.start(operation := object())
     try:
         while not is_done():
-            entry, groups = router.route()
+            entry, groups = router.entry, router.groups()
             if entry.storage is None:
                 raise UserError(
                     f"cannot checkpoint table {name!r}: only tables that clients create on shards "
@@ -67,7 +60,7 @@ async def request_checkpoint(
                 )
             message = CheckpointTable(name, LONG_POLL_FRACTION * timeout, ticket, leaving)
             try:
-                reply = await pool.request(
+                reply = await router.pool.request(
                     groups[0].member.address, message, timeout=timeout, attempt=entry.attempt
                 )
             except StorageFailed:
@@ -86,28 +79,20 @@ async def request_checkpoint(
         router.poller.stop(operation)
 
 
-async def wait_until_loaded(
-    pool: ConnectionPool, router: Router, name: str, timeout: float
-) -> None:
+async def wait_until_loaded(router: Router) -> None:
     """Wait until a durable table's primaries serve it, for as long as they load further slices.
 
     Raises:
         BadCheckpoint: A file of the checkpoint is missing or corrupt.
-        RequestFailed, NotReady: A primary did not respond, or loaded nothing, within ``timeout``.
+        RequestFailed, NotReady: A primary did not respond, or loaded nothing, in time.
         UnknownTable: The table was dropped or rolled back.
     """
-
-    async def count(entry: TableEntry, group: SliceGroup, retry: RetryState) -> SlicesLeft:
-        return await pool.request(
-            group.member.address,
-            CountUnloaded(name, slice_refs(entry, group)),
-            timeout=retry.remaining,
-            attempt=entry.attempt,
-        )
-
-    deadline, fewest, furthest, delay = Deadline(timeout), math.inf, 0, MIN_RETRY_DELAY
+    name, timeout = router.table, router.timeout
+    deadline, fewest, furthest, backoff = Deadline(timeout), math.inf, 0, Backoff(factor=1.2)
     while True:
-        replies = await send_to_all(router, count, Deadline(timeout))
+        replies = await router.send_to_all(
+            lambda call: call.request(CountUnloaded(name, call.refs))
+        )
         if not (unloaded := sum(reply.slices for reply in replies)):
             return
         progress = sum(reply.progress for reply in replies)
@@ -119,5 +104,4 @@ async def wait_until_loaded(
                 f"table {name!r} is being restored, but none of its remaining {unloaded} slices "
                 f"was read from cluster.storage in {timeout:g} s"
             )
-        await asyncio.sleep(delay)
-        delay = min(1.2 * delay, MAX_RETRY_DELAY)
+        await backoff.sleep()

@@ -14,10 +14,11 @@ import numpy as np
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.timing import MAX_MAP_LAG
 from paramserver.client.checkpoints import wait_until_loaded
+from paramserver.client.results import PulledTable
 from paramserver.client.retry import retry_until
 from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
-from paramserver.client.table import PulledTable, TableClient
+from paramserver.client.table import TableClient
 from paramserver.client.values import concatenate, split_value, unflatten
 from paramserver.cluster.map import ClusterMap, TableEntry
 from paramserver.cluster.map_view import RemoteMap
@@ -40,6 +41,7 @@ from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.tcp.network import TcpNetwork
 from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc.wire.registry import RequestMessage
 
 MAX_TIMEOUT = 86_400
 """The longest allowed client timeout, in seconds."""
@@ -96,7 +98,7 @@ class Client:
         table = await self._open_any(name)
         if table.size:
             raise UserError(f"table {name!r} is not sparse: call open_table()")
-        return SparseTableClient(table, find_table(self._maps.view.map, name).spec)
+        return SparseTableClient(table)
 
     async def _open_any(self, name: str) -> TableClient:
         with contextlib.suppress(RolledBack):  # the map was from before a restart
@@ -107,8 +109,7 @@ class Client:
         entry = await self._find(name)
         table = self._open(name, entry)
         if entry.storage is not None:
-            router = Router(self._maps, name, entry.attempt)
-            await wait_until_loaded(self._pool, router, name, self._timeout)
+            await wait_until_loaded(table.router)
         return table
 
     async def create_table(
@@ -234,10 +235,10 @@ class Client:
             "expire_after": expire_after,
         }
         spec = sparse_table_spec(name, rows, slices, microbatches)
-        table = await self._create_or_roll_back(
-            name, spec, np.empty(0, np.float32), exist_ok=exist_ok
+        empty = np.empty(0, np.float32)
+        return SparseTableClient(
+            await self._create_or_roll_back(name, spec, empty, exist_ok=exist_ok)
         )
-        return SparseTableClient(table, spec)
 
     async def _create_or_roll_back(
         self, name: str, spec: TableSpec, value: object, *, exist_ok: bool
@@ -258,7 +259,7 @@ class Client:
             raise
 
     async def _create(self, message: CreateTable, initial: object, deadline: float) -> TableClient:
-        await self._change_tables(message, deadline)
+        await self._ask_leader(message, deadline)
         entry = find_table(self._maps.view.map, message.name)
         table = self._open(message.name, entry)
         if entry.creation != message.creation and entry.storage is not None:
@@ -282,7 +283,7 @@ class Client:
             await retry_until(self._maps, deadline, self._maps.refresh)
             entry = self._maps.view.map.tables.get(name)
             if entry is not None and entry.creation == creation:
-                await self._change_tables(DropTable(name=name, attempt=entry.attempt), deadline)
+                await self._ask_leader(DropTable(name=name, attempt=entry.attempt), deadline)
 
     async def drop_table(self, name: str) -> None:
         """Delete a table, with its weights, optimizer state and checkpoints, for all clients.
@@ -296,7 +297,7 @@ class Client:
         """
         deadline = self._deadline()
         entry = await self._find(name)
-        await self._change_tables(DropTable(name=name, attempt=entry.attempt), deadline)
+        await self._ask_leader(DropTable(name=name, attempt=entry.attempt), deadline)
 
     async def cluster_map(self) -> ClusterMap:
         """Fetch the current cluster map: the tables, and the peers that hold their slices."""
@@ -317,25 +318,17 @@ class Client:
     async def _wait_for_restore(self) -> None:
         """Wait until the known cluster map lists the tables in the cluster's storage, if any."""
         if not self._maps.view.map.restored:
-            deadline = self._deadline()
-            reply = await retry_until(
-                self._maps,
-                deadline,
-                lambda remaining: self._maps.request(AwaitRestore(), remaining),
-                (RequestFailed, NotReady),
-            )
-            if not await self._maps.wait_for_newer(reply.revision - 1, self._timeout):
-                raise DeadlineExceeded(f"no peer has sent cluster map {reply.revision} yet")
+            await self._ask_leader(AwaitRestore(), self._deadline())
 
     def _open(self, name: str, entry: TableEntry) -> TableClient:
         """Return a table handle with its own incarnation, since each handle numbers its own pushes."""
-        me = new_identity(self._me.name)
-        return TableClient(self._pool, self._maps, name, entry.attempt, me, timeout=self._timeout)
+        router = Router(self._pool, self._maps, name, entry.attempt, timeout=self._timeout)
+        return TableClient(router, new_identity(self._me.name))
 
-    async def _change_tables(self, message: CreateTable | DropTable, deadline: float) -> None:
-        """Ask the leader to create or drop a table, and wait for the cluster map that reflects it."""
+    async def _ask_leader(self, message: RequestMessage[TablesChanged], deadline: float) -> None:
+        """Send the leader a request about tables, and wait for the cluster map that reflects it."""
         loop = asyncio.get_running_loop()
-        changed: TablesChanged = await retry_until(
+        changed = await retry_until(
             self._maps,
             deadline,
             lambda remaining: self._maps.request(message, remaining),
@@ -343,8 +336,8 @@ class Client:
         )
         if not await self._maps.wait_for_newer(changed.revision - 1, deadline - loop.time()):
             raise DeadlineExceeded(
-                f"table {message.name!r} was changed in cluster map {changed.revision}, but no peer "
-                f"has sent that map yet: {self._maps!r}"
+                f"the tables were changed in cluster map {changed.revision}, but no peer has sent "
+                f"that map yet: {self._maps!r}"
             )
 
     def _deadline(self) -> float:

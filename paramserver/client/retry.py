@@ -1,34 +1,15 @@
-"""Retries requests with backoff until a deadline, following slices to their new primaries.
-
-Each group of slices gets one request, and all groups are sent concurrently. A failed request is
-retried at whichever peers the newest cluster map names by then.
-"""
+"""Retries a request with backoff until a deadline, which progress extends."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
-from paramserver.base.timing import (
-    MAX_FAILED_TRANSFERS,
-    MAX_RETRY_DELAY,
-    MIN_RETRY_DELAY,
-)
-from paramserver.base.waiting import gather_or_cancel
-from paramserver.client.routing import Router, SliceGroup
-from paramserver.cluster.map import TableEntry
+from paramserver.base.timing import MAX_FAILED_TRANSFERS, MIN_RETRY_DELAY
+from paramserver.base.waiting import Backoff
 from paramserver.cluster.map_view import MapSource
-from paramserver.errors import (
-    DeadlineExceeded,
-    Moved,
-    NotReady,
-    ParamserverError,
-    RequestFailed,
-    UnknownTable,
-    Unsupported,
-    WrongAttempt,
-)
+from paramserver.errors import NotReady, ParamserverError, RequestFailed, UnknownTable, Unsupported
 
 T = TypeVar("T")
 
@@ -65,7 +46,7 @@ class RetryState:
         self._source = source
         self._record = record
         self.deadline = deadline
-        self._delay = MIN_RETRY_DELAY
+        self._backoff = Backoff()
         self._progressed = False
         self._failed_transfers = 0
 
@@ -85,7 +66,7 @@ class RetryState:
         The operation's other requests keep theirs: their peers may be dead.
         """
         self.deadline = Deadline(self.deadline.timeout)
-        self._delay = MIN_RETRY_DELAY
+        self._backoff.reset()
 
     def on_progress(self, size: int) -> None:
         """Restart the deadline, unless `MAX_FAILED_TRANSFERS` attempts have already failed midway."""
@@ -104,9 +85,8 @@ class RetryState:
         if self.remaining < 2 * MIN_RETRY_DELAY:
             return False
         await self._source.wait_for_newer(
-            self._source.view.map.revision, min(self._delay, self.remaining / 2)
+            self._source.view.map.revision, min(self._backoff.next(), self.remaining / 2)
         )
-        self._delay = min(self._delay * 2, MAX_RETRY_DELAY)
         return True
 
 
@@ -134,86 +114,3 @@ async def retry_until(
         except retry_on:
             if not await retry.backoff():
                 raise
-
-
-Send = Callable[[TableEntry, SliceGroup, RetryState], Coroutine[Any, Any, T]]
-"""Sends one group's request, given the table's entry, the group, and its retry state."""
-
-
-async def send_to_all(
-    router: Router,
-    send: Send[T],
-    deadline: Deadline,
-    select: Callable[[SliceGroup], bool] | None = None,
-    *,
-    arrays: int = 1,
-    slices: Sequence[int] | None = None,
-) -> list[T]:
-    """Send a request to each group of a table's slices concurrently, retrying failed requests.
-
-    While a request is slow, the cluster map is polled, to learn whether a silent primary was replaced.
-
-    Args:
-        router: Groups the table's slices by primary.
-        send: Sends one request. A retry may group the same slices differently.
-        deadline: Nothing is retried after it. Progress of any group restarts it.
-        select: If given, only the groups for which it returns True are sent.
-        arrays: See `Router.route`.
-        slices: If given, only these slices get a request.
-
-    Returns:
-        The replies, in slice order.
-
-    Raises:
-        UnknownTable: The table was dropped.
-        RequestFailed, NotReady: A group got no reply in time; the message names its peer.
-    """
-    entry, groups = router.route(arrays)
-    if slices is not None:
-        groups = router.group(slices, arrays)
-    if select is not None:
-        groups = [group for group in groups if select(group)]
-    router.poller.start(deadline)
-    try:
-        if len(groups) == 1:  # fast path for small tables: no task is needed
-            return await _deliver(router, send, deadline, groups[0], arrays, entry)
-        return await _deliver_all(router, send, deadline, groups, arrays)
-    finally:
-        router.poller.stop(deadline)
-
-
-async def _deliver_all(
-    router: Router, send: Send[T], deadline: Deadline, groups: Sequence[SliceGroup], arrays: int
-) -> list[T]:
-    replies = await gather_or_cancel(
-        _deliver(router, send, deadline, group, arrays) for group in groups
-    )
-    return [reply for batch in replies for reply in batch]
-
-
-async def _deliver(
-    router: Router,
-    send: Send[T],
-    deadline: Deadline,
-    group: SliceGroup,
-    arrays: int,
-    entry: TableEntry | None = None,
-) -> list[T]:
-    """Retry a group's request until it succeeds; regroup its slices if the cluster map changes."""
-    retry = RetryState(router.source, deadline, router.record_progress)
-    while True:
-        try:
-            return [await send(entry or router.route()[0], group, retry)]
-        except (Moved, UnknownTable, WrongAttempt) as rejection:
-            if not await retry.backoff():
-                raise DeadlineExceeded(
-                    f"{group.member.name} at {group.member.address} does not serve the slices that "
-                    f"the cluster map assigns to it: {rejection}; it may have been restarted, or be "
-                    "waiting for the new map: see `paramserver status`"
-                ) from None
-        except (RequestFailed, NotReady):
-            if not await retry.backoff():
-                raise
-        entry, groups = None, router.group(group.indices, arrays)
-        if groups != [group]:
-            return await _deliver_all(router, send, retry.deadline, groups, arrays)

@@ -1,15 +1,35 @@
-"""Groups a table's slices by the primary that serves them."""
+"""Sends a request to the primaries of a table's slices, and follows the slices when they move.
+
+Adjacent slices with the same primary form a group. Each group gets one request, and all groups are
+sent concurrently. A failed request is retried at whichever peers the newest cluster map names by then.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
+from paramserver.base.arrays import Floats
+from paramserver.base.waiting import gather_or_cancel
+from paramserver.client.retry import Deadline, RetryState
 from paramserver.cluster.map import ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import MapPoller, MapSource
-from paramserver.errors import RolledBack, UnknownTable
+from paramserver.errors import (
+    DeadlineExceeded,
+    Moved,
+    NotReady,
+    RequestFailed,
+    RolledBack,
+    UnknownTable,
+    WrongAttempt,
+)
+from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc.wire.registry import RequestMessage
 from paramserver.shard.messages import SliceRef
+
+T = TypeVar("T")
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
 MAX_LISTED = 20
@@ -30,33 +50,22 @@ def group_slices(
     entry: TableEntry, members: tuple[Member, ...], slices: Sequence[int], arrays: int = 1
 ) -> list[SliceGroup]:
     """Group adjacent ``slices`` by primary, so that ``arrays`` arrays of a group fit in 16 MiB."""
-    bounds = entry.spec.bounds
-    groups: list[SliceGroup] = []
-    adjacent: list[int] = []
-
-    def flush() -> None:
-        if adjacent:
-            member = members[entry.chains[adjacent[0]][0]]
-            groups.append(
-                SliceGroup(member, tuple(adjacent), bounds[adjacent[0]], bounds[adjacent[-1] + 1])
-            )
-            adjacent.clear()
-
+    bounds, chains = entry.spec.bounds, entry.chains
+    runs: list[list[int]] = []
     for index in slices:
-        if adjacent and (
-            index != adjacent[-1] + 1
-            or entry.chains[index][0] != entry.chains[adjacent[-1]][0]
-            or (bounds[index + 1] - bounds[adjacent[0]]) * 4 * arrays > MAX_BODY_BYTES
+        if (
+            runs
+            and index == runs[-1][-1] + 1
+            and chains[index][0] == chains[index - 1][0]
+            and (bounds[index + 1] - bounds[runs[-1][0]]) * 4 * arrays <= MAX_BODY_BYTES
         ):
-            flush()
-        adjacent.append(index)
-    flush()
-    return groups
-
-
-def slice_refs(entry: TableEntry, group: SliceGroup) -> list[SliceRef]:
-    """Return a group's slices as a request refers to them: by index and chain version."""
-    return [SliceRef(index, entry.chain_versions[index]) for index in group.indices]
+            runs[-1].append(index)
+        else:
+            runs.append([index])
+    return [
+        SliceGroup(members[chains[run[0]][0]], tuple(run), bounds[run[0]], bounds[run[-1] + 1])
+        for run in runs
+    ]
 
 
 def find_table(cluster_map: ClusterMap, name: str) -> TableEntry:
@@ -76,76 +85,113 @@ def find_table(cluster_map: ClusterMap, name: str) -> TableEntry:
     return entry
 
 
-class Router:
-    """Finds the primaries of one table's slices in the newest cluster map.
+@dataclass(slots=True)
+class GroupCall:
+    """One attempt to exchange requests with the primary of a group of slices.
 
-    Args:
+    Attributes:
+        router: The table's router.
+        entry: The table in the cluster map that the attempt is based on.
+        group: The slices and their primary.
+        retry: The deadline, which the group's attempts share.
+    """
+
+    router: Router
+    entry: TableEntry
+    group: SliceGroup
+    retry: RetryState
+
+    @property
+    def refs(self) -> list[SliceRef]:
+        """The slices as a request refers to them: by index and chain version."""
+        return [SliceRef(index, self.entry.chain_versions[index]) for index in self.group.indices]
+
+    def part(self, array: Floats) -> memoryview:
+        """Return the bytes that the slices cover of ``array``, float32 [table size]."""
+        return array[self.group.start : self.group.stop].data.cast("B")
+
+    def request(
+        self,
+        message: RequestMessage[T],
+        body: Sequence[memoryview] = (),
+        *,
+        into: Sequence[memoryview] | None = None,
+        timeout: float | None = None,
+    ) -> Awaitable[T]:
+        """Send a request to the primary; see `ConnectionPool.request`.
+
+        By default it times out at the deadline, or after the router's timeout if that is sooner.
+        """
+        return self.router.pool.request(
+            self.group.member.address,
+            message,
+            body,
+            timeout=timeout or min(self.retry.remaining, self.router.timeout),
+            on_progress=self.retry.on_progress,
+            into=into,
+            attempt=self.entry.attempt,
+        )
+
+    def raise_if_moved(self) -> None:
+        """Raise `Moved` if the slices' chains have changed: a deposed primary may go on replying."""
+        newest = self.router.entry.chain_versions
+        if any(newest[index] != version for index, version in self.refs):
+            raise Moved(f"the chains of table {self.router.table!r} have changed")
+
+
+class Router:
+    """Sends requests to the primaries of one table.
+
+    Attributes:
+        pool: Connections to the shards.
         source: Provides cluster maps.
         table: The table's name.
         attempt: The ``attempt`` of the table's entry, which tells it from a later table of that name.
-        arrays: Returns how many table-sized arrays one request carries.
-
-    Attributes:
+        timeout: Seconds that a request may go without progress.
         poller: Asks for a newer map while a request is slow.
-        transferred: Bytes of progress that slow requests through this router have reported.
+        transferred: A byte count that grows while a slow request makes progress.
     """
 
     def __init__(
-        self,
-        source: MapSource,
-        table: str,
-        attempt: int,
-        arrays: Callable[[TableEntry], int] = lambda _: 1,
+        self, pool: ConnectionPool, source: MapSource, table: str, attempt: int, *, timeout: float
     ) -> None:
-        self.source = source
+        self.pool, self.source, self.timeout = pool, source, timeout
+        self.table, self.attempt = table, attempt
         self.poller = MapPoller(source)
         self.transferred = 0
-        self._table = table
-        self._attempt = attempt
         entry = source.view.map.tables.get(table)
         self._stored = entry.storage if entry is not None and entry.attempt == attempt else None
-        self._arrays = arrays
-        self._routed: dict[int, tuple[ClusterMap, tuple[TableEntry, list[SliceGroup]]]] = {}
-
-    @property
-    def attempt(self) -> int:
-        """The ``attempt`` of the table's entry."""
-        return self._attempt
+        self._known: tuple[ClusterMap, TableEntry] | None = None
+        self._groups: dict[int, list[SliceGroup]] = {}  # of all slices in that map, by `arrays`
 
     def record_progress(self, size: int) -> None:
         """Add ``size`` bytes to `transferred`."""
         self.transferred += size
 
-    def route(self, arrays: int = 1) -> tuple[TableEntry, list[SliceGroup]]:
-        """Return the table's entry in the newest cluster map, and all its slice groups.
-
-        Args:
-            arrays: Makes the groups small enough for this many times the usual body.
+    @property
+    def entry(self) -> TableEntry:
+        """The table's entry in the newest cluster map.
 
         Raises:
             UnknownTable: The table was dropped.
             RolledBack: It went back to a checkpoint.
         """
         cluster_map = self.source.view.map
-        routed = self._routed.get(arrays)
-        if routed is None or routed[0] is not cluster_map:
+        if self._known is None or self._known[0] is not cluster_map:
             self._raise_if_rolled_back(cluster_map)
-            entry = find_table(cluster_map, self._table)
-            if entry.attempt != self._attempt:
-                raise UnknownTable(
-                    f"table {self._table!r} was dropped and recreated: open it again"
-                )
-            groups = self._group(entry, range(entry.slices), arrays)
-            routed = self._routed[arrays] = cluster_map, (entry, groups)
-        return routed[1]
+            entry = find_table(cluster_map, self.table)
+            if entry.attempt != self.attempt:
+                raise UnknownTable(f"table {self.table!r} was dropped and recreated: open it again")
+            self._known, self._groups = (cluster_map, entry), {}
+        return self._known[1]
 
     def _raise_if_rolled_back(self, cluster_map: ClusterMap) -> None:
-        entry = cluster_map.tables.get(self._table)
-        if self._stored is None or (entry is not None and entry.attempt == self._attempt):
+        entry = cluster_map.tables.get(self.table)
+        if self._stored is None or (entry is not None and entry.attempt == self.attempt):
             return
         if entry is None and not cluster_map.restored:
             raise RolledBack(
-                f"the cluster has restarted, so table {self._table!r} goes back to its last "
+                f"the cluster has restarted, so table {self.table!r} goes back to its last "
                 "checkpoint: open it again"
             )
         if entry and entry.storage and entry.storage.folder == self._stored.folder:
@@ -154,15 +200,91 @@ class Router:
                 f"its checkpoint of {moment}" if entry.storage.restoring else "a checkpoint"
             )
             raise RolledBack(
-                f"table {self._table!r} was rolled back to {checkpoint}, because the cluster "
+                f"table {self.table!r} was rolled back to {checkpoint}, because the cluster "
                 "restarted or lost all replicas of a slice: open it again"
             )
 
-    def group(self, slices: Sequence[int], arrays: int = 1) -> list[SliceGroup]:
-        """Group the given slices by their primaries in the newest cluster map; see `route`."""
-        return self._group(self.route()[0], slices, arrays)
+    def groups(self, slices: Collection[int] | None = None, arrays: int = 1) -> list[SliceGroup]:
+        """Group slices, by default all, in the newest map; see `group_slices` and `entry`."""
+        entry, members = self.entry, self.source.view.map.members
+        if slices is not None and len(slices) < entry.slices:
+            return group_slices(entry, members, sorted(slices), arrays)
+        if arrays not in self._groups:
+            self._groups[arrays] = group_slices(entry, members, range(entry.slices), arrays)
+        return self._groups[arrays]
 
-    def _group(self, entry: TableEntry, slices: Sequence[int], arrays: int) -> list[SliceGroup]:
-        return group_slices(
-            entry, self.source.view.map.members, slices, arrays * self._arrays(entry)
-        )
+    async def wait_for_chain_version(self, chain_version: int) -> None:
+        """Wait until the table's chains are known at ``chain_version`` or newer.
+
+        Raises:
+            NotReady: No such cluster map arrived within the timeout.
+            UnknownTable: The table was dropped.
+        """
+        if self.entry.chain_version < chain_version and not await self.source.wait_for_newer(
+            chain_version - 1, self.timeout
+        ):
+            raise NotReady(
+                f"the cluster map with the new primaries of table {self.table!r} has not arrived yet"
+            )
+
+    async def send_to_all(
+        self,
+        send: Callable[[GroupCall], Awaitable[T]],
+        deadline: Deadline | None = None,
+        *,
+        slices: Collection[int] | None = None,
+        arrays: int = 1,
+    ) -> list[T]:
+        """Call ``send`` for each group of slices concurrently, and again if its request fails.
+
+        While a request is slow, the cluster map is polled, to learn whether a silent primary was
+        replaced.
+
+        Args:
+            send: Makes one attempt. A retry may group the same slices differently.
+            deadline: Nothing is retried after it; by default it is `timeout` seconds away. Progress
+                of any group restarts it.
+            slices: If given, only these slices get a request.
+            arrays: The number of table-sized arrays that a request or its reply carries.
+
+        Returns:
+            The results, in slice order.
+
+        Raises:
+            UnknownTable: The table was dropped.
+            RequestFailed, NotReady: A group got no reply in time; the message names its peer.
+        """
+        deadline, groups = deadline or Deadline(self.timeout), self.groups(slices, arrays)
+        self.poller.start(deadline)
+        try:
+            return await self._deliver(send, deadline, groups, arrays)
+        finally:
+            self.poller.stop(deadline)
+
+    async def _deliver(
+        self,
+        send: Callable[[GroupCall], Awaitable[T]],
+        deadline: Deadline,
+        groups: list[SliceGroup],
+        arrays: int,
+    ) -> list[T]:
+        """Retry each group until it succeeds; regroup its slices if the cluster map changes."""
+        if len(groups) != 1:
+            tasks = (self._deliver(send, deadline, [group], arrays) for group in groups)
+            return [result for results in await gather_or_cancel(tasks) for result in results]
+        group, retry = groups[0], RetryState(self.source, deadline, self.record_progress)
+        while groups == [group]:
+            try:
+                return [await send(GroupCall(self, self.entry, group, retry))]
+            except (Moved, UnknownTable, WrongAttempt) as rejection:
+                if not await retry.backoff():
+                    raise DeadlineExceeded(
+                        f"{group.member.name} at {group.member.address} does not serve the slices "
+                        f"that the cluster map assigns to it: {rejection}; it may have been "
+                        "restarted, or be waiting for the new map: see `paramserver status`"
+                    ) from None
+            except (RequestFailed, NotReady):
+                if not await retry.backoff():
+                    raise
+            groups = self.groups(group.indices, arrays)
+        return await self._deliver(send, retry.deadline, groups, arrays)

@@ -8,12 +8,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.client.retry import Deadline, RetryState, send_to_all
-from paramserver.client.routing import Router, SliceGroup, slice_refs
-from paramserver.cluster.map import TableEntry
+from paramserver.client.routing import GroupCall, Router, SliceGroup
 from paramserver.config.spec.rows import KEY_BYTES, MAX_PUSH_BYTES, Keys, Rows, slice_offsets
 from paramserver.errors import BadMessage, UserError
-from paramserver.rpc.pool import ConnectionPool
 from paramserver.shard.messages import MAX_PULL_BYTES, PullRows, SliceVersion
 
 MAX_REQUEST_BYTES = 4 << 20
@@ -36,15 +33,7 @@ class PulledRows:
 
 
 async def pull_rows(
-    pool: ConnectionPool,
-    router: Router,
-    table: str,
-    keys: Sequence[Keys],
-    *,
-    step: int | None,
-    zeros: bool,
-    in_step: bool,
-    timeout: float,
+    router: Router, keys: Sequence[Keys], *, step: int | None, zeros: bool, in_step: bool
 ) -> PulledRows:
     """Pull the rows of ascending distinct ``keys``, given for each sparse table.
 
@@ -55,13 +44,14 @@ async def pull_rows(
         RequestFailed, NotReady: A primary did not respond, or did not reach ``step``, in time.
         ShardFull, StepNotOpen: Only with ``in_step``.
     """
-    spec = router.route()[0].spec
+    table, spec = router.table, router.entry.spec
     dims = [rows.dim for _, rows in spec.sparse_tables]
     offsets = [slice_offsets(own, spec.slices) for own in keys]
     weights = [np.empty((len(own), dim), np.float32) for own, dim in zip(keys, dims, strict=True)]
     pulled = PulledRows(weights, {})
 
-    async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
+    async def send(call: GroupCall) -> None:
+        group = call.group
         spans = [(own[group.indices[0]], own[group.indices[-1] + 1]) for own in offsets]
         size = sum((b - a) * (KEY_BYTES + 4 * dim) for (a, b), dim in zip(spans, dims, strict=True))
         count = size // (MAX_PULL_BYTES // 4) + 1  # leaves room for rounding
@@ -70,25 +60,21 @@ async def pull_rows(
                 slice(a + (b - a) * i // count, a + (b - a) * (i + 1) // count) for a, b in spans
             ]
             counts = tuple([part.stop - part.start for part in parts])
-            reply = await pool.request(
-                group.member.address,
-                PullRows(table, slice_refs(entry, group), counts, step, zeros, in_step),
+            reply = await call.request(
+                PullRows(table, call.refs, counts, step, zeros, in_step),
                 [k[p].data.cast("B") for k, p, n in zip(keys, parts, counts, strict=True) if n],
-                timeout=retry.remaining,
-                on_progress=retry.on_progress,
                 into=[
                     w[p].data.cast("B") for w, p, n in zip(weights, parts, counts, strict=True) if n
                 ],
-                attempt=entry.attempt,
             )
             if len(reply.versions) != len(group.indices):
                 raise BadMessage(f"{group.member.name} replied for other slices of table {table!r}")
             for index, version in zip(group.indices, reply.versions, strict=True):
                 if step is not None or not i:  # a later request may have missed the step
                     pulled.versions[index] = version
-            retry.deadline.restart()
+            call.retry.deadline.restart()
 
-    await send_to_all(router, send_group, Deadline(timeout))
+    await router.send_to_all(send)
     return pulled
 
 

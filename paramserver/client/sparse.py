@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import Floats
-from paramserver.client.push_result import PushResult
+from paramserver.client.results import PushResult
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, check_integer
 from paramserver.config.spec.rows import (
@@ -107,7 +107,8 @@ class SparseTableClient:
         ```
     """
 
-    def __init__(self, table: TableClient, spec: TableSpec) -> None:
+    def __init__(self, table: TableClient) -> None:
+        spec = table.router.entry.spec
         self._table = table
         self._slices = spec.slices
         self._last_pull: tuple[bytes, Keys, npt.NDArray[np.intp]] | None = None
@@ -184,7 +185,7 @@ class SparseTableClient:
         """
         block = self._gradients(ids, gradients)
         try:
-            return await self._table.push(
+            return await self._table.push_checked(
                 _NO_ELEMENTS, rows=(block,), scale=scale, learning_rate=learning_rate
             )
         except ShardFull as error:

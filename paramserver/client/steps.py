@@ -15,17 +15,13 @@ from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.base.timing import LONG_POLL_FRACTION
-from paramserver.client.pulled_table import PulledTable
-from paramserver.client.push_result import PushResult
-from paramserver.client.retry import Deadline, RetryState, send_to_all
-from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.client.results import PulledTable, PushResult
+from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import RowPayload
-from paramserver.cluster.map import TableEntry
 from paramserver.config.spec.clipping import global_norm
 from paramserver.config.spec.groups import MAX_UNUSED_RANGES, Groups, Ranges, overlapping
 from paramserver.config.spec.rows import Rows
-from paramserver.errors import DeadlineExceeded, Moved
-from paramserver.rpc.pool import ConnectionPool
+from paramserver.errors import DeadlineExceeded
 from paramserver.shard.compression.slices import Encoded
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, Subtree
 
@@ -76,29 +72,25 @@ class _ReplyOutdated(Exception):
 
 
 class StepPush:
-    """One push of partial sums; see `paramserver.client.table.TableClient.push_sums`."""
+    """One push of partial sums; `WorkerTable.push_sums` describes the arguments."""
 
     def __init__(
         self,
-        pool: ConnectionPool,
         router: Router,
         me: PeerId,
-        table: str,
         sums: Sequence[PartialSum],
         *,
         step: int,
         microbatches: int,
-        into: PulledTable | None,
-        early: bool,
-        timeout: float,
+        into: PulledTable | None = None,
+        early: bool = False,
         learning_rate: float | None = None,
         groups: Groups = (),
         rows_checked: bool = False,
     ) -> None:
-        self._pool = pool
         self._router = router
         self._sums = sorted(sums, key=lambda partial: partial.microbatches.start)
-        spec = router.route()[0].spec
+        table, spec = router.table, router.entry.spec
         self._into = into if spec.combine != "solver" else None
         self._message = PushSums(
             table,
@@ -110,7 +102,7 @@ class StepPush:
                 for span, examples, _, weight, unused, *_ in self._sums
             ],
             slices=[],
-            wait=LONG_POLL_FRACTION * timeout,
+            wait=LONG_POLL_FRACTION * router.timeout,
             early=early,
             return_weights=self._into is not None,
             measure=spec.optimizer.clip_norm is not None,
@@ -121,7 +113,6 @@ class StepPush:
         )
         self._rows = [RowPayload(table, s.rows, spec.slices) for s in self._sums if s.rows]
         self._has_unused = any(partial.unused for partial in sums)
-        self._timeout = timeout
         self._bounded = False
         self._open: set[int] = set()
         self._provisional: dict[int, int] = {}  # chain versions of replies that preceded the commit
@@ -158,20 +149,15 @@ class StepPush:
 
     async def _round(self) -> float:
         """Get a reply for every slice whose step is open; return how long the last one was held."""
-        await send_to_all(
-            self._router,
-            self._send_group,
-            Deadline(self._timeout),
-            lambda group: not self._open.isdisjoint(group.indices),
-            arrays=len(self._sums) or 1,
-        )
+        arrays = len(self._sums) or 1
+        await self._router.send_to_all(self._send_group, slices=self._open, arrays=arrays)
         return self._held
 
-    async def _send_group(self, entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
+    async def _send_group(self, call: GroupCall) -> None:
         """Send one primary its part of the sums, then poll it until the step closes or is measured."""
-        refs, held = slice_refs(entry, group), 0.0
+        group, retry, refs, held = call.group, call.retry, call.refs, 0.0
         while True:
-            reply = await self._request(entry, group, retry, refs)
+            reply = await self._request(call, refs)
             held += reply.held
             if reply.closed or reply.squares:
                 break
@@ -181,12 +167,10 @@ class StepPush:
                 message = self._message
                 raise DeadlineExceeded(
                     f"step {message.step} of table {message.table!r} is still missing microbatches "
-                    f"after {self._timeout:g} s: push microbatch {message.subtrees[0].start} again"
+                    f"after {self._router.timeout:g} s: push microbatch {message.subtrees[0].start} again"
                 )
-            newest = self._router.route()[0]
-            # A deposed primary may go on replying, but only it has the sums.
-            if slice_refs(newest, group) != refs:
-                raise Moved(f"the chains of table {self._message.table!r} have changed")
+            call.raise_if_moved()
+            newest = self._router.entry
             # The worker that this slice waits for may itself wait for our sums at a new primary.
             if any(newest.chain_versions[i] != known for i, known in self._provisional.items()):
                 raise _ReplyOutdated
@@ -201,12 +185,11 @@ class StepPush:
             if self._into is not None:
                 self._into.record_versions(group.indices, reply.versions)
 
-    async def _request(
-        self, entry: TableEntry, group: SliceGroup, retry: RetryState, refs: list[SliceRef]
-    ) -> PushSumsReply:
+    async def _request(self, call: GroupCall, refs: list[SliceRef]) -> PushSumsReply:
         """Send one request, with the sums unless this primary is known to have them."""
-        message, timeout = replace(self._message, slices=refs), self._timeout
-        body = [body_for(group, partial.encoded or partial.values) for partial in self._sums]
+        group, retry, timeout = call.group, call.retry, self._router.timeout
+        message = replace(self._message, slices=refs)
+        body = [body_for(call, partial.encoded or partial.values) for partial in self._sums]
         rows: list[list[memoryview]] = []
         if self._delivered.issuperset(refs):
             message, body = replace(message, subtrees=[], groups=()), []
@@ -224,27 +207,14 @@ class StepPush:
             count = min(count, max(MAX_UNUSED_RANGES // max(ranges, 1), 1))
         while len(body) > count:
             leading, rest = message.subtrees[:count], message.subtrees[count:]
-            await self._pool.request(
-                group.member.address,
-                replace(message, subtrees=leading, wait=0.0, return_weights=False),
-                [*body[:count], *chain(*rows[:count])],
-                timeout=timeout,
-                on_progress=retry.on_progress,
-                attempt=entry.attempt,
-            )
+            ahead = replace(message, subtrees=leading, wait=0.0, return_weights=False)
+            await call.request(ahead, [*body[:count], *chain(*rows[:count])], timeout=timeout)
             message, body, rows = replace(message, subtrees=rest), body[count:], rows[count:]
         if self._bounded:
             timeout = min(timeout, retry.remaining + message.wait)
             message = replace(message, wait=min(message.wait, retry.remaining))
-        reply = await self._pool.request(
-            group.member.address,
-            message,
-            [*body, *chain(*rows)] if rows else body,
-            timeout=timeout,
-            on_progress=retry.on_progress,
-            into=None if self._into is None else [self._into.buffer_for(group)],
-            attempt=entry.attempt,
-        )
+        into = None if self._into is None else [call.part(self._into.weights)]
+        reply = await call.request(message, [*body, *chain(*rows)], into=into, timeout=timeout)
         if body:
             self._delivered.update(refs)
             self.result.duplicates += reply.duplicates
@@ -252,11 +222,9 @@ class StepPush:
         return reply
 
 
-def body_for(group: SliceGroup, gradient: Floats | Encoded) -> memoryview:
+def body_for(call: GroupCall, gradient: Floats | Encoded) -> memoryview:
     """Return the bytes of a gradient's part for a group of slices."""
-    if isinstance(gradient, Encoded):
-        return gradient.of(group.indices)
-    return gradient[group.start : group.stop].data.cast("B")
+    return gradient.of(call.group.indices) if isinstance(gradient, Encoded) else call.part(gradient)
 
 
 def _restricted(message: PushSums, start: int, stop: int) -> PushSums:

@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from paramserver.base.arrays import Floats
 from paramserver.base.loop import run_loop
 from paramserver.client.connect import Client, connect
-from paramserver.client.push_result import PushResult
+from paramserver.client.results import PushResult
 from paramserver.client.sparse import SparseTableClient, as_ids
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, assemble, split_value

@@ -1,55 +1,46 @@
 """Pulls from and pushes to a table, wherever its slices are placed.
 
-Each push has a unique ID that `paramserver.client.retry` reuses, so the shards can deduplicate retries.
+Each push has a unique ID that its retries reuse, so the shards can deduplicate retries.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import astuple, replace
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.spans import Span
 from paramserver.client.checkpoints import request_checkpoint
-from paramserver.client.compressed import ShadowClient
-from paramserver.client.pulled_table import PulledTable
-from paramserver.client.push_result import PushResult
-from paramserver.client.retry import Deadline, RetryState, send_to_all
-from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.client.results import PulledTable, PushResult
+from paramserver.client.retry import Deadline
+from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import PulledRows, RowPayload, pull_rows
-from paramserver.client.steps import PartialSum, StepOutcome, StepPush, body_for
+from paramserver.client.steps import PartialSum, StepPush, body_for
 from paramserver.client.values import check_integer, check_number, flatten, unflatten
 from paramserver.client.vectors import TableVectors
-from paramserver.cluster.map import TableEntry
-from paramserver.cluster.map_view import MapSource
-from paramserver.config.spec.groups import Groups
 from paramserver.config.spec.rates import MAX_RATE
 from paramserver.config.spec.rows import Keys, Rows
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import (
     DeadlineExceeded,
-    Moved,
-    NotReady,
     ShardFull,
     StaleSequence,
     UserError,
 )
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.shard.compression.slices import Encoded, ErrorFeedback, SliceCodec
+from paramserver.shard.compression.slices import Encoded
 from paramserver.shard.messages import (
     Initialize,
     Pull,
+    PullReply,
     Push,
     PushedSlice,
     PushReply,
     RoundRules,
 )
-from paramserver_kernels.codec import REFERENCE, CodecRunner
-
-__all__ = ["PartialSum", "PulledTable", "StepOutcome", "TableClient"]
 
 
 class TableClient:
@@ -64,6 +55,8 @@ class TableClient:
 
     Attributes:
         name: The table's name.
+        router: Sends the handle's requests.
+        me: The name under which the handle numbers its pushes; no other handle may push under it.
 
     Example:
         ```python
@@ -74,59 +67,16 @@ class TableClient:
         ```
     """
 
-    def __init__(
-        self,
-        pool: ConnectionPool,
-        source: MapSource,
-        name: str,
-        attempt: int,
-        me: PeerId,
-        *,
-        timeout: float,
-    ) -> None:
-        self._pool = pool
-        self._router = Router(source, name, attempt, self._arrays_per_request)
-        self._me = me
-        self._timeout = timeout
+    def __init__(self, router: Router, me: PeerId) -> None:
+        self.name, self.router, self.me = router.table, router, me
         self._sequence = 0
         self._in_flight: set[int] = set()
-        self.name = name
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
-        self._shadows: ShadowClient | None = None
-        self._feedback: ErrorFeedback | None = None
 
     def __repr__(self) -> str:
         return f"<TableClient {self.name!r}, {self._sequence} pushes>"
-
-    @property
-    def transferred(self) -> int:
-        """A byte count that grows while a slow request of this client makes progress."""
-        return self._router.transferred
-
-    @property
-    def chain_version(self) -> int:
-        """The table's newest chain version that this client knows.
-
-        Raises:
-            UnknownTable: The table was dropped.
-        """
-        return self._router.route()[0].chain_version
-
-    async def wait_for_chain_version(self, chain_version: int) -> None:
-        """Wait until this client knows the table's chains at ``chain_version`` or newer.
-
-        Raises:
-            NotReady: No such cluster map arrived within the timeout.
-            UnknownTable: The table was dropped.
-        """
-        if self.chain_version < chain_version and not await self._router.source.wait_for_newer(
-            chain_version - 1, self._timeout
-        ):
-            raise NotReady(
-                f"the cluster map with the new primaries of table {self.name!r} has not arrived yet"
-            )
 
     @property
     def size(self) -> int:
@@ -152,36 +102,7 @@ class TableClient:
 
     @property
     def _spec(self) -> TableSpec:
-        return self._router.route()[0].spec
-
-    def use_compression(self, spec: TableSpec, runner: CodecRunner = REFERENCE) -> None:
-        """Allocate what `encode` and approximate pulls need, if the table has compression."""
-        if spec.compression is not None:
-            codec = SliceCodec(spec)
-            self._shadows = ShadowClient(self._pool, codec, runner, str(self._me))
-            self._feedback = ErrorFeedback(codec, runner)
-
-    def encode(
-        self,
-        gradient: Floats,
-        slices: Sequence[int] | None = None,
-        unused: Sequence[tuple[int, int]] = (),
-    ) -> Floats | Encoded:
-        """Compress slices of a gradient for one push, with error feedback; blocks, on any one thread.
-
-        Without compression, it returns ``gradient``, float32 [size]. ``unused`` ranges stay zero.
-
-        Raises:
-            NonFinite: The gradient contains NaN or infinity.
-        """
-        if self._feedback is None:
-            return gradient
-        with self._feedback.withholding(unused):
-            return self._feedback.encode(gradient, slices)
-
-    def _arrays_per_request(self, entry: TableEntry) -> int:
-        """Return how many table-sized arrays one request carries."""
-        return 1
+        return self.router.entry.spec
 
     @contextlib.asynccontextmanager
     async def vectors(self) -> AsyncIterator[TableVectors]:
@@ -190,8 +111,7 @@ class TableClient:
         Yields:
             The workspace. Its vectors are freed when the ``async with`` block ends.
         """
-        owner = new_identity(self._me.name).incarnation
-        vectors = TableVectors(self._pool, self._router, self.name, owner, timeout=self._timeout)
+        vectors = TableVectors(self.router, new_identity(self.me.name).incarnation)
         try:
             yield vectors
         finally:
@@ -210,9 +130,7 @@ class TableClient:
             RequestFailed, NotReady: A shard did not respond; the checkpoint may or may not exist.
             RolledBack: The table went back to an earlier checkpoint; open it again.
         """
-        await request_checkpoint(
-            self._pool, self._router, self.name, timeout=self._timeout, retry_for=self._timeout
-        )
+        await request_checkpoint(self.router, retry_for=self.router.timeout)
 
     # Pulls
 
@@ -235,14 +153,14 @@ class TableClient:
         buffer = PulledTable(spec)
         step = check_integer(step) if step is not None else None
         try:
-            ready = await self.pull_into(buffer, step=step, timeout=self._timeout)
+            ready = await self.pull_into(buffer, step=step, timeout=self.router.timeout)
         except DeadlineExceeded as error:
             # The shard's long poll may outlast our timeout, so it may just not be ready.
             guess = f"has not reached step {step}" if step else "waits for weights or a read lease"
             raise DeadlineExceeded(f"{error}; or table {self.name!r} {guess}") from error
         if not ready:
             raise DeadlineExceeded(
-                f"after {self._timeout:g} s table {self.name!r} {buffer.not_ready}"
+                f"after {self.router.timeout:g} s table {self.name!r} {buffer.not_ready}"
             )
         self._pulled, self._step = buffer.versions.tolist(), int(buffer.steps.min())
         return unflatten(spec, buffer.weights)
@@ -266,7 +184,7 @@ class TableClient:
             timeout: Seconds to wait for the weights to be ready.
             uncommitted: In BSP, do not wait until the previous step is replicated. A failover may
                 then undo it; see ``buffer.committed``.
-            approximate: After `use_compression`, pull a compressed difference to the last such pull.
+            approximate: Lets a run's worker pull a compressed difference to its last such pull.
             slices: If given, only these slices are pulled.
 
         Returns:
@@ -276,44 +194,25 @@ class TableClient:
             RequestFailed: A primary did not respond.
         """
         deadline = Deadline(timeout)
-        pending = set(range(self._router.route()[0].slices) if slices is None else slices)
+        pending = set(range(self.router.entry.slices) if slices is None else slices)
         buffer.not_ready = ""
         committed: list[int] = []
 
-        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> bool:
-            message = Pull(self.name, slice_refs(entry, group), step, uncommitted)
-            if approximate and self._shadows is not None:
-                reply = await self._shadows.pull(
-                    message, group, buffer.weights, entry.attempt, retry
-                )
-            else:
-                reply = await self._pool.request(
-                    group.member.address,
-                    message,
-                    timeout=retry.remaining,
-                    on_progress=retry.on_progress,
-                    into=[buffer.buffer_for(group)],
-                    attempt=entry.attempt,
-                )
+        async def send(call: GroupCall) -> None:
+            message = Pull(self.name, call.refs, step, uncommitted)
+            reply = await self._request_weights(call, message, buffer.weights, approximate)
             if reply.ready:
-                buffer.record_versions(group.indices, reply.versions)
-                pending.difference_update(group.indices)
+                buffer.record_versions(call.group.indices, reply.versions)
+                pending.difference_update(call.group.indices)
                 committed.append(reply.committed)
             else:
                 buffer.not_ready = reply.reason
-            return reply.ready
 
         while pending:
             if deadline.remaining <= 0:
                 return False
             try:
-                await send_to_all(
-                    self._router,
-                    send_group,
-                    deadline,
-                    lambda group: not pending.isdisjoint(group.indices),
-                    slices=slices,
-                )
+                await self.router.send_to_all(send, deadline, slices=pending)
             except DeadlineExceeded:
                 if not buffer.not_ready:
                     raise
@@ -322,20 +221,17 @@ class TableClient:
         buffer.committed = min(committed)
         return True
 
+    def _request_weights(
+        self, call: GroupCall, message: Pull, out: Floats, approximate: bool
+    ) -> Awaitable[PullReply]:
+        """Pull a group of slices into its place in ``out``, float32 [size]."""
+        return call.request(message, into=[call.part(out)])
+
     async def pull_rows(
         self, keys: Sequence[Keys], *, step: int | None, zeros: bool, in_step: bool = False
     ) -> PulledRows:
         """Pull from the table's sparse tables; see `paramserver.client.rows.pull_rows`."""
-        pulled = await pull_rows(
-            self._pool,
-            self._router,
-            self.name,
-            keys,
-            step=step,
-            zeros=zeros,
-            in_step=in_step,
-            timeout=self._timeout,
-        )
+        pulled = await pull_rows(self.router, keys, step=step, zeros=zeros, in_step=in_step)
         versions = [version for _, version in sorted(pulled.versions.items())]
         self._pulled, self._step = [v.n for v in versions], min([v.step for v in versions])
         return pulled
@@ -354,32 +250,14 @@ class TableClient:
         """
         values = flatten(self.name, weights, self._spec)
 
-        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> int:
-            reply = await self._pool.request(
-                group.member.address,
-                Initialize(table=self.name, slices=slice_refs(entry, group)),
-                [values[group.start : group.stop].data.cast("B")],
-                timeout=retry.remaining,
-                on_progress=retry.on_progress,
-                attempt=entry.attempt,
-            )
-            return reply.initialized
-
-        deadline = Deadline(timeout if timeout is not None else self._timeout)
-        return sum(await send_to_all(self._router, send_group, deadline))
+        replies = await self.router.send_to_all(
+            lambda call: call.request(Initialize(self.name, call.refs), [call.part(values)]),
+            None if timeout is None else Deadline(timeout),
+        )
+        return sum(reply.initialized for reply in replies)
 
     async def push(
-        self,
-        gradient: object,
-        *,
-        scale: float = 1.0,
-        computed_from: Sequence[int] | None = None,
-        finite: bool = False,
-        learning_rate: float | None = None,
-        timeout: float | None = None,
-        rows: Rows = (),
-        slices: Sequence[int] | None = None,
-        rules: Callable[[], RoundRules] | None = None,
+        self, gradient: object, *, scale: float = 1.0, learning_rate: float | None = None
     ) -> PushResult:
         """Send a gradient, and wait until the optimizer has applied it on every shard.
 
@@ -389,100 +267,102 @@ class TableClient:
             gradient: Arrays with the table's structure and shapes; cast to float32. Must not be
                 modified until the call returns.
             scale: A multiplier applied to the gradient before the optimizer step.
-            computed_from: The version of each slice in the weights that the gradient is based on,
-                for measuring staleness. Defaults to those of the last `pull`.
-            finite: True if the caller has already checked the gradient for NaN and infinity.
             learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
-            timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
-            rows: The gradients of the sparse tables, if the table has any.
-            slices: If given, only these slices are pushed.
-            rules: If given, the push joins a DiLoCo round, and the call waits for it.
 
         Returns:
             Staleness (in updates) and duplicates, summed over slices.
 
         Raises:
-            UserError: The gradient does not match the table's shapes, ``scale`` is not a finite
-                float32, or ``learning_rate`` is out of range.
+            UserError: The gradient does not match the table's shapes, or ``scale`` or
+                ``learning_rate`` is out of range. Nothing was sent.
             NonFinite: The gradient contains NaN or infinity, and nothing was sent; or the update
                 would, and each primary that detected this applied none of it.
-            Evicted: This worker was evicted from the run.
-            ShardFull: The slices in ``detail["slices"]`` applied nothing; the others did.
             RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
         """
-        table = self._router.route()[0]
-        values = (
-            gradient
-            if isinstance(gradient, Encoded)
-            else flatten(self.name, gradient, table.spec, finite=finite)
-        )
-        scale = check_number("scale", scale)
+        values = flatten(self.name, gradient, self._spec)
+        return await self.push_checked(values, scale=scale, learning_rate=learning_rate)
+
+    async def push_checked(
+        self,
+        values: Floats | Encoded,
+        *,
+        scale: float = 1.0,
+        learning_rate: float | None = None,
+        rows: Rows = (),
+        computed_from: Sequence[int] | None = None,
+        timeout: float | None = None,
+        slices: Sequence[int] | None = None,
+        rules: Callable[[], RoundRules] | None = None,
+    ) -> PushResult:
+        """Like `push`, for callers in this package that have already checked the whole gradient.
+
+        Args:
+            values: The finite gradient: float32 [size], or in the table's compression.
+            scale: See `push`.
+            learning_rate: See `push`.
+            rows: The finite gradients of the sparse tables, if the table has any.
+            computed_from: The version of each slice in the weights that the gradient is based on,
+                for measuring staleness. Defaults to those of the last `pull`.
+            timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
+            slices: If given, only these slices are pushed.
+            rules: If given, the push joins a DiLoCo round, and the call waits for it.
+
+        Raises:
+            Evicted: This worker was evicted from the run.
+            ShardFull: The slices in ``detail["slices"]`` applied nothing; the others did.
+        """
+        count, scale = self.router.entry.slices, check_number("scale", scale)
         if learning_rate is not None:
             learning_rate = check_number("learning_rate", learning_rate, 0, MAX_RATE)
-        payload = RowPayload(self.name, rows, table.slices) if rows else None
+        payload = RowPayload(self.name, rows, count) if rows else None
         refusals: dict[int, str] = {}  # by slice
         sequence = self._sequence
         self._sequence += 1
         self._in_flight.add(sequence)
         acknowledged_below = min(self._in_flight)
-        versions = computed_from or self._pulled or [0] * table.slices
+        versions = computed_from or self._pulled or [0] * count
         sent: set[int] = set()
 
-        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> PushReply:
+        async def send_part(call: GroupCall) -> PushReply:
             """Send the push. If the shard has no record of this worker, resend it as a first try."""
+            group, chains = call.group, call.entry.chain_versions
             is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices
             sent.update(group.indices)
             for index in group.indices if is_retry else ():
                 refusals.pop(index, None)  # there may be room by now
-            first, chains = False, entry.chain_versions
-            refs = [PushedSlice(at, chains[at], versions[at]) for at in group.indices]
             counts, buffers = payload.of(group) if payload is not None else ((), [])
+            message = Push(
+                self.name,
+                *self.me,
+                sequence,
+                acknowledged_below,
+                scale,
+                [PushedSlice(at, chains[at], versions[at]) for at in group.indices],
+                learning_rate=learning_rate,
+                rows=counts,
+                encoded=isinstance(values, Encoded),
+                rules=None if rules is None else rules(),
+            )
             while True:
-                message = Push(
-                    self.name,
-                    *self._me,
-                    sequence,
-                    acknowledged_below,
-                    scale,
-                    refs,
-                    first,
-                    learning_rate,
-                    counts,
-                    isinstance(values, Encoded),
-                    None if rules is None else rules(),
-                )
                 try:
-                    reply = await self._pool.request(
-                        group.member.address,
-                        message,
-                        [body_for(group, values), *buffers],
-                        timeout=min(retry.remaining, self._timeout),
-                        on_progress=retry.on_progress,
-                        attempt=entry.attempt,
-                    )
+                    reply = await call.request(message, [body_for(call, values), *buffers])
                     break
                 except ShardFull as error:  # the other shards' outcome must not be left open
                     mask = int(error.detail["refused"], 16)
                     refusals.update({at: error.text for at in group.indices if mask >> at & 1})
                     return PushReply(True, 0, 0, 0)
                 except StaleSequence as error:
-                    if first or is_retry or not error.detail.get("forgotten"):
+                    if message.first or is_retry or not error.detail.get("forgotten"):
                         raise
-                    first = True
+                    message = replace(message, first=True)
             while rules is not None and not reply.committed:
-                polled = await self._pool.request(
-                    group.member.address,
-                    replace(message, rules=rules(), poll=True),
-                    timeout=self._timeout,
-                    on_progress=retry.on_progress,
-                    attempt=entry.attempt,
-                )
+                poll = replace(message, rules=rules(), poll=True)
+                polled = await call.request(poll, timeout=self.router.timeout)
                 reply = replace(reply, committed=polled.committed)
                 # The shard is responsive, so neither this push nor its worker is stuck.
-                retry.restart()
-                self._router.record_progress(1)
-                if slice_refs(self._router.route()[0], group) != slice_refs(entry, group):
-                    raise Moved(f"the chains of table {self.name!r} have changed")
+                call.retry.restart()
+                self.router.record_progress(1)
+                call.raise_if_moved()
             if not reply.committed:
                 raise DeadlineExceeded(
                     f"push {sequence} to table {self.name!r} is still in progress at "
@@ -490,19 +370,18 @@ class TableClient:
                 )
             return reply
 
-        async def send_parts(entry: TableEntry, group: SliceGroup, retry: RetryState) -> PushReply:
-            assert payload is not None
+        async def send(call: GroupCall) -> list[PushReply]:
+            if payload is None:
+                return [await send_part(call)]
             replies = []
-            for part in payload.split(group, entry.spec.bounds):
-                replies.append(await send_group(entry, part, retry))
-                retry.deadline.restart()
-            return PushReply(True, *map(sum, zip(*(astuple(r)[1:] for r in replies), strict=True)))
+            for part in payload.split(call.group, call.entry.spec.bounds):
+                replies.append(await send_part(replace(call, group=part)))
+                call.retry.deadline.restart()
+            return replies
 
-        send = send_group if payload is None else send_parts
-        deadline = Deadline(timeout if timeout is not None else self._timeout)
-        result = PushResult()
+        result, deadline = PushResult(), None if timeout is None else Deadline(timeout)
         try:
-            for reply in await send_to_all(self._router, send, deadline, slices=slices):
+            for reply in chain(*await self.router.send_to_all(send, deadline, slices=slices)):
                 result.add(reply)
         finally:
             self._in_flight.discard(sequence)  # acknowledged or abandoned: never sent again
@@ -544,72 +423,7 @@ class TableClient:
                 f"microbatch {microbatch} is out of range: a step has {spec.microbatches}"
             )
         values = flatten(self.name, gradient, spec)
-        push = StepPush(
-            self._pool,
-            self._router,
-            self._me,
-            self.name,
-            [PartialSum(Span(microbatch, microbatch + 1), examples, values, rows=rows)],
-            step=step,
-            microbatches=spec.microbatches,
-            into=None,
-            early=False,
-            timeout=self._timeout,
-        )
+        sums = [PartialSum(Span(microbatch, microbatch + 1), examples, values, rows=rows)]
+        push = StepPush(self.router, self.me, sums, step=step, microbatches=spec.microbatches)
         await push.send(bounded=True)
         return push.result
-
-    async def push_sums(
-        self,
-        sums: Sequence[PartialSum],
-        *,
-        step: int,
-        microbatches: int,
-        into: PulledTable | None,
-        early: bool,
-        learning_rate: float | None = None,
-        groups: Groups = (),
-    ) -> StepOutcome:
-        """Push partial sums of a BSP step, and wait for the step as long as the primaries respond.
-
-        The sums are resent to a new primary. Those of a closed step are duplicates, and get the same
-        reply. On a solver's table, the call returns once the step's summed gradient is committed.
-
-        Args:
-            sums: Disjoint subtrees; single microbatches if the table averages them. Their values
-                must not be modified until the call returns, and never if it fails: a shard in this
-                process keeps them without a copy.
-            step: The step, counted from 0.
-            microbatches: The number of microbatches in the step; the same in all its pushes.
-            into: Receives the weights of ``step + 1`` if they are still retained, otherwise the
-                newest; see `PulledTable.is_at_step`. A solver's table leaves it unchanged.
-            early: True to return once every slice has applied the step, which a failover may undo.
-                False to return once the step is committed.
-            learning_rate: If given, it replaces the scheduled rate; the same in all the step's pushes.
-            groups: If given, they replace all hyperparameters; the same in all the step's pushes.
-
-        Returns:
-            The outcome.
-
-        Raises:
-            StepNotOpen: A primary is at an earlier step, because a failover has undone a step.
-            NonFinite: A sum contains NaN or infinity, or the step overflowed.
-            Evicted: This worker was evicted from the run.
-            RequestFailed: A primary did not respond within the timeout.
-        """
-        push = StepPush(
-            self._pool,
-            self._router,
-            self._me,
-            self.name,
-            sums,
-            step=step,
-            microbatches=microbatches,
-            into=into,
-            early=early,
-            learning_rate=learning_rate,
-            groups=groups,
-            rows_checked=True,
-            timeout=self._timeout,
-        )
-        return await push.send(bounded=False)

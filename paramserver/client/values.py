@@ -142,14 +142,13 @@ def as_array(table: str, path: str, value: object) -> npt.NDArray[Any]:
     return array
 
 
-def flatten(table: str, value: object, spec: TableSpec, *, finite: bool = False) -> Floats:
+def flatten(table: str, value: object, spec: TableSpec) -> Floats:
     """Convert a value to a table's flat array. A contiguous float32 array is not copied.
 
     Args:
         table: The table's name, for error messages.
         value: Arrays with the table's structure and shapes.
         spec: The table's specification.
-        finite: True to skip the check for NaN and infinity.
 
     Returns:
         float32 [size].
@@ -160,13 +159,13 @@ def flatten(table: str, value: object, spec: TableSpec, *, finite: bool = False)
     """
     if type(value) is np.ndarray and value.dtype is _FLOAT32 and value.shape == spec.arrays.get(""):
         flat = value.ravel()
-        if finite or is_finite(flat):
+        if is_finite(flat):
             return flat
     known = spec.shapes if spec.shapes is not None else [spec.size]
-    return concatenate(table, split_value(table, value, known)[1], spec, finite=finite)
+    return concatenate(table, split_value(table, value, known)[1], spec)
 
 
-def concatenate(table: str, arrays: Arrays, spec: TableSpec, *, finite: bool = False) -> Floats:
+def concatenate(table: str, arrays: Arrays, spec: TableSpec) -> Floats:
     """Concatenate arrays, given by path, into a table's flat array; see `flatten`."""
     if {path: array.shape for path, array in arrays.items()} != spec.arrays:
         raise UserError(f"table {table!r} expects {_format_mismatches(arrays, spec.arrays)}")
@@ -181,7 +180,7 @@ def concatenate(table: str, arrays: Arrays, spec: TableSpec, *, finite: bool = F
         with np.errstate(over="ignore"):
             for path, view in _views(spec, flat):
                 view[...] = arrays[path]
-    if not finite and not is_finite(flat):
+    if not is_finite(flat):
         path = next(path for path, view in _views(spec, flat) if not np.isfinite(view).all())
         raise NonFinite(
             f"values for table {table!r} contain NaN or infinity{f' at {path!r:.80}' if path else ''}: "

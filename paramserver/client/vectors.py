@@ -6,20 +6,18 @@ import asyncio
 import contextlib
 import math
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from typing import Any
 
 from paramserver.base.arrays import Floats, aligned
-from paramserver.client.retry import Deadline, RetryState, send_to_all
-from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.client.routing import GroupCall, Router
 from paramserver.client.values import check_number, flatten, unflatten
-from paramserver.cluster.map import TableEntry
 from paramserver.errors import ParamserverError, Rejected, UserError
-from paramserver.rpc.pool import ConnectionPool
 from paramserver.shard.vectors.messages import (
     MAX_DOTS,
     MAX_SUMMANDS,
     CombineVectors,
+    ComputeReply,
     DotPair,
     LinearCombination,
     Summand,
@@ -52,14 +50,8 @@ class TableVectors:
         ```
     """
 
-    def __init__(
-        self, pool: ConnectionPool, router: Router, table: str, owner: int, *, timeout: float
-    ) -> None:
-        self._pool = pool
-        self._router = router
-        self._table = table
-        self._owner = owner
-        self._timeout = timeout
+    def __init__(self, router: Router, owner: int) -> None:
+        self._router, self._table, self._owner = router, router.table, owner
         self._ids = {WEIGHTS: 0, GRADIENT: 1}
         self._last_id = 1
         self._request = 0
@@ -144,7 +136,7 @@ class TableVectors:
         """
         if name == WEIGHTS:
             raise UserError("put the new weights under another name, and assign them in compute()")
-        values = flatten(self._table, value, self._router.route()[0].spec)
+        values = flatten(self._table, value, self._router.entry.spec)
         await self._send((), (), put=(self._register(name), values))
 
     async def get(self, name: str) -> Any:
@@ -159,7 +151,7 @@ class TableVectors:
         Raises:
             UserError, Rejected, RequestFailed: See `compute`.
         """
-        spec = self._router.route()[0].spec
+        spec = self._router.entry.spec
         if name == WEIGHTS:
             raise UserError("use pull() to read the weights of a table")
         into = aligned(spec.size)
@@ -213,33 +205,22 @@ class TableVectors:
             )
         self._busy = True
         self._request += 1
-        request, dropped = self._request, self._dropped
-        parts: dict[int, list[float]] = {}
 
-        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
-            span = slice(group.start, group.stop)
+        def send(call: GroupCall) -> Awaitable[ComputeReply]:
             message = CombineVectors(
                 table=self._table,
                 owner=self._owner,
-                request=request,
-                slices=slice_refs(entry, group),
-                drop=dropped,
+                request=self._request,
+                slices=call.refs,
+                drop=self._dropped,
                 put=put[0] if put is not None else None,
                 combinations=[*combinations],
                 dots=[*dots],
                 get=get[0] if get is not None else None,
             )
-            reply = await self._pool.request(
-                group.member.address,
-                message,
-                [put[1][span].data.cast("B")] if put is not None else (),
-                timeout=retry.remaining,
-                on_progress=retry.on_progress,
-                into=[get[1][span].data.cast("B")] if get is not None else None,
-                attempt=entry.attempt,
-            )
-            parts.update(zip(group.indices, reply.dots, strict=True))
+            body = [call.part(put[1])] if put is not None else ()
+            return call.request(message, body, into=None if get is None else [call.part(get[1])])
 
-        await send_to_all(self._router, send_group, Deadline(self._timeout))
+        replies = await self._router.send_to_all(send)
         self._busy = False
-        return [parts[index] for index in sorted(parts)]
+        return [of_slice for reply in replies for of_slice in reply.dots]

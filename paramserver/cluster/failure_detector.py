@@ -29,7 +29,7 @@ from paramserver.base.timing import (
     SUSPECT_AFTER_REFUSED,
     SUSPECT_LEADER_AFTER_REFUSED,
 )
-from paramserver.base.waiting import Notifier
+from paramserver.base.waiting import Backoff, Notifier
 from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import Probe, ProbeReply
@@ -286,7 +286,7 @@ class FailureDetector:
     async def _keep_connected(self, peer: PeerId, address: str) -> None:
         """Stay connected to a peer, and suspect it if it is gone for a whole grace period."""
         loop = asyncio.get_running_loop()
-        backoff, since = MIN_RETRY_DELAY, None
+        backoff, since = Backoff(limit=POLL_INTERVAL), None
         while True:
             try:
                 connection = await self._connect(peer, address)
@@ -299,7 +299,7 @@ class FailureDetector:
                 if loop.time() - since >= grace and peer not in self._suspects:
                     self._suspects.add(peer)
                     self.wake()
-                backoff = min(backoff, REFUSED_BACKOFF_FRACTION * grace)
+                backoff.delay = min(backoff.delay, REFUSED_BACKOFF_FRACTION * grace)
             else:
                 since = None
                 self._refusing.discard(peer)
@@ -308,10 +308,9 @@ class FailureDetector:
                     started = loop.time()
                     await self._wait_closed(connection)
                     if loop.time() - started > MIN_RETRY_DELAY:
-                        backoff = MIN_RETRY_DELAY
+                        backoff.reset()
                         continue  # reconnect now: a dead peer's port already refuses connections
-            await asyncio.sleep(backoff)
-            backoff = min(2 * backoff, POLL_INTERVAL)
+            await backoff.sleep()
 
     async def _connect(self, peer: PeerId, address: str) -> Channel | None:
         """Return a connection to a peer, or None if its liveness cannot be determined.

@@ -9,10 +9,11 @@ from __future__ import annotations
 from typing import Protocol
 
 from paramserver.base.identity import PeerId
+from paramserver.client.routing import Router
 from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.sections import PeerConfig
-from paramserver.config.spec.run import WorkerScope
+from paramserver.config.spec.run import RunSpec, WorkerScope
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.requests import Handler
 from paramserver.scheduler.host import SchedulerHost
@@ -60,6 +61,12 @@ class PeerContext(Protocol):
     @property
     def runs(self) -> SchedulerHost:
         """Locates the active runs and their schedulers."""
+
+
+def run_router(peer: PeerContext, spec: RunSpec, timeout: float | None = None) -> Router:
+    """Return a router for the table of one attempt of a run; by default with the run's timeout."""
+    timeout = timeout or spec.timeout
+    return Router(peer.pool, peer.maps, spec.table_name, spec.attempt, timeout=timeout)
 
 
 class Role(Protocol):

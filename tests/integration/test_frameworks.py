@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 import paramserver
-from paramserver.client.table import PulledTable, TableClient
+from paramserver.client.results import PulledTable
+from paramserver.client.table import TableClient
 from paramserver.config.spec.table import TableSpec
 from tests.harness.process import Running, run
 from tests.harness.shard_thread import shard_thread

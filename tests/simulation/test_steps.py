@@ -15,7 +15,9 @@ from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.checkpoint.runs.snapshots import SnapshotClient
-from paramserver.client.table import PartialSum, PulledTable, StepOutcome
+from paramserver.client.results import PulledTable
+from paramserver.client.routing import Router
+from paramserver.client.steps import PartialSum, StepOutcome
 from paramserver.cluster.messages import CreateTable
 from paramserver.config.spec.groups import ParameterGroup
 from paramserver.config.spec.reduction import subtrees
@@ -24,6 +26,7 @@ from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import DeadlineExceeded, RequestFailed, StepNotOpen
 from paramserver.peer.peer import Peer
 from paramserver.shard.messages import PushSums
+from paramserver.training.worker.table import WorkerTable
 from tests.harness.cluster import tree_sum
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.loop import SimulatedLoop
@@ -53,6 +56,10 @@ def sums_of(weights: Floats, step: int, share: Span) -> list[PartialSum]:
         PartialSum(span, len(span), tree_sum(leaves[span.start : span.stop]))
         for span in subtrees(share, MICROBATCHES)
     ]
+
+
+class StepClient(WorkerTable, SnapshotClient):
+    """A handle that pushes like a worker, and takes snapshots like a driver."""
 
 
 class Rig:
@@ -85,10 +92,12 @@ class Rig:
         await asyncio.sleep(1.0)
         await self.client().initialize(INITIAL)
 
-    def client(self, peer: Peer | None = None) -> SnapshotClient:
+    def client(self, peer: Peer | None = None) -> StepClient:
         peer = peer or self.peer
         attempt = peer.view.map.tables["t"].attempt
-        return SnapshotClient(peer.pool, peer.maps, "t", attempt, PeerId("w", 1), timeout=TIMEOUT)
+        return StepClient(
+            Router(peer.pool, peer.maps, "t", attempt, timeout=TIMEOUT), PeerId("w", 1)
+        )
 
     def chain(self, index: int) -> list[Member]:
         """Return the replicas of a slice, the primary first."""

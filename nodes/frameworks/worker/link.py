@@ -23,7 +23,8 @@ from nodes.frameworks.messages import (
 from nodes.frameworks.worker.output import Output
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.clock import PauseAwareClock
-from paramserver.base.timing import MAX_RETRY_DELAY, MIN_RETRY_DELAY, POLL_INTERVAL
+from paramserver.base.timing import POLL_INTERVAL
+from paramserver.base.waiting import Backoff
 from paramserver.checkpoint.rows import MappedRows
 from paramserver.errors import NotReady, RequestFailed, TryAgain, Unsupported
 from paramserver.peer.peer import Peer
@@ -139,7 +140,7 @@ class DriverLink:
     async def _request(
         self, message: RequestMessage[A], body: bytes = b"", into: memoryview | None = None
     ) -> A:
-        cluster, delay = self._cluster, MIN_RETRY_DELAY
+        cluster, backoff = self._cluster, Backoff()
         started = self._loop.time()
         clock = PauseAwareClock(started, 2 * cluster.timeout)
         while True:
@@ -160,8 +161,7 @@ class DriverLink:
                     raise TryAgain(
                         f"{driver} was unreachable for {cluster.recovery_timeout:g} s: {error}"
                     ) from None
-            await asyncio.sleep(delay)
-            delay = min(2 * delay, MAX_RETRY_DELAY)
+            await backoff.sleep()
 
 
 def _is_visible(model: ModelFilePart) -> bool:

@@ -207,7 +207,7 @@ class Checkpointer:
         """
         assert now.state is not None
         # A deposed primary would lack pushes that the scheduler's state counts.
-        await self._client.wait_for_chain_version(now.chain_version)
+        await self._client.router.wait_for_chain_version(now.chain_version)
         table = await take(None)
         steps = {int(step) for step in table.versions[:, 1]}
         if now.step is None or steps == {now.step}:

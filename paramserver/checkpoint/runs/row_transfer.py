@@ -15,11 +15,10 @@ import numpy as np
 from paramserver.base.timing import PROBE_TIMEOUT
 from paramserver.base.waiting import gather_or_cancel
 from paramserver.client.retry import Deadline, RetryState
-from paramserver.client.routing import Router
-from paramserver.cluster.map import Member, TableEntry
+from paramserver.client.routing import GroupCall, Router
+from paramserver.cluster.map import Member
 from paramserver.config.spec.rows import KEY_BYTES, RowBlock
 from paramserver.errors import NotReady, ParamserverError, RequestFailed
-from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.wire.registry import RequestMessage
 from paramserver.shard.messages import SliceRef
 from paramserver.shard.rows.messages import (
@@ -52,10 +51,8 @@ class PinnedRows:
         slices: The shard and the update count of each pinned slice.
     """
 
-    def __init__(self, pool: ConnectionPool, router: Router, id_: str, timeout: float) -> None:
-        self._pool = pool
-        self._router = router
-        self._timeout = timeout
+    def __init__(self, router: Router, id_: str) -> None:
+        self._router, self._pool, self._timeout = router, router.pool, router.timeout
         self.id = id_
         self.holders: dict[Member, None] = {}
         self.slices: dict[int, tuple[Member, int]] = {}
@@ -120,7 +117,7 @@ class PinnedRows:
 
     def _is_replica(self, holder: Member) -> bool:
         """Return False once the leader has replaced a shard in all of the table's chains."""
-        entry, members = self._router.route()[0], self._router.source.view.map.members
+        entry, members = self._router.entry, self._router.source.view.map.members
         return any(members[at].id == holder.id for block in entry.blocks for at in block.chain)
 
     def _store(self, index: int, store: int) -> PinnedStore:
@@ -169,35 +166,24 @@ class RowUpload:
     """Sends rows to the slices of a table that has no weights yet.
 
     Args:
-        pool: Connections to the shards.
-        table: The table's name.
         sources: The records of each store; None if it has none.
         offsets: For each store, its source's `RowSource.offsets`.
-        timeout: Request timeout in seconds.
     """
 
     def __init__(
-        self,
-        pool: ConnectionPool,
-        table: str,
-        sources: Sequence[RowSource | None],
-        offsets: Sequence[Sequence[int]],
-        timeout: float,
+        self, sources: Sequence[RowSource | None], offsets: Sequence[Sequence[int]]
     ) -> None:
-        self._pool = pool
-        self._table = table
         self._sources = sources
         self._offsets = offsets
-        self._timeout = timeout
         self._slots = asyncio.Semaphore(MAX_UPLOADS)
 
     def count(self, index: int) -> int:
         """Return the number of records in all stores of a slice."""
         return sum(offsets[index + 1] - offsets[index] for offsets in self._offsets)
 
-    async def send(self, entry: TableEntry, holder: Member, index: int, retry: RetryState) -> None:
+    async def send(self, call: GroupCall, index: int) -> None:
         """Send the records that the primary of a slice still lacks."""
-        loop, ref = asyncio.get_running_loop(), SliceRef(index, entry.chain_versions[index])
+        loop, ref = asyncio.get_running_loop(), SliceRef(index, call.entry.chain_versions[index])
         for store, source in enumerate(self._sources):
             first, last = self._offsets[store][index : index + 2]
             offset = 0
@@ -205,19 +191,15 @@ class RowUpload:
                 stop = min(start + _chunk_rows(source.width), last)
                 async with self._slots:
                     block = await loop.run_in_executor(None, source.read, start, stop)
-                    reply = await self._pool.request(
-                        holder.address,
-                        LoadRows(self._table, ref, store, offset, stop - start),
-                        block.buffers(),
-                        timeout=min(retry.remaining, self._timeout),
-                        on_progress=retry.on_progress,
-                        attempt=entry.attempt,
-                    )
+                    message = LoadRows(call.router.table, ref, store, offset, stop - start)
+                    reply = await call.request(message, block.buffers())
                     del block
                 if reply.loaded is None:
                     return
                 if reply.loaded <= offset:
-                    raise NotReady(f"{holder.name} has lost the rows that it was sent: retry")
+                    raise NotReady(
+                        f"{call.group.member.name} has lost the rows that it was sent: retry"
+                    )
                 if reply.loaded == offset + stop - start:
-                    retry.deadline.restart()
+                    call.retry.deadline.restart()
                 offset = reply.loaded

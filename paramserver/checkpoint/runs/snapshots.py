@@ -13,10 +13,9 @@ import numpy.typing as npt
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.runs.row_transfer import PinnedRows, RowSource, RowUpload
-from paramserver.client.retry import Deadline, RetryState, send_to_all
-from paramserver.client.routing import SliceGroup, slice_refs
+from paramserver.client.retry import Deadline
+from paramserver.client.routing import GroupCall
 from paramserver.client.table import TableClient
-from paramserver.cluster.map import TableEntry
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
 from paramserver.shard.messages import ReadSnapshot, Restore, SnapshotVersion
@@ -60,15 +59,12 @@ class SnapshotClient(TableClient):
 
     _snapshots = 0
 
-    def _arrays_per_request(self, entry: TableEntry) -> int:
-        return 1 + state_count(entry.spec.optimizer.name)
-
     @contextlib.asynccontextmanager
     async def pin_rows(self) -> AsyncIterator[PinnedRows]:
         """Yield the ``rows`` for `snapshot`; they stay pinned until the block or this process ends."""
         self._snapshots += 1
-        name = f"{self._me.incarnation}-{self._snapshots}-{self.name}-{self._router.attempt}"
-        pinned = PinnedRows(self._pool, self._router, name, self._timeout)
+        name = f"{self.me.incarnation}-{self._snapshots}-{self.name}-{self.router.attempt}"
+        pinned = PinnedRows(self.router, name)
         keeping = asyncio.create_task(pinned.keep())
         try:
             yield pinned
@@ -99,22 +95,14 @@ class SnapshotClient(TableClient):
             Rejected: A shard has already passed ``step``.
             RequestFailed, NotReady: A shard did not respond, or did not reach ``step``, in time.
         """
-        entry, groups = self._router.route()
-        state = TableState.empty(entry.spec)
-        pending = {index for group in groups for index in group.indices}
+        state, pending = TableState.empty(self._spec), set(range(self._spec.slices))
 
-        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
-            into = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
+        async def send(call: GroupCall) -> None:
+            group = call.group
             if rows is not None:
                 rows.holders[group.member] = None
-            reply = await self._pool.request(
-                group.member.address,
-                ReadSnapshot(self.name, slice_refs(entry, group), step, rows.id if rows else None),
-                timeout=retry.remaining,
-                on_progress=retry.on_progress,
-                into=into,
-                attempt=entry.attempt,
-            )
+            message = ReadSnapshot(self.name, call.refs, step, rows.id if rows else None)
+            reply = await call.request(message, into=[*map(call.part, state.arrays)])
             if reply.ready:
                 state.versions[list(group.indices)] = reply.versions
                 pending.difference_update(group.indices)
@@ -128,13 +116,7 @@ class SnapshotClient(TableClient):
 
         while pending:
             last_round = overdue()
-            deadline = Deadline(self._timeout)
-            await send_to_all(
-                self._router,
-                send_group,
-                deadline,
-                lambda group: not pending.isdisjoint(group.indices),
-            )
+            await self.router.send_to_all(send, slices=pending, arrays=len(state.arrays))
             if pending and last_round:
                 raise NotReady(f"the shards of table {self.name!r} did not reach step {step}")
         return state
@@ -160,24 +142,18 @@ class SnapshotClient(TableClient):
             else [0] * (slices + 1)
             for source in rows
         ]
-        upload = RowUpload(self._pool, self.name, rows, offsets, self._timeout)
+        upload = RowUpload(rows, offsets)
 
-        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
+        async def send(call: GroupCall) -> None:
+            group = call.group
             for index in group.indices:
-                await upload.send(entry, group.member, index, retry)
+                await upload.send(call, index)
             counts = tuple(map(upload.count, group.indices)) if rows else ()
-            parts = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
             versions = [
                 SnapshotVersion(int(n), int(step))
                 for n, step in state.versions[list(group.indices)]
             ]
-            await self._pool.request(
-                group.member.address,
-                Restore(self.name, slice_refs(entry, group), versions, counts),
-                parts,
-                timeout=min(retry.remaining, self._timeout),
-                on_progress=retry.on_progress,
-                attempt=entry.attempt,
-            )
+            message = Restore(self.name, call.refs, versions, counts)
+            await call.request(message, [*map(call.part, state.arrays)])
 
-        await send_to_all(self._router, send_group, Deadline(timeout))
+        await self.router.send_to_all(send, Deadline(timeout), arrays=len(state.arrays))

@@ -110,13 +110,12 @@ class DurableTables:
         entry = self._view.map.tables.get(name)
         if entry is None or entry.storage is None:
             return
-        router = Router(LocalMap(self._view), name, entry.attempt)
+        router = Router(
+            self._pool, LocalMap(self._view), name, entry.attempt, timeout=self._timeout
+        )
         try:
             await request_checkpoint(
-                self._pool,
                 router,
-                name,
-                timeout=self._timeout,
                 retry_for=max(LEAVE_TIMEOUT, self._timeout),  # long enough for a failover
                 leaving=self._me,
                 is_done=lambda: self._writer.is_saved(name),

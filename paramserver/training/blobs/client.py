@@ -11,12 +11,10 @@ from paramserver.base.clock import PauseAwareClock
 from paramserver.base.files import content_hash
 from paramserver.base.timing import (
     MAX_FAILED_TRANSFERS,
-    MAX_RETRY_DELAY,
-    MIN_RETRY_DELAY,
     POLL_INTERVAL,
     PROBE_TIMEOUT,
 )
-from paramserver.base.waiting import gather_or_cancel
+from paramserver.base.waiting import Backoff, gather_or_cancel
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, Unsupported
 from paramserver.rpc.pool import ConnectionPool
@@ -135,7 +133,7 @@ class BlobClient:
     async def _fetch_chunk(self, digest: str, offset: int, into: memoryview) -> int:
         """Fill ``into``, retrying while there is progress; return the size of the whole blob."""
         spec, chunk = self._spec, Chunk(digest, offset, len(into))
-        failures, delay = 0, MIN_RETRY_DELAY
+        failures, backoff = 0, Backoff()
 
         def on_progress(size: int) -> None:
             if failures < MAX_FAILED_TRANSFERS:
@@ -150,8 +148,7 @@ class BlobClient:
                     raise
                 except ParamserverError as error:
                     reason, failures = str(error), failures + 1
-                    await asyncio.sleep(delay)
-                    delay = min(2 * delay, MAX_RETRY_DELAY)
+                    await backoff.sleep()
                 else:
                     if isinstance(reply, ChunkReply):
                         self.record_progress(len(into) or 1)

@@ -12,9 +12,9 @@ from typing import NamedTuple
 from paramserver.base.timing import (
     LONG_POLL_FRACTION,
     MAX_FAILED_TRANSFERS,
-    MAX_RETRY_DELAY,
     MIN_RETRY_DELAY,
 )
+from paramserver.base.waiting import Backoff
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, Unsupported
 from paramserver.rpc.pool import ConnectionPool
@@ -114,7 +114,7 @@ class BlobServer:
 
     async def _wanted(self) -> list[Chunk]:
         """Poll the relay until it replies. The driver itself decides when the run is lost."""
-        spec, delay = self._spec, MIN_RETRY_DELAY
+        spec, backoff = self._spec, Backoff()
         while True:
             poll = AwaitWantedChunks(spec.name, [*self._uploading], self._progress)
             try:
@@ -122,8 +122,7 @@ class BlobServer:
                     self._relay(), poll, timeout=spec.timeout, attempt=spec.attempt
                 )
             except ParamserverError:
-                await asyncio.sleep(delay)
-                delay = min(2 * delay, MAX_RETRY_DELAY)
+                await backoff.sleep()
             else:
                 return [chunk for chunk in reply.chunks if chunk not in self._uploading]
 

@@ -14,8 +14,7 @@ from typing import Any
 
 from paramserver.base.files import open_atomic
 from paramserver.base.identity import new_identity
-from paramserver.base.timing import MAX_RETRY_DELAY, MIN_RETRY_DELAY
-from paramserver.base.waiting import gather_or_cancel
+from paramserver.base.waiting import Backoff, gather_or_cancel
 from paramserver.base.wording import echo
 from paramserver.cluster.coordination.connecting import connect_observer
 from paramserver.cluster.coordination.coordinator import Coordinator
@@ -232,7 +231,7 @@ class StoredRuns:
     ) -> list[RunState]:
         """Send a request to the shard that replied last, and then to the others in turn."""
         now, cluster = asyncio.get_running_loop().time, self._cluster
-        deadline, delay = now() + cluster.recovery_timeout, MIN_RETRY_DELAY
+        deadline, backoff = now() + cluster.recovery_timeout, Backoff()
         notice_at = now() + NOTICE_AFTER
         while True:
             try:
@@ -250,8 +249,7 @@ class StoredRuns:
                     )
                 self._failed.update(filter(None, [self._address]))
                 self._address = None
-                await asyncio.sleep(delay)
-                delay = min(2 * delay, MAX_RETRY_DELAY)
+                await backoff.sleep()
             else:
                 return [parse(RunState, text, "a run's state") for text in reply.states]
 

@@ -34,7 +34,7 @@ from paramserver.checkpoint.runs.files import (
 from paramserver.checkpoint.runs.row_state import write_rows
 from paramserver.checkpoint.runs.row_transfer import PinnedRows
 from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
-from paramserver.client.table import PulledTable
+from paramserver.client.results import PulledTable
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import (
     BadCheckpoint,
@@ -49,7 +49,7 @@ from paramserver.errors import (
     Unsupported,
 )
 from paramserver.scheduler.messages import BestModelSaved, BestWeights, CheckpointDone
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, run_router
 from paramserver.training.driver import best_model
 from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.directory import run_directory
@@ -93,9 +93,7 @@ class RunSaver:
         self._solver = solver
         self._resume, self._weights = plan.resume, plan.weights
         self._loop = asyncio.get_running_loop()
-        self._client = SnapshotClient(
-            peer.pool, peer.maps, spec.table_name, spec.attempt, peer.me, timeout=spec.timeout
-        )
+        self._client = SnapshotClient(run_router(peer, spec), peer.me)
         self._checkpointer = Checkpointer(
             spec,
             peer.pool,
@@ -364,10 +362,10 @@ class RunSaver:
         patience = self._spec.recovery_timeout if self._spec.table.rows else 0.0
         progressed = self._loop.time()
         while True:
-            before = self._client.transferred
+            before = self._client.router.transferred
             await asyncio.sleep(self._spec.heartbeat_interval)
             now = self._loop.time()
-            progressed = now if self._client.transferred > before else progressed
+            progressed = now if self._client.router.transferred > before else progressed
             if now - progressed <= patience:
                 with contextlib.suppress(ParamserverError):
                     await pool.request(self._scheduler(), message, timeout=self._spec.timeout)

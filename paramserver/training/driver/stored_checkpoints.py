@@ -30,13 +30,12 @@ from paramserver.checkpoint.runs.files import StoredSlices, attempt_and_step
 from paramserver.checkpoint.tables.checkpointer import MAX_ABANDONED
 from paramserver.checkpoint.tables.primaries import Primaries
 from paramserver.checkpoint.tables.runs import CheckpointId
-from paramserver.client.retry import Deadline, RetryState, send_to_all
-from paramserver.client.routing import Router, SliceGroup, slice_refs
-from paramserver.cluster.map import TableEntry
+from paramserver.client.retry import Deadline
+from paramserver.client.routing import GroupCall
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import NotReady, OutOfMemory, Rejected, StorageFailed
 from paramserver.rpc.wire.registry import RequestMessage
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, run_router
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +59,7 @@ class StoredCheckpoints:
 
     def __init__(self, spec: RunSpec, peer: PeerContext, resumed: StoredSlices | None) -> None:
         self._spec, self._peer = spec, peer
-        self._router = Router(peer.maps, spec.table_name, spec.attempt)
+        self._router = run_router(peer, spec)
         # An attached driver has no tenure, but must be able to delete what it has resumed from.
         origin = CheckpointId.parse(resumed.checkpoint) if resumed is not None else None
         self._tenure = spec.tenure or (origin.tenure if origin is not None else 0)
@@ -78,7 +77,7 @@ class StoredCheckpoints:
         return self._available
 
     def _primaries(self) -> Primaries:
-        self._router.route()  # raises unless the map has this attempt
+        self._router.groups()  # raises unless the map has this attempt
         spec, peer = self._spec, self._peer
         return Primaries(peer.pool, peer.view.map, spec.table_name, spec.timeout)
 
@@ -154,14 +153,7 @@ class StoredCheckpoints:
 
     async def _ask(self, message: RequestMessage[Acknowledged]) -> None:
         """Send a request that any shard can serve to the primary of the first slice."""
-
-        async def send(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
-            if 0 in group.indices:
-                await self._peer.pool.request(
-                    group.member.address, message, timeout=retry.remaining
-                )
-
-        await send_to_all(self._router, send, Deadline(self._spec.timeout))
+        await self._router.send_to_all(lambda call: call.request(message), slices=[0])
 
     async def load(self, stored: StoredSlices) -> None:
         """Have the primaries load their slices, for as long as they work on it.
@@ -172,48 +164,36 @@ class StoredCheckpoints:
         """
         failed: set[tuple[int, ...]] = set()
 
-        async def send(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
-            files = [stored.slices[index] for index in group.indices]
-            message = LoadSlices(
-                self._spec.table_name, slice_refs(entry, group), stored.checkpoint, files
-            )
+        async def send(call: GroupCall) -> None:
+            files = [stored.slices[index] for index in call.group.indices]
+            message = LoadSlices(self._spec.table_name, call.refs, stored.checkpoint, files)
             while True:  # the primary bounds the wait: it fails if its storage makes no progress
                 try:
-                    reply = await self._peer.pool.request(
-                        group.member.address,
-                        message,
-                        timeout=min(retry.remaining, self._spec.timeout),
-                        on_progress=retry.on_progress,
-                        attempt=entry.attempt,
-                    )
+                    reply = await call.request(message)
                 except (StorageFailed, OutOfMemory):
-                    failed.add(group.indices)
+                    failed.add(call.group.indices)
                     raise
                 if not reply.slices:
                     return
-                if group.indices not in failed:  # or a slow failure would be retried forever
-                    retry.restart()
+                if call.group.indices not in failed:  # or a slow failure would be retried forever
+                    call.retry.restart()
 
-        await send_to_all(self._router, send, Deadline(self._spec.recovery_timeout))
+        await self._router.send_to_all(send, Deadline(self._spec.recovery_timeout))
 
     async def read_weights(self, stored: StoredSlices) -> Floats:
         """Return the dense weights of stored slices, float32 [size]; raises like `load`."""
         spec = self._spec
         weights, bounds = aligned(spec.table.size), spec.table.bounds
 
-        async def send(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
-            for index in group.indices:
+        async def send(call: GroupCall) -> None:
+            for index in call.group.indices:
                 if bounds[index] < bounds[index + 1]:
-                    await self._peer.pool.request(
-                        group.member.address,
-                        ReadStoredWeights(
-                            spec.name, stored.checkpoint, index, stored.slices[index]
-                        ),
-                        timeout=min(retry.remaining, spec.timeout),
-                        on_progress=retry.on_progress,
+                    file = stored.slices[index]
+                    await call.request(
+                        ReadStoredWeights(spec.name, stored.checkpoint, index, file),
                         into=[weights[bounds[index] : bounds[index + 1]].data.cast("B")],
                     )
-                    retry.deadline.restart()
+                    call.retry.deadline.restart()
 
-        await send_to_all(self._router, send, Deadline(spec.recovery_timeout))
+        await self._router.send_to_all(send, Deadline(spec.recovery_timeout))
         return weights

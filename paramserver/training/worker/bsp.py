@@ -18,7 +18,7 @@ from paramserver.base.arrays import Floats, aligned
 from paramserver.base.spans import Span
 from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.base.waiting import precise_clock
-from paramserver.client.table import PartialSum, TableClient
+from paramserver.client.steps import PartialSum
 from paramserver.config.spec.groups import MAX_UNUSED_RANGES, Groups, first_difference, intersection
 from paramserver.config.spec.reduction import children, subtrees
 from paramserver.config.spec.rows import Rows, add_blocks
@@ -39,6 +39,7 @@ from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import MAX_SAMPLES, SpeedMeter
+from paramserver.training.worker.table import WorkerTable
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +77,7 @@ class BspTrainer:
         self,
         spec: RunSpec,
         reporter: Reporter,
-        table: TableClient,
+        table: WorkerTable,
         prefetcher: WeightPrefetcher,
         thread: ComputeThread,
     ) -> None:

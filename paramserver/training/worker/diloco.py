@@ -23,8 +23,7 @@ from paramserver.base.arrays import Floats, aligned
 from paramserver.base.spans import Span
 from paramserver.base.timing import MIN_REPORT_INTERVAL, report_interval
 from paramserver.base.waiting import Notifier, root_cause
-from paramserver.client.pulled_table import PulledTable
-from paramserver.client.table import TableClient
+from paramserver.client.results import PulledTable
 from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
 from paramserver.errors import NonFinite
 from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, TrainRange
@@ -36,6 +35,7 @@ from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.local_weights import LocalWeights
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.stopwatch import Stopwatch
+from paramserver.training.worker.table import WorkerTable
 from paramserver_kernels.engine.magnitude import is_finite
 
 log = logging.getLogger(__name__)
@@ -133,7 +133,7 @@ class DilocoTrainer:
         self,
         spec: RunSpec,
         reporter: Reporter,
-        table: TableClient,
+        table: WorkerTable,
         thread: ComputeThread,
         stopwatch: Stopwatch,
     ) -> None:
@@ -293,9 +293,8 @@ class DilocoTrainer:
             return RoundRules(examples, workers, quorum, grace, grace + self._spec.timeout, sync)
 
         with self._stopwatch.measure("network"):
-            outcome = await self._table.push(
+            outcome = await self._table.push_checked(
                 change,
-                finite=True,
                 computed_from=session.shared.versions.tolist(),
                 timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
                 slices=fragment.slices,
@@ -308,7 +307,7 @@ class DilocoTrainer:
             _, assignment, position, result = session.unsynced.popleft()
             sums, rate = dict(result.sums), result.learning_rate
             done = RangeDone(assignment, position, result.examples, sums, result.weight, rate)
-            self._reporter.pending.range_done(done, self._table.chain_version)
+            self._reporter.pending.range_done(done, self._table.router.entry.chain_version)
         if not last:
             await self._pull(session, fragment.slices)
         fragment.arrived, fragment.in_flight = not last, not last

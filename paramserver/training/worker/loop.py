@@ -8,9 +8,8 @@ from concurrent.futures import Executor
 from typing import cast
 
 from paramserver.base.spans import Span
-from paramserver.base.timing import LEAVE_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
-from paramserver.base.waiting import precise_clock, root_cause
-from paramserver.client.table import TableClient
+from paramserver.base.timing import LEAVE_TIMEOUT
+from paramserver.base.waiting import Backoff, precise_clock, root_cause
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import Evicted, NonFinite, ParamserverError, ShardFull, TryAgain
 from paramserver.scheduler.evaluation import Split
@@ -34,6 +33,7 @@ from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRO
 from paramserver.training.worker.results import checked
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.stopwatch import Stopwatch
+from paramserver.training.worker.table import WorkerTable
 from paramserver_kernels.codec import REFERENCE
 
 log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ class RunWorker:
         self,
         spec: RunSpec,
         reporter: Reporter,
-        table: TableClient,
+        table: WorkerTable,
         compute: Compute,
         executor: Executor,
         blobs: BlobClient,
@@ -81,7 +81,7 @@ class RunWorker:
         if spec.diloco is not None:
             self._diloco = DilocoTrainer(spec, reporter, table, self._thread, self._stopwatch)
         runner = compute.codec_runner() if isinstance(compute, DeviceCompute) else REFERENCE
-        table.use_compression(spec.table, runner)
+        table.use_compression(runner)
         self._group: asyncio.TaskGroup | None = None
         self._leaving = False
         self._eval_pass = 0
@@ -120,7 +120,7 @@ class RunWorker:
             TryAgain: The scheduler was unreachable for ``recovery_timeout`` seconds.
             ParamserverError: A request failed permanently; the scheduler has been told.
         """
-        delay, last_error = MIN_RETRY_DELAY, ""
+        backoff, last_error = Backoff(), ""
         while True:
             try:
                 return await self._work()
@@ -139,9 +139,9 @@ class RunWorker:
                         f"run {self._spec.name} was unreachable for "
                         f"{self._spec.recovery_timeout:g} s: {error}"
                     ) from error
-                await asyncio.sleep(delay)
-                recent = self._reporter.seconds_since_reply < 2 * delay
-                delay = MIN_RETRY_DELAY if recent else min(delay * 2, MAX_RETRY_DELAY)
+                await asyncio.sleep(delay := backoff.next())
+                if self._reporter.seconds_since_reply < 2 * delay:
+                    backoff.reset()
                 self._prefetcher.invalidate()
             except Evicted as error:
                 # The error may come from a shard; only the scheduler knows the reason.
@@ -168,7 +168,7 @@ class RunWorker:
             async with asyncio.TaskGroup() as group:
                 self._group = group
                 sending = self._reporter.send_heartbeats(
-                    lambda: self._table.transferred + self._blobs.transferred
+                    lambda: self._table.router.transferred + self._blobs.transferred
                 )
                 heartbeats = group.create_task(sending)
                 try:
@@ -216,7 +216,7 @@ class RunWorker:
 
     async def _wait_for_permit(self, iteration: int) -> None:
         """Wait until the SSP staleness bound allows a pull, and until the cluster map is new enough."""
-        await self._table.wait_for_chain_version(
+        await self._table.router.wait_for_chain_version(
             await self._reporter.wait_for_pull_permit(iteration)
         )
 

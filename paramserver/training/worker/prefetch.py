@@ -7,10 +7,11 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from paramserver.base.arrays import Floats
-from paramserver.client.table import PulledTable, TableClient
+from paramserver.client.results import PulledTable
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import ParamserverError
 from paramserver.training.worker.stopwatch import Stopwatch
+from paramserver.training.worker.table import WorkerTable
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +34,7 @@ class WeightPrefetcher:
 
     def __init__(
         self,
-        table: TableClient,
+        table: WorkerTable,
         spec: TableSpec,
         timeout: float,
         wait_for_permit: Callable[[int], Awaitable[None]] | None,

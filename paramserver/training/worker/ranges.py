@@ -20,8 +20,7 @@ from typing import Any, NamedTuple
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.spans import Span
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.client.push_result import PushResult
-from paramserver.client.table import TableClient
+from paramserver.client.results import PushResult
 from paramserver.config.spec.rows import Rows
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import DeadlineExceeded, NonFinite
@@ -33,6 +32,7 @@ from paramserver.training.worker.downpour import Downpour
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.stopwatch import Stopwatch
+from paramserver.training.worker.table import WorkerTable
 
 
 class Minibatch(NamedTuple):
@@ -74,7 +74,7 @@ class RangeTrainer:
         self,
         spec: RunSpec,
         reporter: Reporter,
-        table: TableClient,
+        table: WorkerTable,
         prefetcher: WeightPrefetcher,
         thread: ComputeThread,
         stopwatch: Stopwatch,
@@ -221,7 +221,7 @@ class RangeTrainer:
         reporter.pending.pushed(outcome)
         reporter.pending.range_done(
             RangeDone(minibatch.work.assignment, span.stop, result.examples, dict(result.sums)),
-            self._table.chain_version,
+            self._table.router.entry.chain_version,
         )
         return True
 
@@ -233,11 +233,10 @@ class RangeTrainer:
         """
         try:
             async with asyncio.timeout(None) as self._push_timeout:
-                return await self._table.push(
+                return await self._table.push_checked(
                     update.values,
                     scale=1.0 / examples if self._spec.mode == "gradient" else 1.0,
                     computed_from=update.versions,
-                    finite=True,
                     rows=update.rows,
                     learning_rate=self._spec.shard_rate(fixed_rate),
                     timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,

@@ -11,7 +11,7 @@ from typing import TypeVar
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import MIN_RETRY_DELAY
-from paramserver.client.push_result import PushResult
+from paramserver.client.results import PushResult
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import (
     Moved,

@@ -12,16 +12,16 @@ from dataclasses import dataclass, replace
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import POLL_INTERVAL
-from paramserver.base.waiting import Notifier, cancel_and_wait
-from paramserver.client.table import TableClient
+from paramserver.base.waiting import Backoff, Notifier, cancel_and_wait
 from paramserver.cluster.map import RunEntry
 from paramserver.config.spec.run import RECIPE_TASK, RunSpec, WorkerScope
 from paramserver.errors import Banned, ParamserverError, StoreError, TryAgain
 from paramserver.training.blobs.client import BlobClient
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, run_router
 from paramserver.training.task import Backend, Compute
 from paramserver.training.worker.loop import RunWorker
 from paramserver.training.worker.reporter import Reporter
+from paramserver.training.worker.table import WorkerTable
 from paramserver_kernels.errors import DeviceError, KernelError
 
 log = logging.getLogger(__name__)
@@ -32,7 +32,6 @@ OPEN_BEFORE_JOINING = 5.0
 A bad device setting fails within this time, before other peers have seen this one. A slow kernel
 compiler takes longer, and the run should know that a worker is on its way.
 """
-MAX_BACKOFF_EXPONENT = 15
 
 
 @dataclass(slots=True)
@@ -251,13 +250,12 @@ class WorkerRole:
                 past.over = past.declined = True
                 return
             compute, fingerprint = built
-            failures = 0
+            # The delays are 0, 1, 3, 7, ... timeouts, up to the recovery timeout.
+            backoff = Backoff(spec.timeout, spec.timeout + spec.recovery_timeout)
             while not self._leaving and not is_moved():
                 me = past.next_identity(peer.me)
                 reporter = self._reporter(me, peer, spec, fingerprint)
-                table = TableClient(
-                    peer.pool, peer.maps, spec.table_name, spec.attempt, me, timeout=spec.timeout
-                )
+                table = WorkerTable(run_router(peer, spec), me)
                 try:
                     status = await self._train(
                         RunWorker(spec, reporter, table, compute, self._thread, blobs)
@@ -268,9 +266,9 @@ class WorkerRole:
                 except Banned:
                     raise
                 except TryAgain as error:
-                    failures = 0 if reporter.has_reported_work else failures + 1
-                    exponent = min(max(failures - 1, 0), MAX_BACKOFF_EXPONENT)
-                    delay = min(spec.timeout * (2**exponent - 1), spec.recovery_timeout)
+                    if reporter.has_reported_work:
+                        backoff.reset()
+                    delay = 0 if reporter.has_reported_work else backoff.next() - spec.timeout
                     log.warning("%s: rejoining in %g s", error, delay)
                     loop = asyncio.get_running_loop()
                     await loop.run_in_executor(self._thread, compute.release_buffers)

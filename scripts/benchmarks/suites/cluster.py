@@ -13,7 +13,8 @@ import numpy as np
 
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
-from paramserver.client.table import PulledTable, TableClient
+from paramserver.client.results import PulledTable
+from paramserver.client.table import TableClient
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.config.spec.table import Optimizer
 from paramserver.errors import DeadlineExceeded

@@ -86,7 +86,7 @@ async def _push_during(
     with _acknowledgments() as times:
         while not (durations and task.done()):
             started = time.perf_counter()
-            await table.push(gradient, finite=True)
+            await table.push_checked(gradient)
             durations.append(time.perf_counter() - started)
     return max(b - a for a, b in itertools.pairwise(times)), statistics.fmean(durations)
 

@@ -8,8 +8,10 @@ import numpy as np
 
 from paramserver.base.spans import Span
 from paramserver.client.connect import Client
-from paramserver.client.table import PartialSum, PulledTable
+from paramserver.client.results import PulledTable
+from paramserver.client.steps import PartialSum
 from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.training.worker.table import WorkerTable
 from scripts.benchmarks.harness.machine import megabytes
 from scripts.benchmarks.harness.processes import Children
 from scripts.benchmarks.harness.reporter import Reporter
@@ -87,7 +89,8 @@ class Worker:
         for step in range(STEPS):
             if step % (WORKERS + 1) == self._index:
                 await asyncio.sleep(self._delay)
-            await self._table.push_sums(
+            worker = WorkerTable(self._table.router, self._table.me)
+            await worker.push_sums(
                 sums, step=step, microbatches=WORKERS, into=self._weights, early=True
             )
         return {}

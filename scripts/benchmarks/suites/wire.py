@@ -12,10 +12,13 @@ import numpy as np
 from paramserver.base.arrays import aligned
 from paramserver.base.spans import Span
 from paramserver.client.connect import Client
-from paramserver.client.table import PartialSum, PulledTable, TableClient
+from paramserver.client.results import PulledTable
+from paramserver.client.steps import PartialSum
+from paramserver.client.table import TableClient
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import ConnectionLost
 from paramserver.rpc.tcp.tls.credentials import load_credentials
+from paramserver.training.worker.table import WorkerTable
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.processes import Children
@@ -123,15 +126,16 @@ class Ours:
             elif self._kind == "received":
                 await self._push_step()
             else:
-                await self._table.push(
-                    self._gradient, computed_from=self._pulled.versions.tolist(), finite=True
+                await self._table.push_checked(
+                    self._gradient, computed_from=self._pulled.versions.tolist()
                 )
         return {"seconds": (time.perf_counter() - start) / count}
 
     async def _push_step(self) -> None:
         """Push all of step 0. Only the first push, which is not timed, updates the weights."""
         sums = [PartialSum(Span(0, 1), 1, self._gradient)]
-        await self._table.push_sums(sums, step=0, microbatches=1, into=None, early=True)
+        worker = WorkerTable(self._table.router, self._table.me)
+        await worker.push_sums(sums, step=0, microbatches=1, into=None, early=True)
 
 
 class RawSocket:

@@ -10,6 +10,7 @@ import numpy as np
 
 from paramserver.base.identity import PeerId
 from paramserver.client.operator import Operator
+from paramserver.client.routing import Router
 from paramserver.client.sparse import SparseTableClient
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import Chain
@@ -125,9 +126,9 @@ class Library:
         me = PeerId(f"client-{index}", FIRST_INCARNATION)
         entry = self._maps.view.map.tables[TABLE]
         table = TableClient(
-            self._pool, self._maps, TABLE, entry.attempt, me, timeout=CLIENT_TIMEOUT
+            Router(self._pool, self._maps, TABLE, entry.attempt, timeout=CLIENT_TIMEOUT), me
         )
-        return SparseTableClient(table, entry.spec) if self._sparse else table
+        return SparseTableClient(table) if self._sparse else table
 
     async def _push(self, index: int, settled: asyncio.Future[None]) -> None:
         table, loop = self._open(index), self._cluster.fabric.loop

@@ -20,9 +20,7 @@ from unittest import mock
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.client.compressed import ShadowClient
-from paramserver.client.push_result import PushResult
-from paramserver.client.table import TableClient
+from paramserver.client.results import PushResult
 from paramserver.config.spec.run import DilocoSpec, RunSpec
 from paramserver.config.spec.table import CodecName, Compression, Optimizer, shadow_bytes
 from paramserver.shard.compression.shadows import NO_SHADOW, SliceShadows
@@ -31,6 +29,7 @@ from paramserver.shard.jobs import Job, Merge
 from paramserver.shard.messages import RoundRules
 from paramserver.shard.rounds import state as rounds
 from paramserver.shard.slice import Round, Slice
+from paramserver.training.worker.table import ShadowClient, WorkerTable
 from tests.harness.simulation.arithmetic import INITIAL_WEIGHT
 from tests.harness.simulation.controls import RATE_UNIT
 from tests.harness.simulation.faults import TERMINATE, Fault
@@ -218,7 +217,7 @@ class Ledger:
         self._pushes: dict[tuple[PushId, int], Pushed] = {}
         self._acknowledged: list[tuple[PushId, int]] = []
         self._versions: dict[tuple[int, bytes], tuple[PushId, ...]] = {}
-        self._changes: dict[tuple[TableClient, int], Floats] = {}
+        self._changes: dict[tuple[WorkerTable, int], Floats] = {}
         for index, span in enumerate(self._spans):
             initial = np.full(span.stop - span.start, INITIAL_WEIGHT, np.float32)
             self._versions[index, initial.tobytes()] = ()
@@ -226,17 +225,17 @@ class Ledger:
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         """Observe all pushes and rounds."""
-        encode, push, finish = TableClient.encode, TableClient.push, rounds.RoundWork.finish
+        encode, push, finish = WorkerTable.encode, WorkerTable.push_checked, rounds.RoundWork.finish
 
-        def on_encode(client: TableClient, change: Floats, slices: Any = None, *rest: Any) -> Any:
+        def on_encode(client: WorkerTable, change: Floats, slices: Any = None, *rest: Any) -> Any:
             for index in slices or ():
                 self._changes[client, index] = change[self._spans[index]].copy()
             return encode(client, change, slices, *rest)
 
-        async def on_push(client: TableClient, values: Any, **options: Any) -> PushResult:
+        async def on_push(client: WorkerTable, values: Any, **options: Any) -> PushResult:
             if options.get("rules") is None:
                 return await push(client, values, **options)
-            push_id = PushId(client._router.attempt, *client._me, client._sequence)
+            push_id = PushId(client.router.attempt, *client.me, client._sequence)
             for index in options["slices"]:
                 self._record_push(client, push_id, index, values, options["rules"]().examples)
             result = await push(client, values, **options)
@@ -266,7 +265,7 @@ class Ledger:
             finish(work, job)
 
         with (
-            mock.patch.multiple(TableClient, encode=on_encode, push=on_push),
+            mock.patch.multiple(WorkerTable, encode=on_encode, push_checked=on_push),
             mock.patch("paramserver.shard.service.closes_at", on_closes_at),
             mock.patch("paramserver.shard.service.overtaken", on_overtaken),
             mock.patch.object(rounds.RoundWork, "finish", on_finish),
@@ -274,7 +273,7 @@ class Ledger:
             yield
 
     def _record_push(
-        self, client: TableClient, push: PushId, index: int, values: Floats | Encoded, examples: int
+        self, client: WorkerTable, push: PushId, index: int, values: Floats | Encoded, examples: int
     ) -> None:
         """Check that a push holds the steps on its examples and nothing else, such as a rebase."""
         spec, unit = self._spec, RATE_UNIT / self._spec.batch_size

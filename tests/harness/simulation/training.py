@@ -17,7 +17,7 @@ from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS
 from paramserver.config.spec.run import RunSpec
 from paramserver.scheduler.run_document import JournalEvent, RunDocument
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, run_router
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive, latest_resume
@@ -82,14 +82,7 @@ class SgdSolver:
     async def run(self) -> None:
         """Take one step per minibatch until the epochs are done."""
         spec, peer = self._spec, self._peer
-        table = TableClient(
-            peer.pool,
-            peer.maps,
-            spec.table_name,
-            spec.attempt,
-            peer.me,
-            timeout=spec.recovery_timeout,
-        )
+        table = TableClient(run_router(peer, spec, spec.recovery_timeout), peer.me)
         steps = spec.epochs * spec.examples // spec.batch_size
         async with table.vectors() as vectors:
             objective = RunObjective(spec, peer, vectors, 0.0, 0)

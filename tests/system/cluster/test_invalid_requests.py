@@ -274,7 +274,7 @@ async def test_push_is_not_retried_after_its_dedup_record_expired(
     table = await rig.table()
     await table.push(ONE)
     await (await rig.client.open_table("t")).push(ONE)
-    pool, lost = table._pool, []
+    pool, lost = table.router.pool, []
     real = pool.request
 
     async def request(address: str, message: Any, *body: Any, **how: Any) -> Any:

@@ -18,6 +18,7 @@ from paramserver.peer.peer import Peer
 from paramserver.shard.compression.slices import Encoded, SliceCodec
 from paramserver.shard.messages import RoundRules
 from paramserver.shard.replication.rounds import Replay
+from paramserver.training.worker.table import WorkerTable
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster, until
 
@@ -58,9 +59,9 @@ async def test_chain_of_three_gets_the_pushes_and_survives_two_failovers(
         shards = [*lives]
         await until(lambda: all(len(s.coordinator.members.current) > REPLICAS for s in shards))
         first = await client._create_or_roll_back("t", spec, weights.astype("f4"), exist_ok=False)
-        tables = first, await client.open_table("t")
+        tables = [WorkerTable(one.router, one.me) for one in (first, await client.open_table("t"))]
         for table in tables:
-            table.use_compression(spec)
+            table.use_compression()
 
         async def merge() -> int:
             """Apply a round of two pushes, also to the reference; return the bytes replicated."""
@@ -73,7 +74,7 @@ async def test_chain_of_three_gets_the_pushes_and_survives_two_failovers(
                     values = SliceCodec(spec).decode(every, np.frombuffer(sent.of(every), np.uint8))
                 mean += np.asarray(values) * examples / 4
                 rules = partial(RoundRules, examples, 2, 2, 600.0, 600.0)
-                pushes.append(table.push(sent, rules=rules))
+                pushes.append(table.push_checked(sent, rules=rules))
             await asyncio.gather(*pushes)
             velocity[:] = 0.9 * velocity + mean[:-STATE]
             weights[:-STATE] -= 0.7 * (mean[:-STATE] + 0.9 * velocity)

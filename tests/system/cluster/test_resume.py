@@ -13,6 +13,7 @@ from nodes.builtin.driver.resume import resume_plan
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, Checkpoint, load
 from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
+from paramserver.client.routing import Router
 from paramserver.training.result import Result
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
 
@@ -171,7 +172,7 @@ async def test_resume_supersedes_an_attempt_that_died_before_its_first_checkpoin
         assert await host.view.changes.until(lambda: host.view.map.default_run is not None, 30.0)
         await host.coordinator.records.put_config(dead.name, dead.model_dump(mode="json"))
         client = SnapshotClient(
-            host.pool, host.maps, dead.table_name, dead.attempt, host.me, timeout=5.0
+            Router(host.pool, host.maps, dead.table_name, dead.attempt, timeout=5.0), host.me
         )
         other = TableState.empty(dead.table)
         for array in other.arrays:

@@ -26,7 +26,6 @@ from paramserver.checkpoint.runs.files import (
 from paramserver.checkpoint.runs.row_state import write_rows
 from paramserver.checkpoint.runs.row_transfer import PinnedRows
 from paramserver.checkpoint.tensors import write_safetensors
-from paramserver.client.table import TableClient
 from paramserver.config.spec.rows import RowBlock, RowsSpec, coalesce
 from paramserver.errors import BadCheckpoint, ShardFull
 from paramserver.shard.rows import scan
@@ -34,6 +33,7 @@ from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.result import Result
 from paramserver.training.task import Task
+from paramserver.training.worker.table import WorkerTable
 from tests.harness import row_runs
 from tests.harness.cluster import until
 from tests.harness.row_runs import (
@@ -115,14 +115,14 @@ async def test_ids_are_read_once_and_during_the_previous_push(
     undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[tuple[int, int]] = []
-    row_ids, push_sums = row_runs._Compute.row_ids, TableClient.push_sums
+    row_ids, push_sums = row_runs._Compute.row_ids, WorkerTable.push_sums
 
     def recording(compute: Any, split: str, epoch: int, start: int, *others: Any) -> Any:
         if split == "train" and not others[-1].discarded:
             asked.append((epoch, start))
         return row_ids(compute, split, epoch, start, *others)
 
-    async def push_late(table: TableClient, *sums: Any, step: int, **options: Any) -> Any:
+    async def push_late(table: WorkerTable, *sums: Any, step: int, **options: Any) -> Any:
         if options["early"]:  # the worker knows its next step
             epoch, position = divmod(step + 1, STEPS_PER_EPOCH)
             await until(lambda: (epoch, position * BATCH) in asked)
@@ -131,7 +131,7 @@ async def test_ids_are_read_once_and_during_the_previous_push(
 
     waited: list[int] = []
     monkeypatch.setattr(row_runs._Compute, "row_ids", recording)
-    monkeypatch.setattr(TableClient, "push_sums", push_late)
+    monkeypatch.setattr(WorkerTable, "push_sums", push_late)
     async with row_cluster(1, 1) as cluster:
         result = await cluster.train(RowTask().plan(), tmp_path)
     assert waited

@@ -97,16 +97,16 @@ async def test_round_at_rate_one_averages_by_examples_and_closes_at_its_quorum()
         second = await client.open_table("t")
 
         async def push(table: Any, weights: float, *rules: Any, slices: Any = None) -> None:
-            await table.push(start - weights, rules=lambda: RoundRules(*rules), slices=slices)
+            await table.push_checked(
+                start - weights, rules=lambda: RoundRules(*rules), slices=slices
+            )
 
         early = asyncio.create_task(push(first, 4, 3, 2, 2, 0.0, 600.0))
         tables = [peer.store.tables["t"] for peer in running.peers]
         await until(lambda: all(s.round for table in tables for s in table.slices.values()))
         assert (await second.pull() == 8).all()
         with pytest.raises(NonFinite):
-            await second.push(
-                start * np.nan, finite=True, rules=lambda: RoundRules(1, 2, 2, 0.0, 9.0)
-            )
+            await second.push_checked(start * np.nan, rules=lambda: RoundRules(1, 2, 2, 0.0, 9.0))
         await asyncio.gather(early, push(second, 0, 1, 2, 2, 0.0, 600.0))
         assert (await first.pull() == (3 * 4 + 1 * 0) / 4).all()
         await push(first, 7, 5, 2, 1, 0.05, 600.0, slices=range(1, 3))  # the quorum, then the grace

@@ -16,6 +16,7 @@ from paramserver import Optimizer
 from paramserver.base.identity import new_identity
 from paramserver.checkpoint.runs.snapshots import SnapshotClient
 from paramserver.client.connect import Client, open_client
+from paramserver.client.routing import Router
 from paramserver.cluster.messages import CreateTable
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
@@ -61,12 +62,12 @@ class SnapshotLibrary(Client):
     async def open(self, name: str) -> SnapshotClient:
         entry = await self._find(name)
         return SnapshotClient(
-            self._pool, self._maps, name, entry.attempt, self._me, timeout=self._timeout
+            Router(self._pool, self._maps, name, entry.attempt, timeout=self._timeout), self._me
         )
 
     async def create_empty(self, name: str) -> None:
         spec = TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES).model_dump(mode="json")
-        await self._change_tables(CreateTable(name=name, spec=spec), self._deadline())
+        await self._ask_leader(CreateTable(name=name, spec=spec), self._deadline())
 
 
 def shard(**keys: Any) -> Peer:

@@ -29,7 +29,7 @@ from paramserver.checkpoint.runs.files import Checkpoint
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS, TableVectors
 from paramserver.config.spec.run import RunSpec
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, run_router
 from paramserver.training.task import SolverOutcome
 
 UNPENALIZED_SUFFIX = "bias"
@@ -85,12 +85,7 @@ class RecipeSolver:
         """
         spec, checkpoint = self._spec, self._checkpoint
         table = TableClient(
-            self._peer.pool,
-            self._peer.maps,
-            spec.table_name,
-            spec.attempt,
-            self._peer.me,
-            timeout=TIMEOUT_FACTOR * spec.recovery_timeout,
+            run_router(self._peer, spec, TIMEOUT_FACTOR * spec.recovery_timeout), self._peer.me
         )
         state = SolverState.read(checkpoint.directory) if checkpoint is not None else None
         step = int(checkpoint.run["step"]) if checkpoint is not None else 0

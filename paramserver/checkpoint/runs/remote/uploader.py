@@ -20,6 +20,7 @@ from typing import BinaryIO
 
 from blake3 import blake3
 
+from paramserver.base.waiting import Backoff
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, list_checkpoints
 from paramserver.checkpoint.runs.remote import parts
 from paramserver.checkpoint.runs.remote.index import RunLock
@@ -129,7 +130,7 @@ class Uploader:
             )
 
     def _run(self) -> None:
-        delay, failing_since, warn_at = MIN_RETRY_DELAY, 0.0, 0.0
+        backoff, failing_since, warn_at = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY), 0.0, 0.0
         while not self._abandoned:
             final = self._finishing.is_set()
             try:
@@ -153,12 +154,12 @@ class Uploader:
                 if final:
                     time.sleep(MIN_RETRY_DELAY)
                 else:
-                    self._finishing.wait(delay)
-                delay = min(2 * delay, MAX_RETRY_DELAY)
+                    self._finishing.wait(backoff.next())
                 continue
             if self._error is not None:
                 log.warning("uploads to %s work again", self._url)
-            self._error, self._transfers, delay = None, MAX_TRANSFERS, MIN_RETRY_DELAY
+            self._error, self._transfers = None, MAX_TRANSFERS
+            backoff.reset()
             if final:
                 self._complete = True
                 with contextlib.suppress(ParamserverError):  # it expires

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from paramserver.base.identity import PeerId
+from paramserver.client.routing import Router
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import Block, ClusterMap, TableEntry
 from paramserver.cluster.map_view import RemoteMap
@@ -49,7 +50,7 @@ def applied(message: Push) -> PushReply:
 
 
 def table(pool: ConnectionPool, maps: RemoteMap, timeout: float) -> TableClient:
-    return TableClient(pool, maps, "t", 1, ME, timeout=timeout)
+    return TableClient(Router(pool, maps, "t", 1, timeout=timeout), ME)
 
 
 @pytest.mark.parametrize("rejection", [Moved("it is elsewhere"), WrongAttempt("it is another")])
@@ -136,10 +137,10 @@ async def test_wait_for_chain_version() -> None:
     async with fake_peers(1) as (peer,), open_map_client(peer.address) as (pool, maps):
         peer.map = cluster_map(1, peer)
         await maps.refresh(2.0)
-        reader = table(pool, maps, 0.3)
+        reader = table(pool, maps, 0.3).router
         await reader.wait_for_chain_version(1)
         with pytest.raises(NotReady, match="new primaries"):
             await reader.wait_for_chain_version(2)
         peer.map = cluster_map(2, peer)
         await reader.wait_for_chain_version(2)
-        assert reader.chain_version == 2
+        assert reader.entry.chain_version == 2

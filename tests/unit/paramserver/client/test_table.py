@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from paramserver.base.identity import PeerId
+from paramserver.client.routing import Router
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import Block, ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
@@ -48,7 +49,7 @@ def table(shard: Any) -> TableClient:
         members=(Member(name="shard", incarnation=1, address="shard:1"),),
         tables={"t": TableEntry(spec=spec, attempt=1, blocks=(Block(2, (0,), 1),))},
     )
-    return TableClient(shard, LocalMap(view), "t", 1, PeerId("me", 1), timeout=3.0)
+    return TableClient(Router(shard, LocalMap(view), "t", 1, timeout=3.0), PeerId("me", 1))
 
 
 def test_client_keeps_no_reference_to_pulled_weights() -> None:

@@ -12,6 +12,7 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.checkpoint.runs.checkpointer import Checkpointer, Snapshot
 from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
+from paramserver.client.routing import Router
 from paramserver.cluster.map import Block, ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.table import TableSpec
@@ -38,6 +39,8 @@ async def test_snapshot_does_not_read_from_a_deposed_primary() -> None:
             return SnapshotAt(step=None, state={}, chain_version=7)
 
     class Client:
+        router = property(lambda self: self)
+
         async def wait_for_chain_version(self, chain_version: int) -> None:
             calls.append(chain_version)
 
@@ -73,7 +76,7 @@ class SlowCluster:
         entry = TableEntry(spec=TableSpec(size=9), attempt=1, blocks=(Block(1, (0,), 1),))
         shard = Member(name="shard", incarnation=1, address="shard:1")
         view.map = ClusterMap(revision=1, members=(shard,), tables={"t": entry})
-        client = SnapshotClient(self, LocalMap(view), "t", 1, PeerId("me", 1), timeout=10.0)
+        client = SnapshotClient(Router(self, LocalMap(view), "t", 1, timeout=10.0), PeerId("me", 1))
         return checkpointer("bsp", self, client)
 
 

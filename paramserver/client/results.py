@@ -1,16 +1,16 @@
-"""The buffer that a table's weights are pulled into."""
+"""The results of pulls and pushes."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import aligned
-from paramserver.client.routing import SliceGroup
 from paramserver.config.spec.table import TableSpec
-from paramserver.shard.messages import SliceVersion
+from paramserver.shard.messages import PushReply, SliceVersion
 
 
 class PulledTable:
@@ -32,10 +32,6 @@ class PulledTable:
         self.committed = 0
         self.not_ready = ""
 
-    def buffer_for(self, group: SliceGroup) -> memoryview:
-        """Return the part of `weights` that a group of slices covers, as bytes."""
-        return self.weights[group.start : group.stop].data.cast("B")
-
     def record_versions(self, slices: Sequence[int], versions: Sequence[SliceVersion]) -> None:
         """Record the versions of slices whose weights have arrived."""
         for index, version in zip(slices, versions, strict=True):
@@ -45,3 +41,33 @@ class PulledTable:
     def is_at_step(self, step: int) -> bool:
         """Return True if every slice holds the weights from the start of ``step``."""
         return bool((self.steps == step).all())
+
+
+@dataclass(slots=True)
+class PushResult:
+    """The outcome of one push, summed over all primaries.
+
+    Attributes:
+        committed: True if the push was applied and replicated; in BSP, if its step has completed.
+        slices: The number of slices that received the push for the first time.
+        staleness: The updates that those slices applied since the pull that the gradient is based on,
+            summed over the slices.
+        duplicates: The number of slices that already had the push, from an earlier retry.
+    """
+
+    committed: bool = True
+    slices: int = 0
+    staleness: int = 0
+    duplicates: int = 0
+
+    def add(self, reply: PushReply) -> None:
+        """Add the reply of one primary."""
+        self.committed = self.committed and reply.committed
+        self.slices += reply.slices
+        self.staleness += reply.staleness
+        self.duplicates += reply.duplicates
+
+    @property
+    def duplicate(self) -> bool:
+        """True if every slice already had the push."""
+        return self.slices == 0 and self.duplicates > 0

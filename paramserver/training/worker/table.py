@@ -1,0 +1,188 @@
+"""A worker's handle to its run's table: it adds BSP sums and compression to the public handle."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.client.results import PulledTable
+from paramserver.client.routing import GroupCall
+from paramserver.client.steps import PartialSum, StepOutcome, StepPush
+from paramserver.client.table import TableClient
+from paramserver.config.spec.groups import Groups
+from paramserver.errors import BadMessage, ShadowLost
+from paramserver.shard.compression.shadows import NO_SHADOW
+from paramserver.shard.compression.slices import (
+    Bytes,
+    Encoded,
+    ErrorFeedback,
+    SliceCodec,
+    fits_event_loop,
+)
+from paramserver.shard.messages import Pull, PullReply
+from paramserver_kernels.codec import REFERENCE, CodecRunner
+
+
+class WorkerTable(TableClient):
+    """The handle through which one incarnation of a worker pulls and pushes."""
+
+    _shadows: ShadowClient | None = None
+    _feedback: ErrorFeedback | None = None
+
+    def use_compression(self, runner: CodecRunner = REFERENCE) -> None:
+        """Allocate what `encode` and approximate pulls need, if the table has compression."""
+        if (spec := self._spec).compression is not None:
+            codec = SliceCodec(spec)
+            self._shadows = ShadowClient(codec, runner, str(self.me))
+            self._feedback = ErrorFeedback(codec, runner)
+
+    def encode(
+        self,
+        gradient: Floats,
+        slices: Sequence[int] | None = None,
+        unused: Sequence[tuple[int, int]] = (),
+    ) -> Floats | Encoded:
+        """Compress slices of a gradient for one push, with error feedback; blocks, on any one thread.
+
+        Without compression, it returns ``gradient``, float32 [size]. ``unused`` ranges stay zero.
+
+        Raises:
+            NonFinite: The gradient contains NaN or infinity.
+        """
+        if self._feedback is None:
+            return gradient
+        with self._feedback.withholding(unused):
+            return self._feedback.encode(gradient, slices)
+
+    def _request_weights(
+        self, call: GroupCall, message: Pull, out: Floats, approximate: bool
+    ) -> Awaitable[PullReply]:
+        if approximate and self._shadows is not None:
+            return self._shadows.pull(call, message, out)
+        return super()._request_weights(call, message, out, approximate)
+
+    async def push_sums(
+        self,
+        sums: Sequence[PartialSum],
+        *,
+        step: int,
+        microbatches: int,
+        into: PulledTable | None,
+        early: bool,
+        learning_rate: float | None = None,
+        groups: Groups = (),
+    ) -> StepOutcome:
+        """Push partial sums of a BSP step, and wait for the step as long as the primaries respond.
+
+        The sums are resent to a new primary. Those of a closed step are duplicates, and get the same
+        reply. On a solver's table, the call returns once the step's summed gradient is committed.
+
+        Args:
+            sums: Disjoint subtrees; single microbatches if the table averages them. Their values
+                must be finite, since no shard can speak for the others. They must not
+                be modified until the call returns, and never if it fails: a shard in this
+                process keeps them without a copy.
+            step: The step, counted from 0.
+            microbatches: The number of microbatches in the step; the same in all its pushes.
+            into: Receives the weights of ``step + 1`` if they are still retained, otherwise the
+                newest; see `PulledTable.is_at_step`. A solver's table leaves it unchanged.
+            early: True to return once every slice has applied the step, which a failover may undo.
+                False to return once the step is committed.
+            learning_rate: If given, it replaces the scheduled rate; the same in all the step's pushes.
+            groups: If given, they replace all hyperparameters; the same in all the step's pushes.
+
+        Returns:
+            The outcome.
+
+        Raises:
+            StepNotOpen: A primary is at an earlier step, because a failover has undone a step.
+            NonFinite: A sum contains NaN or infinity, or the step overflowed.
+            Evicted: This worker was evicted from the run.
+            RequestFailed: A primary did not respond within the timeout.
+        """
+        push = StepPush(
+            self.router,
+            self.me,
+            sums,
+            step=step,
+            microbatches=microbatches,
+            into=into,
+            early=early,
+            learning_rate=learning_rate,
+            groups=groups,
+            rows_checked=True,
+        )
+        return await push.send(bounded=False)
+
+
+class ShadowClient:
+    """Keeps a worker's shadow of each slice, and advances it by compressed differences."""
+
+    def __init__(self, codec: SliceCodec, runner: CodecRunner, worker: str) -> None:
+        self._codec, self._runner, self._worker = codec, runner, worker
+        self._shadows: dict[int, Floats] = {}
+        self._decoding = asyncio.Lock()  # or many replies would occupy all of the loop's threads
+        self._names = [NO_SHADOW] * len(codec.sizes)
+
+    async def pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
+        """Send a pull, and copy the group's new shadow into its place in ``out``, float32 [size]."""
+        try:
+            return await self._pull(call, message, out)
+        except ShadowLost:
+            for index in call.group.indices:
+                self._names[index] = NO_SHADOW
+        return await self._pull(call, message, out)
+
+    async def _pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
+        group = call.group
+        bounds, names = self._codec.bounds, [self._names[index] for index in group.indices]
+        sizes = [
+            4 * (bounds[index + 1] - bounds[index])
+            if name == NO_SHADOW
+            else self._codec.sizes[index]
+            for index, name in zip(group.indices, names, strict=True)
+        ]
+        body = np.empty(sum(sizes), np.uint8)
+        message = replace(message, worker=self._worker, shadows=tuple(names))
+        reply = await call.request(message, into=[body.data])
+        if not reply.ready:
+            return reply
+        if len(reply.shadows) != len(names):
+            raise BadMessage(f"{group.member.name} replied for other slices of {message.table!r}")
+        payloads = np.split(body, np.cumsum(sizes)[:-1])
+        await self._advance(group.indices, names, reply.shadows, payloads, out)
+        return reply
+
+    async def _advance(
+        self,
+        indices: Sequence[int],
+        old: Sequence[int],
+        new: Sequence[int],
+        payloads: Sequence[np.ndarray],
+        out: Floats,
+    ) -> None:
+        """Apply one slice at a time. A thread changes no array, so a pull may be canceled."""
+        for at, (index, payload) in enumerate(zip(indices, payloads, strict=True)):
+            async with self._decoding:
+                if old[at] == NO_SHADOW:
+                    shadow = payload.view(np.float32)
+                elif old[at] == self._names[index]:
+                    shadow = await self._advanced(index, payload)
+                else:
+                    raise ShadowLost("another pull has replaced the shadow")
+                self._names[index], self._shadows[index] = new[at], shadow
+                out[slice(*self._codec.bounds[index : index + 2])] = shadow
+                await asyncio.sleep(0)
+
+    async def _advanced(self, index: int, payload: Bytes) -> Floats:
+        shadow = self._shadows[index]
+        if fits_event_loop(len(shadow)):
+            return self._codec.advance(index, shadow, payload)
+        # Not on the compute thread, so that a prefetch still overlaps with computing.
+        return await asyncio.get_running_loop().run_in_executor(
+            None, self._codec.advance, index, shadow, payload, self._runner
+        )
