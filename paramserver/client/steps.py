@@ -164,10 +164,10 @@ class StepPush:
             if not self._bounded:
                 retry.restart()
             elif retry.expired:
-                message = self._message
+                message, first = self._message, self._message.subtrees[0].start
                 raise DeadlineExceeded(
                     f"step {message.step} of table {message.table!r} is still missing microbatches "
-                    f"after {self._router.timeout:g} s: push microbatch {message.subtrees[0].start} again"
+                    f"after {self._router.timeout:g} s: push microbatch {first} again"
                 )
             call.raise_if_moved()
             newest = self._router.entry

@@ -19,10 +19,8 @@ from typing import NamedTuple
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted, StaleSequence
 from paramserver.shard.replication.messages import (
-    EVICTED,
-    EVICTED_WATERMARK,
-    EXPIRED_WATERMARK,
     DedupEntry,
+    EntryKind,
 )
 
 MAX_UNACKED = 4096
@@ -169,13 +167,13 @@ class DedupLog:
 
     def apply_entry(self, entry: DedupEntry, index: int) -> None:
         """Merge an entry from another replica's log for slice ``index``."""
-        name, incarnation, sequence, acknowledged_below = entry
+        name, incarnation, sequence, acknowledged_below, kind = entry
         worker, bit = PeerId(name, incarnation), 1 << index
-        if sequence == EXPIRED_WATERMARK:
+        if kind is EntryKind.EXPIRED_WATERMARK:
             self._expired_watermark = max(self._expired_watermark, incarnation)
-        elif sequence == EVICTED_WATERMARK:
+        elif kind is EntryKind.EVICTED_WATERMARK:
             self._evicted_watermark = max(self._evicted_watermark, incarnation)
-        elif sequence == EVICTED:
+        elif kind is EntryKind.EVICTED:
             self.evict(worker)
         else:
             self.record(worker, sequence, acknowledged_below, bit)
@@ -183,9 +181,9 @@ class DedupLog:
     def entries(self, index: int) -> list[DedupEntry]:
         """Export the entries that another replica of slice ``index`` needs to recognize retries."""
         entries = [
-            DedupEntry("", self._expired_watermark, EXPIRED_WATERMARK, 0),
-            DedupEntry("", self._evicted_watermark, EVICTED_WATERMARK, 0),
-            *(DedupEntry(*worker, EVICTED, 0) for worker in self._evicted),
+            DedupEntry("", self._expired_watermark, kind=EntryKind.EXPIRED_WATERMARK),
+            DedupEntry("", self._evicted_watermark, kind=EntryKind.EVICTED_WATERMARK),
+            *(DedupEntry(*worker, kind=EntryKind.EVICTED) for worker in self._evicted),
         ]
         for worker, window in self._windows.items():
             below = window.acknowledged_below

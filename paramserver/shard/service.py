@@ -60,7 +60,7 @@ from paramserver.shard.messages import (
     RoundRules,
     SliceRef,
 )
-from paramserver.shard.replication.messages import EVICTED, DedupEntry
+from paramserver.shard.replication.messages import DedupEntry, EntryKind
 from paramserver.shard.rounds.state import (
     RoundWork,
     closes_at,
@@ -681,6 +681,6 @@ class Shard:
             if slice_.shadows is not None:
                 slice_.shadows.release(str(PeerId(message.worker, message.incarnation)))
         if table.replication is not None:
-            entry = DedupEntry(message.worker, message.incarnation, EVICTED, 0)
+            entry = DedupEntry(message.worker, message.incarnation, kind=EntryKind.EVICTED)
             table.replication.record(slices, entry)
         return self._after_commit(request, table, slices, lambda: Response(EvictReply(highest)))

@@ -17,7 +17,7 @@ from paramserver.shard.dedup import DedupLog
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import BufferPool
-from paramserver.shard.replication.messages import VECTORS_CHANGED, DedupEntry
+from paramserver.shard.replication.messages import DedupEntry, EntryKind
 from paramserver.shard.rows.partition import RowMemory, RowPartition
 from paramserver.shard.slice import DEMOTED, Slice
 from paramserver_kernels.optimizer import OptimizerSpec
@@ -155,7 +155,7 @@ class ShardTable:
     def end_pushes(self, slice_: Slice, pushes: Iterable[DedupEntry], *, applied: bool) -> None:
         """Record that the pushes of a slice's round are no longer in flight."""
         bit = 1 << slice_.index
-        for name, incarnation, sequence, _ in pushes:
+        for name, incarnation, sequence, *_ in pushes:
             self.dedup.end(PeerId(name, incarnation), sequence, bit, bit if applied else 0)
 
     def discard_sums(self) -> None:
@@ -243,7 +243,7 @@ def record_vectors(table: ShardTable, slice_: Slice) -> None:
     """Append a change of a slice's solver vectors to its replication log."""
     if table.replication is not None:
         table.replication.record(
-            [slice_], DedupEntry("", 0, VECTORS_CHANGED, slice_.vectors.revision)
+            [slice_], DedupEntry("", 0, slice_.vectors.revision, kind=EntryKind.VECTORS_CHANGED)
         )
 
 

@@ -13,8 +13,8 @@ from paramserver.errors import ParamserverError
 from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.jobs import Job
 from paramserver.shard.replication.messages import (
-    VECTORS_CHANGED,
     DedupEntry,
+    EntryKind,
     SliceBatch,
     VectorsState,
 )
@@ -221,7 +221,7 @@ def _only_round(source: Slice | BackupState, batch: Batch[Change]) -> AppliedRou
     """Return the latest round, if the batch's changes are its pushes and any evictions."""
     applied = source.applied_round
     if applied is None or any(
-        c is not None and c.sequence == VECTORS_CHANGED for c in batch.changes
+        c is not None and c.kind is EntryKind.VECTORS_CHANGED for c in batch.changes
     ):
         return None
     return applied if count_updates(batch.changes) == applied.update.pushes else None
@@ -242,7 +242,7 @@ def _round_batch(
 
 def _needs_weights(batch: Batch[Change]) -> bool:
     """Return True if a batch is a snapshot or contains a weight update."""
-    changed = any(entry is None or entry.sequence >= 0 for entry in batch.changes)
+    changed = any(entry is None or entry.kind is EntryKind.PUSH for entry in batch.changes)
     return batch.prev_index is None or changed
 
 
@@ -266,8 +266,8 @@ def _vector_delta(
     if batch.prev_index is None:
         return vectors.export(0) if vectors.revision else (None, ())
     for entry in batch.changes:
-        if entry is not None and entry.sequence == VECTORS_CHANGED:
-            return vectors.export(entry.acknowledged_below)
+        if entry is not None and entry.kind is EntryKind.VECTORS_CHANGED:
+            return vectors.export(entry.sequence)
     return None, ()
 
 

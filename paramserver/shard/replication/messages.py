@@ -2,40 +2,55 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Annotated, NamedTuple
 
-from pydantic import Field
+from pydantic import Field, Strict
 
 from paramserver.base.identity import ChainOwner
 from paramserver.rpc.wire.registry import Count, RequestMessage, message
 from paramserver.shard.messages import Magnitude, Name
 
-EVICTED = -1
-"""Special `DedupEntry.sequence`: the worker was evicted."""
-EXPIRED_WATERMARK, EVICTED_WATERMARK = -2, -3
-"""Special `DedupEntry.sequence` values: the highest expired active or evicted incarnation."""
-VECTORS_CHANGED = -4
-"""Special `DedupEntry.sequence`: solver vectors changed; the last field is their revision."""
 SNAPSHOT_ROWS = -1
 """Special `RowPiece.update`: the rows are part of a snapshot, not of an update's log."""
 MAX_ENCODED_PUSHES = 64
 """The most pushes in a `RoundUpdate`; a backup has to decode each."""
 
 
+class EntryKind(IntEnum):
+    """What a `DedupEntry` records.
+
+    Attributes:
+        PUSH: The slice has applied a push.
+        EVICTED: The worker was evicted.
+        EXPIRED_WATERMARK: ``incarnation`` is the highest active one that the log has forgotten.
+        EVICTED_WATERMARK: ``incarnation`` is the highest evicted one that the log has forgotten.
+        VECTORS_CHANGED: The solver vectors have changed; ``sequence`` is their revision.
+    """
+
+    PUSH = 0
+    EVICTED = 1
+    EXPIRED_WATERMARK = 2
+    EVICTED_WATERMARK = 3
+    VECTORS_CHANGED = 4
+
+
 class DedupEntry(NamedTuple):
-    """Identifies a push that a slice has applied, so that backups recognize its retries.
+    """An entry of a slice's replicated log. Most identify a push, so that backups know its retries.
 
     Attributes:
         worker: The worker's name.
         incarnation: The worker's incarnation.
-        sequence: The push's sequence number, or one of the negative markers in this module.
+        sequence: The push's sequence number.
         acknowledged_below: The worker has received replies to all pushes below this number.
+        kind: What the entry records, and so which of the other fields it uses.
     """
 
     worker: Name
     incarnation: int
-    sequence: Annotated[int, Field(ge=VECTORS_CHANGED, le=1 << 53)]
-    acknowledged_below: Count
+    sequence: Count = 0
+    acknowledged_below: Count = 0
+    kind: Annotated[EntryKind, Strict(False)] = EntryKind.PUSH
 
 
 class VectorInfo(NamedTuple):

@@ -17,13 +17,13 @@ from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.shard.compression.slices import SliceCodec
 from paramserver.shard.memory import allocate, allocate_resident
-from paramserver.shard.replication.messages import DedupEntry, RoundUpdate, SliceBatch
+from paramserver.shard.replication.messages import DedupEntry, EntryKind, RoundUpdate, SliceBatch
 from paramserver.shard.rounds.outer_step import add_push, apply_outer_step, checksum_of, has_rounds
 
 
 def count_updates(changes: Sequence[DedupEntry | None]) -> int:
     """Return the number of changes that alter the weights; a round has one for each push."""
-    return sum([entry is None or entry.sequence >= 0 for entry in changes])
+    return sum([entry is None or entry.kind is EntryKind.PUSH for entry in changes])
 
 
 class RoundReader:

@@ -8,7 +8,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import Position, Replica, ReplicaRole
 from paramserver.shard.dedup import DedupLog
-from paramserver.shard.replication.messages import VECTORS_CHANGED, DedupEntry, SliceBatch
+from paramserver.shard.replication.messages import DedupEntry, EntryKind, SliceBatch
 from paramserver.shard.replication.rows import IncomingRows
 from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.slice import RETAINED_STEPS, AppliedRound, Slice
@@ -80,7 +80,7 @@ class BackupState:
         if batch.prev_index is None:
             self.dedup = DedupLog()
         for entry in (*batch.dedup, *new_changes):
-            if entry is not None and entry.sequence != VECTORS_CHANGED:
+            if entry is not None and entry.kind is not EntryKind.VECTORS_CHANGED:
                 self.dedup.apply_entry(entry, 0)
         if batch.vectors is not None:
             self.vectors.load(batch.vectors, vectors)

@@ -27,7 +27,7 @@ from paramserver.shard.replication.batching import (
     OutgoingBatch,
     build_backup_batches,
 )
-from paramserver.shard.replication.messages import EVICTED, DedupEntry, SliceBatch
+from paramserver.shard.replication.messages import DedupEntry, EntryKind, SliceBatch
 from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.replication.slice_replica import SliceReplica
 from paramserver.shard.slice import Slice
@@ -136,7 +136,7 @@ def test_pending_pushes_share_a_batch_and_evictions_carry_no_weights() -> None:
     assert [len(one.message.changes) for one in batches] == [5, 5, 5]
     assert sum(array.size for one in batches for array in one.body) == 2 * SIZE
     assert first.replicas is not None
-    first.replicas.record(first.shard.slices, DedupEntry(*A, EVICTED, 0))
+    first.replicas.record(first.shard.slices, DedupEntry(*A, kind=EntryKind.EVICTED))
     assert all(not one.body for one in send(first, second))
     second.reconfigure(both.with_chains(lambda chain: chain._replace(members=(SECOND,))))
     with pytest.raises(Evicted):
@@ -235,7 +235,7 @@ def test_new_primary_serves_once_a_batch_without_weights_is_committed() -> None:
     assert first.replicas is not None
     assert second.replicas is not None
     first.shard.finish(first.shard.push(A, 0, 1.0))
-    for entry in (None, DedupEntry(*A, EVICTED, 0)):
+    for entry in (None, DedupEntry(*A, kind=EntryKind.EVICTED)):
         if entry is not None:
             first.replicas.record(first.shard.slices, entry)
         batches = first.pack()
