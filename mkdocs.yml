@@ -15,9 +15,10 @@ nav:
   - Tutorials:
       - tutorials/first-run.md
       - tutorials/fault-tolerance.md
-  - How-to guides:
+  - Your own script:
       - how-to/pytorch.md
       - how-to/jax.md
+  - Built-in models:
       - how-to/recipes.md
       - how-to/data.md
       - how-to/tabular-files.md
@@ -28,30 +29,33 @@ nav:
       - how-to/models.md
       - how-to/solvers.md
       - how-to/search.md
-      - how-to/serving.md
-      - how-to/keras.md
-      - how-to/onnx.md
       - how-to/devices.md
-      - how-to/checkpoints.md
-      - how-to/object-stores.md
+      - how-to/serving.md
+      - how-to/onnx.md
+      - how-to/keras.md
+      - how-to/from-deeplearning4j.md
+  - Several machines:
       - how-to/cluster-managers.md
       - how-to/ray.md
       - how-to/spark.md
       - how-to/slurm.md
       - how-to/kubernetes.md
-      - how-to/operations.md
-      - how-to/share-a-cluster.md
-      - how-to/detached-runs.md
-      - how-to/health.md
+      - how-to/checkpoints.md
+      - how-to/object-stores.md
+      - how-to/tracking.md
       - how-to/bottlenecks.md
       - how-to/slow-networks.md
-      - how-to/tracking.md
+  - Operating a cluster:
+      - how-to/operations.md
+      - how-to/health.md
+      - how-to/share-a-cluster.md
+      - how-to/detached-runs.md
+      - how-to/durable-tables.md
       - how-to/packaging.md
+  - The library:
       - how-to/library.md
       - how-to/sparse-tables.md
-      - how-to/durable-tables.md
       - how-to/custom-task.md
-      - how-to/from-deeplearning4j.md
   - Concepts:
       - concepts/architecture.md
       - concepts/consistency.md
