@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from nodes.builtin.data.config import parse_column
-from paramserver.cli.options import check_single_cluster
+from nodes.run.options import PEER_KEYS, expand_ranges
+from nodes.run.settings import RunSettings
+from paramserver.cli.options import Join, Secret, Sets, ZooKeeper, check_single_cluster
 from paramserver.errors import UserError
 from paramserver.monitor.events.progress_lines import ProgressMode
 from paramserver.peer.launch.managers import MANAGERS
-
-PEERS_PANEL = "Peers to start"
 
 RecipeArgument = Annotated[
     str | None,
@@ -23,12 +24,6 @@ RecipeArgument = Annotated[
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
-Output = Annotated[
-    Path | None, typer.Option(help="Output directory or URL (s3://…). Default: a new one in runs/.")
-]
-Resume = Annotated[
-    Path | None, typer.Option(help="Resume from this run or checkpoint: a directory or URL.")
-]
 Epochs = Annotated[int | None, typer.Option(help="Number of epochs.")]
 Data = Annotated[Path | None, typer.Option(help="Training data file or directory.")]
 Label = Annotated[
@@ -37,92 +32,80 @@ Label = Annotated[
 ShowProgress = Annotated[
     ProgressMode, typer.Option(help="auto: a live display in a terminal, otherwise plain lines.")
 ]
-On = Annotated[
-    str | None,
-    typer.Option(
-        metavar="MANAGER",
-        help=f"What starts the peers: {', '.join(MANAGERS)}. Default: local.",
-        rich_help_panel=PEERS_PANEL,
-    ),
-]
-Peers = Annotated[
-    str | None,
-    typer.Option(
-        metavar="N|MIN:MAX",
-        help="Peers, each a worker and a shard. A range starts at MIN and grows. Default: 2.",
-        rich_help_panel=PEERS_PANEL,
-    ),
-]
-Workers = Annotated[
-    str | None,
-    typer.Option(
-        metavar="N|MIN:MAX",
-        help="Workers that are no shards, instead of --peers.",
-        rich_help_panel=PEERS_PANEL,
-    ),
-]
-Shards = Annotated[
-    int | None,
-    typer.Option(
-        help="Shards that are no workers, with --workers. Default: 1.", rich_help_panel=PEERS_PANEL
-    ),
-]
-Microbatches = Annotated[
-    int | None,
-    typer.Option(help="Microbatches per step; fix them for a result that is bit-identical."),
-]
-Cpus = Annotated[
-    int | None,
-    typer.Option(
-        help="Cores per peer. Default on a cluster manager: 1.", rich_help_panel=PEERS_PANEL
-    ),
-]
-Gpus = Annotated[
-    float | None,
-    typer.Option(help="GPUs per worker, up to 1. Default: 0.", rich_help_panel=PEERS_PANEL),
-]
-Memory = Annotated[
-    str | None,
-    typer.Option(
-        help="Memory per peer on a cluster manager, such as 4G.", rich_help_panel=PEERS_PANEL
-    ),
-]
-Device = Annotated[
-    str | None,
-    typer.Option(
-        help="auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or name.",
-        rich_help_panel=PEERS_PANEL,
-    ),
-]
+PEERS_HELP = "Peers, each a worker and a shard. A range starts at MIN and grows. Default: 2."
+DEVICE_HELP = "auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or name."
 
 
-def peer_flags(
-    on: On,
-    peers: Peers,
-    workers: Workers,
-    shards: Shards,
-    cpus: Cpus,
-    gpus: Gpus,
-    memory: Memory,
-    device: Device = None,
-) -> dict[str, object]:
-    """Map the options of the peers to keys; None means unset.
+def peer_option(text: str, metavar: str | None = None) -> Any:
+    """Return an option that the help lists among those of the peers to start."""
+    return typer.Option(help=text, metavar=metavar, rich_help_panel="Peers to start")
 
-    Raises:
-        UserError: A count is neither a number nor a range.
-    """
-    from nodes.run.peers import count_flags  # slow to import
 
-    return {
-        **count_flags("peers", peers),
-        "cluster.shards": shards,
-        **count_flags("workers", workers),
-        "launch.on": on,
-        "device.cores": cpus,
-        "launch.gpus": gpus,
-        "launch.memory": memory,
-        "device.select": device,
-    }
+Device = Annotated[str | None, peer_option(DEVICE_HELP)]
+
+
+@dataclass(frozen=True)
+class LaunchOptions:
+    """The options for the peers that ``train``, ``run`` and ``search`` start."""
+
+    on: Annotated[
+        str | None,
+        peer_option(f"What starts the peers: {', '.join(MANAGERS)}. Default: local.", "MANAGER"),
+    ] = None
+    peers: Annotated[str | None, peer_option(PEERS_HELP, "N|MIN:MAX")] = None
+    workers: Annotated[
+        str | None, peer_option("Dedicated workers, instead of --peers.", "N|MIN:MAX")
+    ] = None
+    shards: Annotated[int | None, peer_option("Dedicated shards, with --workers. Default: 1.")] = (
+        None
+    )
+    cpus: Annotated[int | None, peer_option("Cores per peer. Default with --on: 1.")] = None
+    gpus: Annotated[float | None, peer_option("GPUs per worker, up to 1. Default: 0.")] = None
+    memory: Annotated[str | None, peer_option("Memory per peer, with --on, such as 4G.")] = None
+
+    def flags(self) -> dict[str, object]:
+        """Return the keys that these options set; None means unset.
+
+        Raises:
+            UserError: A count is neither a number nor a range.
+        """
+        return expand_ranges({key: getattr(self, option) for option, key in PEER_KEYS.items()})
+
+
+@dataclass(frozen=True)
+class RunOptions(LaunchOptions):
+    """The options that mean the same in ``train`` and in ``run``."""
+
+    json_: Json = False
+    output: Annotated[
+        Path | None,
+        typer.Option(help="Output directory or URL (s3://…). Default: a new one in runs/."),
+    ] = None
+    resume: Annotated[
+        Path | None, typer.Option(help="Resume from this run or checkpoint: a directory or URL.")
+    ] = None
+    microbatches: Annotated[
+        int | None, typer.Option(help="Microbatches per step; fix them for a bit-identical result.")
+    ] = None
+    join: Join = None
+    zookeeper: ZooKeeper = None
+    secret_file: Secret = None
+    progress: ShowProgress = ProgressMode.AUTO
+    set_: Sets = None
+
+    def flags(self) -> dict[str, object]:
+        """Like `LaunchOptions.flags`; also raises `UserError` if the options name two clusters."""
+        check_single_cluster(self.join, self.zookeeper)
+        return super().flags() | {
+            "train.microbatches": self.microbatches,
+            "cluster.zookeeper.address": self.zookeeper,
+            "cluster.secret_file": self.secret_file and str(self.secret_file),
+        }
+
+    def check_shards(self, settings: RunSettings) -> None:
+        """Raise `UserError` if ``--shards`` would be ignored, because the run joins a cluster."""
+        if self.shards is not None and (self.join or settings.cluster.zookeeper.address):
+            raise UserError("--shards starts a new cluster: omit it, or --join and --zookeeper")
 
 
 def data_flags(data: Data, label: Label) -> dict[str, object]:
@@ -131,10 +114,3 @@ def data_flags(data: Data, label: Label) -> dict[str, object]:
         "data.path": str(data) if data is not None else None,
         "data.label": parse_column(label) if label is not None else None,
     }
-
-
-def check_cluster(join: str | None, zookeeper: str | None, shards: Shards) -> None:
-    """Raise `UserError` unless the options select at most one cluster: a running one, or a new one."""
-    check_single_cluster(join, zookeeper)
-    if shards is not None and (join or zookeeper):
-        raise UserError("--shards starts a new cluster: omit it, or --join and --zookeeper")

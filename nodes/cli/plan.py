@@ -18,6 +18,7 @@ from nodes.builtin.planning.variants import find_variants
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.cli import options
+from nodes.run.options import to_options
 from nodes.run.peers import peer_config
 from paramserver.base.loop import run_loop
 from paramserver.cli.options import Join, Secret, Sets, ZooKeeper, check_single_cluster
@@ -116,11 +117,10 @@ def plan(
 
     name, timings = measure_step(variants)
     planner = Planner(variants, cluster, link, timings, standing=joins and counted is None)
-    given = {"data": data, "label": label, "epochs": epochs, "batch-size": batch_size}
-    arguments = [recipe, *_words(given | {"device": device})]
-    arguments += [word for text in set_ or () for word in ("--set", text)]
+    given = {"--data": data, "--label": label, "--epochs": epochs, "--batch-size": batch_size}
+    arguments = [recipe, *to_options(given | {"--device": device, "--set": set_})]
     address = join if joins else "HOST:PORT"
-    where = _words({"join": address, "zookeeper": zookeeper, "secret-file": secret_file})
+    where = to_options({"--join": address, "--zookeeper": zookeeper, "--secret-file": secret_file})
     report = PlanReport(planner, planner.plan(), name, source, arguments, where)
     print(json.dumps(report.document(), allow_nan=False) if json_ else report.text(), flush=True)
 
@@ -145,9 +145,3 @@ def _configured(recipe: Recipe) -> Cluster:
     if cluster.dedicated or "peers" in cluster.model_fields_set:
         return Cluster(cluster.worker_count, cluster.shard_count, 1, not cluster.dedicated)
     return Cluster(DEFAULT_PEERS, DEFAULT_PEERS, 1, colocated=True)
-
-
-def _words(values: dict[str, object]) -> list[str]:
-    return [
-        w for key, value in values.items() if value is not None for w in (f"--{key}", str(value))
-    ]

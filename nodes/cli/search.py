@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -18,49 +18,27 @@ from paramserver.monitor.events.progress_lines import ProgressMode
 if TYPE_CHECKING:
     from nodes.builtin.search.report import SearchResult
 
-SEARCH_PANEL = "Search"
+OVER_HELP = (
+    "A key to vary: a list (relu,tanh) or a range (0.0:0.5, 16:256, 1e-4:0.1:log). Repeatable."
+)
+SAMPLER_HELP = "grid, random or tpe. Default: grid for lists, tpe with a range or --trials."
+PRUNE_HELP = "Stop trials that are worse than the median. Default: except in a grid."
+METRIC_HELP = "Validation metric that ranks the trials: loss or accuracy. Default: loss."
+
+
+def _option(text: str, metavar: str | None = None) -> Any:
+    return typer.Option(help=text, metavar=metavar, rich_help_panel="Search")
 
 
 def search(
+    launch: options.LaunchOptions,
     recipe: options.RecipeArgument = None,
-    over: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="KEY=VALUES",
-            help="A key to vary: a list (relu,tanh) or a range (0.0:0.5, 16:256, 1e-4:0.1:log). "
-            "Repeatable.",
-            rich_help_panel=SEARCH_PANEL,
-        ),
-    ] = None,
-    sampler: Annotated[
-        str | None,
-        typer.Option(
-            help="grid, random or tpe. Default: grid for lists, tpe with a range or --trials.",
-            rich_help_panel=SEARCH_PANEL,
-        ),
-    ] = None,
-    trials: Annotated[
-        int | None,
-        typer.Option(help="Trials of random and tpe. Default: 20.", rich_help_panel=SEARCH_PANEL),
-    ] = None,
-    prune: Annotated[
-        bool | None,
-        typer.Option(
-            help="Stop trials that are worse than the median. Default: except in a grid.",
-            rich_help_panel=SEARCH_PANEL,
-        ),
-    ] = None,
-    metric: Annotated[
-        str | None,
-        typer.Option(
-            help="Validation metric that ranks the trials: loss or accuracy. Default: loss.",
-            rich_help_panel=SEARCH_PANEL,
-        ),
-    ] = None,
-    parallel: Annotated[
-        int,
-        typer.Option(help="Trials at a time, each on its own peers.", rich_help_panel=SEARCH_PANEL),
-    ] = 1,
+    over: Annotated[list[str] | None, _option(OVER_HELP, "KEY=VALUES")] = None,
+    sampler: Annotated[str | None, _option(SAMPLER_HELP)] = None,
+    trials: Annotated[int | None, _option("Trials of random and tpe. Default: 20.")] = None,
+    prune: Annotated[bool | None, _option(PRUNE_HELP)] = None,
+    metric: Annotated[str | None, _option(METRIC_HELP)] = None,
+    parallel: Annotated[int, _option("Trials at a time, each on its own peers.")] = 1,
     json_: options.Json = False,
     output: Annotated[
         Path | None, typer.Option(help="Output directory. Default: a new one in runs/.")
@@ -72,13 +50,6 @@ def search(
         int | None, typer.Option(help="Seed of the sampler and of every trial.")
     ] = None,
     epochs: options.Epochs = None,
-    on: options.On = None,
-    peers: options.Peers = None,
-    workers: options.Workers = None,
-    shards: options.Shards = None,
-    cpus: options.Cpus = None,
-    gpus: options.Gpus = None,
-    memory: options.Memory = None,
     device: options.Device = None,
     data: options.Data = None,
     label: options.Label = None,
@@ -98,7 +69,8 @@ def search(
                 "seed": seed,
                 "train.epochs": epochs,
                 "early_stopping.metric": metric,
-                **options.peer_flags(on, peers, workers, shards, cpus, gpus, memory, device),
+                "device.select": device,
+                **launch.flags(),
                 **options.data_flags(data, label),
             }
             if (recipe is None) == (resume is None):

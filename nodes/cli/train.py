@@ -21,7 +21,7 @@ from nodes.cli import options
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import call_at_exit
-from paramserver.cli.options import CLUSTER_PANEL, Join, Secret, Sets, ZooKeeper
+from paramserver.cli.options import CLUSTER_PANEL
 from paramserver.cli.signals import Signals, interruptible
 from paramserver.errors import UserError
 from paramserver.monitor.events.progress import ProgressDisplay, in_terminal
@@ -37,10 +37,8 @@ if TYPE_CHECKING:
 
 
 def train(
+    given: options.RunOptions,
     recipe: options.RecipeArgument = None,
-    json_: options.Json = False,
-    output: options.Output = None,
-    resume: options.Resume = None,
     seed: Annotated[int | None, typer.Option(help="Seed for initialization and shuffling.")] = None,
     consistency: Annotated[
         str | None,
@@ -51,22 +49,11 @@ def train(
     ] = None,
     epochs: options.Epochs = None,
     batch_size: Annotated[int | None, typer.Option(help="Examples per step.")] = None,
-    microbatches: options.Microbatches = None,
     learning_rate: Annotated[
         float | None, typer.Option(help="Constant learning rate; replaces the recipe's schedule.")
     ] = None,
     optimizer: Annotated[str | None, typer.Option(help=f"{', '.join(OPTIMIZERS)}.")] = None,
-    on: options.On = None,
-    peers: options.Peers = None,
-    workers: options.Workers = None,
-    shards: options.Shards = None,
-    cpus: options.Cpus = None,
-    gpus: options.Gpus = None,
-    memory: options.Memory = None,
     device: options.Device = None,
-    join: Join = None,
-    zookeeper: ZooKeeper = None,
-    secret_file: Secret = None,
     detach: Annotated[
         bool,
         typer.Option(
@@ -77,8 +64,6 @@ def train(
     ] = False,
     data: options.Data = None,
     label: options.Label = None,
-    progress: options.ShowProgress = ProgressMode.AUTO,
-    set_: Sets = None,
 ) -> None:
     """Train a model on peers that this command starts, or on a running cluster."""
     from nodes.builtin.driver.resume import recipe_of, without_operators_rate
@@ -87,22 +72,20 @@ def train(
 
     name = recipe_name(recipe) if recipe else "resumed"
     result = Result(run=new_run_name(name), recipe=name)
-    with foreground(result, json_=json_, progress=progress) as command:
+    with foreground(result, json_=given.json_, progress=given.progress) as command:
         flags = {
             "seed": seed,
             "consistency": consistency,
             "staleness": staleness,
             "train.epochs": epochs,
             "train.batch_size": batch_size,
-            "train.microbatches": microbatches,
             "train.learning_rate": learning_rate,
             "train.optimizer": optimizer,
-            **options.peer_flags(on, peers, workers, shards, cpus, gpus, memory, device),
-            "cluster.zookeeper.address": zookeeper,
-            "cluster.secret_file": str(secret_file) if secret_file is not None else None,
+            "device.select": device,
+            **given.flags(),
             **options.data_flags(data, label),
         }
-        options.check_cluster(join, zookeeper, shards)
+        output, resume, sets = given.output, given.resume, given.set_ or ()
         if (recipe is None) == (resume is None):
             raise UserError("pass either a RECIPE or --resume with a run directory")
         if detach and output is not None:
@@ -111,18 +94,19 @@ def train(
             output = Path(command.stack.enter_context(tempfile.TemporaryDirectory()))
         target, checkpoint = command.open_run(output, resume)
         if checkpoint is not None:
-            config = recipe_of(checkpoint, set_ or (), flags)
+            config = recipe_of(checkpoint, sets, flags)
             checkpoint = without_operators_rate(checkpoint)
             result.recipe = config.name
         else:
-            config = load_recipe(str(recipe), sets=set_ or (), flags=flags).config
-        session = TrainingSession(result, output=target, join=join, checkpoint=checkpoint)
+            config = load_recipe(str(recipe), sets=sets, flags=flags).config
+        given.check_shards(config)
+        session = TrainingSession(result, output=target, join=given.join, checkpoint=checkpoint)
         if not detach:
             command.run(session, lambda: session.prepare(config), linger=config.status.linger)
             return
         with interruptible():
             session.detach(config)
-        if not json_:
+        if not given.json_:
             print(result.run)
 
 

@@ -1,13 +1,12 @@
-"""Joins an existing cluster, and trains on its workers."""
+"""Joins an existing cluster, and waits until it has the peers that a run needs."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import shlex
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
-from pathlib import Path
 
 from nodes.run.options import join_options
 from nodes.run.peers import peer_config
@@ -16,15 +15,13 @@ from paramserver.base.identity import new_identity
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig
-from paramserver.config.spec.run import RECIPE_TASK
+from paramserver.config.spec.run import RECIPE_TASK, RunSpec
 from paramserver.errors import NotReady
 from paramserver.monitor.events.run_page import RunPage
 from paramserver.peer.peer import Peer
 from paramserver.training.driver.directory import run_directory
-from paramserver.training.driver.driver import Driver, StateListener, missing_peers
+from paramserver.training.driver.driver import missing_peers
 from paramserver.training.driver.plan import Plan
-from paramserver.training.driver.restarts import drive
-from paramserver.training.result import Result
 from paramserver.training.task import Task
 
 FIRST_NOTICE_AFTER = 0.5
@@ -45,49 +42,38 @@ async def existing_cluster(
         yield peer
 
 
-async def train_on_cluster(
-    peer: Peer,
-    settings: RunSettings,
-    plan: Plan[Task],
-    result: Result,
-    output: Path,
-    listener: StateListener,
-    on_driver: Callable[[Driver], None],
-    page: RunPage,
-) -> Result:
-    """Wait for ``cluster.min_workers`` workers and one shard, then drive a run on that cluster.
+async def spec_for_cluster(
+    peer: Peer, cluster: ClusterConfig, plan: Plan[Task], page: RunPage
+) -> RunSpec:
+    """Wait for ``cluster.min_workers`` workers and one shard, and return the run that fits them.
 
     Args:
         peer: The driver's peer, from `existing_cluster`.
-        settings: The run's settings.
+        cluster: The run's settings for the cluster.
         plan: What to train.
-        result: Updated as the run progresses, and returned.
-        output: The run's directory.
-        listener: Called with each state of the run.
-        on_driver: Called with the driver of each attempt.
-        page: The run's status page.
+        page: The run's status page, which says what is missing.
 
     Raises:
         NotReady: The peers did not join within ``cluster.recovery_timeout`` seconds.
     """
-    cluster = settings.cluster
     members = peer.coordinator.members
     page.waits_for = lambda: missing_peers(
         members.current.values(), plan.run, RECIPE_TASK, cluster.min_workers, 1
     )
     if not plan.tenure or plan.run not in peer.view.map.runs:  # else it may only need saving
         await _wait_for_peers(peer, cluster, plan)
-    present = [member for member in members.current.values() if not member.leaving]
-    workers = sum(member.serves(plan.run, RECIPE_TASK) for member in present)
-    spec = plan.spec(
-        workers=max(min(workers, cluster.max_workers or workers), 1),
-        min_workers=cluster.min_workers,
-        max_workers=cluster.max_workers,
-        min_shards=1,
+    workers, most = _count_peers(peer, plan.run)[0], cluster.max_workers
+    workers = max(min(workers, most or workers), 1)
+    return plan.spec(
+        workers=workers, min_workers=cluster.min_workers, max_workers=most, min_shards=1
     )
-    result.peers = sum(bool(member.roles) for member in present)
-    driver = Driver(plan, spec, peer, output, listener)
-    return await drive(driver, result, on_driver, restarts=settings.train.max_restarts or 0)
+
+
+def _count_peers(peer: Peer, run: str) -> tuple[int, int]:
+    """Return the numbers of workers and shards that the cluster has for a run."""
+    present = [one for one in peer.coordinator.members.current.values() if not one.leaving]
+    workers = sum(one.serves(run, RECIPE_TASK) for one in present)
+    return workers, sum("shard" in one.roles for one in present)
 
 
 def _missing(
@@ -126,22 +112,16 @@ async def _wait_for_peers(peer: Peer, cluster: ClusterConfig, plan: Plan[Task]) 
     Raises:
         NotReady: They did not join within ``cluster.recovery_timeout`` seconds.
     """
-    members = peer.coordinator.members
-
-    def workers() -> int:
-        return sum(one.serves(plan.run, RECIPE_TASK) for one in members.current.values())
-
-    def shards() -> int:
-        return sum("shard" in one.roles and not one.leaving for one in members.current.values())
 
     def enough() -> bool:
-        return workers() >= cluster.min_workers and shards() > 0
+        workers, shards = _count_peers(peer, plan.run)
+        return workers >= cluster.min_workers and shards > 0
 
     deadline = asyncio.get_running_loop().time() + cluster.recovery_timeout
     timeout = FIRST_NOTICE_AFTER
     while not await peer.coordinator.changes.until(enough, timeout):
         left = deadline - asyncio.get_running_loop().time()
-        lacks, remedy = _missing(cluster, plan, peer.join, workers(), shards())
+        lacks, remedy = _missing(cluster, plan, peer.join, *_count_peers(peer, plan.run))
         if left <= 0:
             raise NotReady(
                 f"{lacks} after {cluster.recovery_timeout:g} s (cluster.recovery_timeout): {remedy}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections.abc import AsyncIterator, Callable
-from pathlib import Path
 
 from nodes.run.peers import Launch, loopback_host, peer_config
 from nodes.run.settings import RunSettings
@@ -13,20 +12,17 @@ from paramserver.base.identity import new_identity
 from paramserver.config.address import is_loopback
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig, PeerConfig, StatusConfig
+from paramserver.config.spec.run import RunSpec
 from paramserver.monitor.events.run_page import RunPage
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.local_runs import register_local_run
 from paramserver.peer.launch.supervisor import Supervisor, Verdict
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.driver.driver import Driver, StateListener
+from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
-from paramserver.training.driver.restarts import drive
 from paramserver.training.result import Result
 from paramserver.training.task import Task
-
-DEFAULT_MAX_RESTARTS = 3
-"""Restarts of a launched run after lost slices, unless ``train.max_restarts`` is set."""
 
 
 def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> PeerConfig:
@@ -114,7 +110,7 @@ class LaunchedPeers:
         *,
         own: bool = True,
     ) -> None:
-        self._own = own
+        self._min_shards = settings.cluster.shard_count if own else 1
         self._settings, self._peers, self._peer = settings, launch.peers, peer
         self.supervisor = Supervisor(
             launch.launcher,
@@ -135,41 +131,27 @@ class LaunchedPeers:
         finally:
             result.replaced_peers = self.supervisor.replaced
 
-    async def train(
-        self,
-        plan: Plan[Task],
-        result: Result,
-        output: Path,
-        listener: StateListener,
-        on_driver: Callable[[Driver], None],
-        page: RunPage,
-    ) -> Result:
-        """Drive a run on the running peers; see `nodes.run.joined.train_on_cluster`."""
-        cluster, supervisor = self._settings.cluster, self.supervisor
-        peers, peer = self._peers, self._peer
-        min_shards = cluster.shard_count if self._own else 1
-        least = {"min_workers": cluster.worker_count, "min_shards": min_shards}
-        spec = plan.spec(workers=cluster.worker_count, **least)
-        if not spec.elastic_microbatches:  # leave a microbatch for each peer that may come
-            spec = plan.spec(workers=len(peers.workers), **least)
+    def spec(self, plan: Plan[Task]) -> RunSpec:
+        """Return the specification of a run that starts with the least number of these peers."""
+        workers = self._settings.cluster.worker_count
+        least = {"min_workers": workers, "min_shards": self._min_shards}
+        spec = plan.spec(workers=workers, **least)
+        # A fixed number of microbatches must leave one for each peer that may come.
+        return (
+            spec
+            if spec.elastic_microbatches
+            else plan.spec(workers=len(self._peers.workers), **least)
+        )
 
-        def begin(driver: Driver) -> None:
-            """Let an attempt start without the peers that were drained or could not be restarted."""
-            members = peer.coordinator.members.current
-            gone = supervisor.gone.keys() | {name for name in members if members[name].leaving}
-            workers = min(max(len(peers.workers - gone), 1), cluster.worker_count)
-            shards = min(max(len(peers.shards - gone), 1), min_shards)
-            driver.require_peers(workers=workers, shards=shards)
-            supervisor.needed = workers, shards
-            on_driver(driver)
-            page.waits_for = lambda: supervisor.waits_for or driver.waits_for()
+    def begin_attempt(self, driver: Driver) -> None:
+        """Let an attempt start without the peers that were drained or could not be restarted."""
+        members, peers = self._peer.coordinator.members.current, self._peers
+        gone = self.supervisor.gone.keys() | {name for name in members if members[name].leaving}
+        workers = min(max(len(peers.workers - gone), 1), self._settings.cluster.worker_count)
+        shards = min(max(len(peers.shards - gone), 1), self._min_shards)
+        driver.require_peers(workers=workers, shards=shards)
+        self.supervisor.needed = workers, shards
 
-        def on_state(state: RunDocument) -> None:
-            supervisor.run_started, supervisor.needed = True, (1, 1)
-            listener(state)
-
-        restarts = self._settings.train.max_restarts
-        if restarts is None:
-            restarts = DEFAULT_MAX_RESTARTS if self._own else 0
-        driver = Driver(plan, spec, peer, output, on_state, supervisor.check)
-        return await drive(driver, result, begin, restarts=restarts)
+    def observe(self, state: RunDocument) -> None:
+        """Note that the run has started: from now on, one worker and one shard keep it going."""
+        self.supervisor.run_started, self.supervisor.needed = True, (1, 1)

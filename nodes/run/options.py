@@ -1,12 +1,46 @@
-"""Turns settings into command-line options: for the peers of a run, and for commands that it prints."""
+"""Translates between options and settings, in both directions.
+
+Settings become options again for the peers that a run starts, and for the commands that it prints.
+"""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 from nodes.run.settings import AUTH_FILE, RunSettings
 from paramserver.config.documents import toml_value
 from paramserver.config.sections import ClusterConfig, Section
+from paramserver.errors import UserError
+
+PEER_KEYS = {
+    "on": "launch.on",
+    "peers": "cluster.peers",
+    "workers": "cluster.workers",
+    "shards": "cluster.shards",
+    "cpus": "device.cores",
+    "gpus": "launch.gpus",
+    "memory": "launch.memory",
+}
+"""The key that each option of the peers sets, on the command line and in the Python API."""
+
+
+def expand_ranges(flags: Mapping[str, object]) -> dict[str, object]:
+    """Return values by key, with the text of ``--peers`` and ``--workers`` parsed as N or MIN:MAX.
+
+    Raises:
+        UserError: A text is neither.
+    """
+    expanded = dict(flags)
+    for option in ("peers", "workers"):
+        if isinstance(text := flags.get(PEER_KEYS[option]), str):
+            if (match := re.fullmatch(r"(-?\d{1,9})(?::(\d{1,9}))?", text)) is None:
+                raise UserError(
+                    f"--{option} {text}: expected a number or a range, such as 4 or 2:8"
+                )
+            expanded[PEER_KEYS[option]] = int(match[1])
+            expanded |= {"cluster.max_workers": int(match[2])} if match[2] else {}
+    return expanded
 
 
 def to_options(values: Mapping[str, object]) -> list[str]:
@@ -14,7 +48,8 @@ def to_options(values: Mapping[str, object]) -> list[str]:
 
     Args:
         values: By the name of an option, such as "--join", or by a key for ``--set``, such as
-            "cluster.name". None is omitted, and an option whose value is a Boolean is a flag.
+            "cluster.name". None is omitted. An option is a flag if its value is a Boolean, and is
+            repeated if it is a list.
     """
     words = []
     for key, value in values.items():
@@ -23,6 +58,8 @@ def to_options(values: Mapping[str, object]) -> list[str]:
         text = toml_value(value) if isinstance(value, bool | list | dict) else str(value)
         if not key.startswith("--"):
             words += ["--set", f"{key}={text}"]
+        elif isinstance(value, list):
+            words += [word for item in value for word in (key, str(item))]
         elif value is not False:
             words += [key] if value is True else [key, text]
     return words

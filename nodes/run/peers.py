@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
@@ -29,20 +28,6 @@ MAX_LAUNCHED_WORKERS = 1024
 DRIVER_KEYS = ("cluster.peers", "cluster.workers", "cluster.shards", "cluster.port")
 """The keys of ``cluster`` that a run's peers never inherit from its driver."""
 SCRIPT_THREAD_VARIABLES = ("MKL_NUM_THREADS", "PJRT_NPROC")  # JAX ignores OMP_NUM_THREADS
-
-
-def count_flags(key: str, value: object) -> dict[str, object]:
-    """Return the keys for ``--peers`` or ``--workers``, given as N or as MIN:MAX.
-
-    Raises:
-        UserError: A string is neither.
-    """
-    if not isinstance(value, str):
-        return {f"cluster.{key}": value}
-    if (match := re.fullmatch(r"(-?\d{1,9})(?::(\d{1,9}))?", value)) is None:
-        raise UserError(f"--{key} {value}: expected a number or a range, such as 4 or 2:8")
-    most = {"cluster.max_workers": int(match[2])} if match[2] else {}
-    return {f"cluster.{key}": int(match[1]), **most}
 
 
 def peer_config(settings: RunSettings) -> PeerConfig:

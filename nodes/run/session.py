@@ -49,17 +49,22 @@ from paramserver.training.task import Task
 from paramserver_kernels.errors import KernelError
 
 if TYPE_CHECKING:
+    from nodes.run.launched import LaunchedPeers
     from paramserver.monitor.events.run_page import RunPage
-    from paramserver.training.driver.driver import Driver
+    from paramserver.peer.peer import Peer
+    from paramserver.scheduler.run_document import RunDocument
+    from paramserver.training.driver.driver import Driver, StateListener
 
 
 T = TypeVar("T", bound=Task)
+DEFAULT_MAX_RESTARTS = 3
+"""The default of ``train.max_restarts`` for a run that starts its own shards."""
 
 
 @contextlib.contextmanager
 def record_outcome(result: Result) -> Iterator[None]:
     """Record a run's duration and any error in ``result``, and write it to the run's directory."""
-    created_logs = time.monotonic()
+    started = time.monotonic()
     try:
         yield
     except (ParamserverError, KernelError) as error:
@@ -69,7 +74,7 @@ def record_outcome(result: Result) -> Iterator[None]:
         result.status, result.error = "stopped", "stopped before the run started"
         raise
     finally:
-        result.total_seconds = time.monotonic() - created_logs
+        result.total_seconds = time.monotonic() - started
         try:
             result.write()
         except NotReady as error:
@@ -111,6 +116,7 @@ class Session(ABC, Generic[T]):
         self._exit_stack = contextlib.ExitStack()
         self._plan: Plan[T] | None = None
         self._launched: Launch | None = None
+        self._own_cluster = False
         self._driver: Driver | None = None
         self._page: RunPage | None = None
         self._progress = ProgressDisplay()
@@ -160,6 +166,7 @@ class Session(ABC, Generic[T]):
         if self._join is None and settings.cluster.zookeeper.address is None:
             if self._checkpoint is not None and self._checkpoint.stored is not None:
                 raise needs_storage(self._checkpoint)
+            self._own_cluster = True
             return False
         if settings.launch.on != "local":
             raise UserError(
@@ -269,10 +276,52 @@ class Session(ABC, Generic[T]):
         if self._page is not None:
             self._page.linger(seconds)
 
-    def _on_driver(self, driver: Driver) -> None:
-        self._driver = driver
-        if self._page is not None:
-            self._page.waits_for = driver.waits_for
+    async def _drive(
+        self,
+        plan: Plan[T],
+        settings: RunSettings,
+        peer: Peer,
+        listener: StateListener,
+        peers: LaunchedPeers | None = None,
+    ) -> None:
+        """Drive a run to its end, with a new attempt whenever slices are lost.
+
+        Args:
+            plan: What to train.
+            settings: The run's settings.
+            peer: The driver's running peer.
+            listener: Called with each state of the run.
+            peers: The peers that the run has started; None to train on the cluster's own workers.
+        """
+        from nodes.run.joined import spec_for_cluster  # slow to import
+        from paramserver.training.driver.driver import Driver
+        from paramserver.training.driver.restarts import drive
+
+        page = self._page
+        assert page is not None
+
+        def on_state(state: RunDocument) -> None:
+            if peers is not None:
+                peers.observe(state)
+            listener(state)
+
+        def on_attempt(driver: Driver) -> None:
+            self._driver, page.waits_for = driver, driver.waits_for
+            if peers is not None:
+                peers.begin_attempt(driver)
+                page.waits_for = lambda: peers.supervisor.waits_for or driver.waits_for()
+
+        if peers is None:
+            spec = await spec_for_cluster(peer, settings.cluster, plan, page)
+            members = peer.coordinator.members.current.values()
+            self.result.peers = sum(bool(one.roles) and not one.leaving for one in members)
+            driver = Driver(plan, spec, peer, self.directory, on_state)
+        else:
+            spec, check = peers.spec(plan), peers.supervisor.check
+            driver = Driver(plan, spec, peer, self.directory, on_state, check)
+        if (restarts := settings.train.max_restarts) is None:
+            restarts = DEFAULT_MAX_RESTARTS if self._own_cluster else 0
+        await drive(driver, self.result, on_attempt, restarts=restarts)
 
 
 def _count_rows(model: Path) -> dict[str, int]:

@@ -23,7 +23,7 @@ from nodes.builtin.recipe.config import Recipe, TrainConfig
 from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.errors import DataError
 from nodes.run.locations import ARRAYS_FILE, FRAME_FILES
-from nodes.run.peers import count_flags
+from nodes.run.options import PEER_KEYS, expand_ranges
 from nodes.run.resume import without_counts
 from paramserver.base.wording import did_you_mean
 from paramserver.config.fields import list_keys, section_at
@@ -32,17 +32,7 @@ from paramserver.errors import ConfigurationError, UserError
 
 RecipeSource = str | Path | Mapping[str, object] | Recipe
 
-SHORTHANDS = {
-    "label": "data.label",
-    "device": "device.select",
-    "peers": "cluster.peers",
-    "shards": "cluster.shards",
-    "workers": "cluster.workers",
-    "on": "launch.on",
-    "cpus": "device.cores",
-    "gpus": "launch.gpus",
-    "memory": "launch.memory",
-}
+SHORTHANDS = {"label": "data.label", "device": "device.select", **PEER_KEYS}
 
 
 def sort_sources(
@@ -85,10 +75,7 @@ def keyword_flags(
         UserError: An argument is not a key.
     """
     flags = {_dotted_key(given, caller, own or ()): value for given, value in overrides.items()}
-    for key in ("peers", "workers"):
-        if f"cluster.{key}" in flags:
-            flags |= count_flags(key, flags[f"cluster.{key}"])
-    return flags
+    return expand_ranges(flags)
 
 
 def source_name(recipe: RecipeSource | None) -> str:

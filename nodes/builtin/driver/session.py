@@ -1,4 +1,4 @@
-"""One run from its settings to its result; shared by the commands and `paramserver.train`."""
+"""The session of a recipe's run; shared by the commands and `paramserver.train`."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from nodes.run.settings import TrackingConfig
 from paramserver.base.files import write_atomic
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize
+from paramserver.checkpoint.runs.files import Checkpoint
 from paramserver.errors import (
     ConfigurationError,
     ParamserverError,
@@ -43,12 +44,23 @@ if TYPE_CHECKING:
     from paramserver.monitor.events.run_page import RunPage
 
 
-def _publish(dataset: Dataset, location: str) -> None:
+def _publish(dataset: Dataset, location: str | None) -> None:
     """Copy a dataset to the shared cache; a failure only costs the driver's bandwidth."""
     try:
-        SharedCache(location, dataset.fingerprint()).publish(dataset.store)
+        if location is not None:
+            SharedCache(location, dataset.fingerprint()).publish(dataset.store)
     except ParamserverError as error:
         echo(f"cluster.shared_cache: {error}; the workers fetch the data from this machine instead")
+
+
+def _base_schema(recipe: Recipe, checkpoint: Checkpoint | None) -> Schema | None:
+    """Return the schema of the model that a run fine-tunes, if the data is prepared as for it."""
+    if recipe.model.weights is None:
+        return None
+    if checkpoint is None:
+        return read_tabular_schema(recipe.model.weights)
+    base = tabular_schema(checkpoint)  # the original file may be gone
+    return None if base and base.tabular and not base.tabular.inherited else base
 
 
 class TrainingSession(Session[RecipeTask]):
@@ -88,7 +100,7 @@ class TrainingSession(Session[RecipeTask]):
             self._connect(plan_peers(recipe, self.result.run, self.directory, slot))
         local = self._launched is not None and recipe.launch.on == "local"
         plan = self._build_plan(recipe, schema, dataset, local=local)
-        if not local and recipe.cluster.shared_cache is not None:
+        if not local:
             _publish(plan.task.dataset, recipe.cluster.shared_cache)
         self.result.settings = recipe.dump()
         if self._checkpoint is None:
@@ -115,8 +127,7 @@ class TrainingSession(Session[RecipeTask]):
         run_loop(require_storage(recipe, self._join))
         plan = self._build_plan(recipe, None, None, local=False)
         plan.spec(workers=1, min_workers=1, min_shards=1)  # reports mistakes here, not on a shard
-        if recipe.cluster.shared_cache is not None:
-            _publish(plan.task.dataset, recipe.cluster.shared_cache)
+        _publish(plan.task.dataset, recipe.cluster.shared_cache)
         run_loop(submit_detached(plan, self._join))
         self.result.status, self.result.settings = "detached", recipe.dump()
 
@@ -143,18 +154,8 @@ class TrainingSession(Session[RecipeTask]):
         info = (
             select_device(recipe.device.select, recipe.device.target_cpu, echo) if local else None
         )
-        start, base = recipe.model.weights, None
-        if start is not None:  # when resuming, the original file may be gone
-            base = read_tabular_schema(start) if checkpoint is None else tabular_schema(checkpoint)
-        if (
-            checkpoint is not None
-            and base is not None
-            and base.tabular
-            and not base.tabular.inherited
-        ):
-            base = None
         if dataset is None:
-            dataset = load_dataset(recipe.data, base)
+            dataset = load_dataset(recipe.data, _base_schema(recipe, checkpoint))
         if schema is not None:
             dataset = replace(dataset, schema=schema)
         task = RecipeTask(recipe, dataset)
@@ -166,9 +167,8 @@ class TrainingSession(Session[RecipeTask]):
                 )
         solves = recipe.train.solver is not None  # a solver's batch size is only an upper bound
         notes = check_data(dataset, recipe.train.batch_size if not solves else dataset.examples)
-        notes += check_schedule(recipe.scheduled_train, dataset.examples) + check_reserved_gpus(
-            recipe
-        )
+        notes += check_schedule(recipe.scheduled_train, dataset.examples)
+        notes += check_reserved_gpus(recipe)
         if recipe.mode == "diloco" and checkpoint is None:  # else the local steps cannot change
             train, launched = recipe.train, self._launched
             steps = train.epochs * -(-dataset.examples // train.batch_size)
@@ -196,45 +196,40 @@ class TrainingSession(Session[RecipeTask]):
         for note in notes:
             echo(note)
         before, epochs = pretraining.epochs, pretraining.epochs + recipe.train.epochs
-        echo(
-            f"run {result.run}: {pluralize(model.size - model.state, 'parameter')}"
-            + (
-                f" and {pluralize(len(model.sparse_tables), 'sparse table')}"
-                if model.sparse_tables
-                else ""
-            )
-            + f", {'diloco' if recipe.mode == 'diloco' else recipe.consistency}"
-            + (f" with {recipe.train.compression}" if recipe.train.compression else "")
-            + f", {pluralize(epochs, 'epoch')}"
-            + (f", the first {before} for pretraining" if before else "")
-        )
+        tables = len(model.sparse_tables)
+        size = pluralize(model.size - model.state, "parameter")
+        size += f" and {pluralize(tables, 'sparse table')}" if tables else ""
+        method: str = "diloco" if recipe.mode == "diloco" else recipe.consistency
+        method += f" with {recipe.train.compression}" if recipe.train.compression else ""
+        first = f", the first {before} for pretraining" if before else ""
+        echo(f"run {result.run}: {size}, {method}, {pluralize(epochs, 'epoch')}{first}")
         if checkpoint is not None:
             done = checkpoint.run["epochs_done"]
             over = ": training is complete, raise --epochs to continue" if done >= epochs else ""
             echo(f"resuming from {checkpoint.directory}, after {pluralize(done, 'epoch')}{over}")
         return plan
 
-    async def _drive(self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage) -> None:
+    async def _connect_and_drive(
+        self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage
+    ) -> None:
         from nodes.builtin.driver.detached.submitting import (  # slow
             standing_by,
             submitted_checkpoint,
         )
-        from nodes.run.joined import existing_cluster, train_on_cluster
+        from nodes.run.joined import existing_cluster
         from nodes.run.launched import LaunchedPeers, new_cluster
 
-        recipe, result = plan.task.recipe, self.result
-        if self._launched is not None:
-            async with new_cluster(recipe, plan.run, self._launched.host, page) as cluster:
-                peers = LaunchedPeers(recipe, self._launched, *cluster)
-                async with peers.running(result):
-                    await peers.train(plan, result, self.directory, stream, self._on_driver, page)
+        recipe, launch = plan.task.recipe, self._launched
+        if launch is not None:
+            async with new_cluster(recipe, plan.run, launch.host, page) as (peer, bootstrap):
+                peers = LaunchedPeers(recipe, launch, peer, bootstrap)
+                async with peers.running(self.result):
+                    await self._drive(plan, recipe, peer, stream, peers)
         else:
             if (submitted := submitted_checkpoint(plan)) is not None:
                 plan = replace(plan, inheritable=lambda: [submitted])
             async with existing_cluster(recipe, self._join, page) as peer, standing_by(peer, plan):
-                await train_on_cluster(
-                    peer, recipe, plan, result, self.directory, stream, self._on_driver, page
-                )
+                await self._drive(plan, recipe, peer, stream)
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:
         plan, result = self._plan, self.result
@@ -243,7 +238,7 @@ class TrainingSession(Session[RecipeTask]):
         from nodes.builtin.driver.best_weights import restore_best_weights  # slow to import
 
         task, recipe = plan.task, plan.task.recipe
-        await self._drive(plan, stream, page)
+        await self._connect_and_drive(plan, stream, page)
         diverged = result.status == "failed" and result.exit_code == ParamserverError.exit_code
         if diverged and stream.run is not None:
             found = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)

@@ -10,6 +10,7 @@ from typing import Any
 
 from nodes.builtin.planning.choice import MIN_GAIN, Option, Plan, Planner
 from nodes.builtin.planning.units import format_bandwidth, format_seconds
+from nodes.run.options import to_options
 from paramserver.base.wording import format_bytes, format_columns, pluralize
 from paramserver.monitor.planning.local_steps import ENOUGH_ROUNDS
 from paramserver.monitor.planning.throughput import Prediction
@@ -55,7 +56,7 @@ class PlanReport:
             del settings["consistency"]  # the mode implies it
         if self.planner.standing and best.workers < self.planner.cluster.workers:
             settings["cluster.max_workers"] = best.workers
-        sets = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
+        sets = to_options(settings)
         return ["paramserver", "train", *self.arguments, *self.cluster_options, *sets]
 
     def document(self) -> dict[str, Any]:

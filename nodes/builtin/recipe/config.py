@@ -7,6 +7,7 @@ script's run has, too, are in `nodes.run.settings`.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from numbers import Real
 from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
@@ -314,39 +315,40 @@ class Recipe(RunSettings, _LeadingKeys):
             is_tabular = not data.needs_listing and data.kind in TABULAR_FORMATS
             if is_tabular and "sparse" not in data.model_fields_set:
                 self.__dict__["data"] = data.model_copy(update={"sparse": True})
-        if self.train.solver is not None:
-            for key, required in (("consistency", "bsp"), ("mode", "gradient")):
-                if getattr(self, key) != required:
-                    raise field_error("train.solver", f'requires {key} = "{required}"')
-            if self.pretrain.method is not None:
-                raise field_error("train.solver", "cannot be combined with pretrain.method")
-        self._check_slow_network_settings()
-        if self.mode == "average" and self.consistency != "bsp":
-            raise field_error(
-                "consistency", f'mode "average" requires "bsp", not "{self.consistency}"'
-            )
-        if self.mode != "gradient" and self.train.gradient_chunks != 1:
-            raise field_error("train.gradient_chunks", 'requires mode = "gradient"')
-        if self.pretrain.persistent:
-            for key, required in (("consistency", "bsp"), ("mode", "gradient")):
-                if getattr(self, key) != required:
-                    raise field_error(
-                        "pretrain.persistent",
-                        f'requires {key} = "{required}": otherwise remove it and set pretrain.k',
-                    )
-        if self.mode == "gradient" and self.train.local_steps != 1 and self.train.solver is None:
-            raise field_error(
-                "train.local_steps",
-                'more than 1 requires mode "delta", "average", "downpour" or "diloco"',
-            )
-        if self.mode != "downpour" and self.train.pull_every is not None:
-            raise field_error("train.pull_every", f'requires mode "downpour", not "{self.mode}"')
-        if self.mode in ("delta", "average") and self.train.reset_every is not None:
-            raise field_error(
-                "train.reset_every",
-                f'not valid in mode "{self.mode}", which resets the optimizer after every push',
-            )
+        for key, broken, text in self._rules():
+            if broken:
+                raise field_error(key, text)
         return self
+
+    def _rules(self) -> Iterator[tuple[str, object, str]]:
+        """Yield the rules for combining keys: the key at fault, whether it is broken, and the error."""
+        train, pretrain, mode = self.train, self.pretrain, self.mode
+        for key, required in (("consistency", "bsp"), ("mode", "gradient")):
+            other, requires = getattr(self, key) != required, f'requires {key} = "{required}"'
+            yield "train.solver", train.solver and other, requires
+            remedy = "otherwise remove it and set pretrain.k"
+            yield "pretrain.persistent", pretrain.persistent and other, f"{requires}: {remedy}"
+        excludes = "cannot be combined with"
+        yield "train.solver", train.solver and pretrain.method, f"{excludes} pretrain.method"
+        yield "train.compression", train.compression and train.solver, f"{excludes} train.solver"
+        if mode == "gradient":
+            text = 'more than 1 requires mode "delta", "average", "downpour" or "diloco"'
+            yield "train.local_steps", train.local_steps != 1 and not train.solver, text
+        else:
+            yield "train.gradient_chunks", train.gradient_chunks != 1, 'requires mode = "gradient"'
+        if mode == "average":
+            text = f'{excludes} mode "average": use "delta" or "diloco"'
+            yield "train.compression", train.compression, text
+            text = f'mode "average" requires "bsp", not "{self.consistency}"'
+            yield "consistency", self.consistency != "bsp", text
+        if mode == "diloco":
+            yield "pretrain.method", pretrain.method, f'{excludes} mode "diloco"'
+            yield "train.reset_every", train.reset_every, f'{excludes} mode "diloco"'
+        if mode in ("delta", "average"):
+            text = f'not valid in mode "{mode}", which resets the optimizer after every push'
+            yield "train.reset_every", train.reset_every, text
+        if mode != "downpour":
+            yield "train.pull_every", train.pull_every, f'requires mode "downpour", not "{mode}"'
 
     @property
     def scheduled_train(self) -> TrainConfig:
@@ -356,21 +358,6 @@ class Recipe(RunSettings, _LeadingKeys):
             if self.mode == "diloco"
             else self.train
         )
-
-    def _check_slow_network_settings(self) -> None:
-        if self.train.compression is not None and (self.mode == "average" or self.train.solver):
-            what = (
-                "train.solver" if self.train.solver else 'mode "average": use "delta" or "diloco"'
-            )
-            raise field_error("train.compression", f"cannot be combined with {what}")
-        if self.mode == "diloco":
-            unsupported = {
-                "pretrain.method": self.pretrain.method,
-                "train.reset_every": self.train.reset_every,
-            }
-            for key, value in unsupported.items():
-                if value is not None:
-                    raise field_error(key, 'cannot be combined with mode "diloco"')
 
     def _check_sparse(self) -> None:
         """Reject rows that stay empty, and methods in which one process needs all weights."""

@@ -141,9 +141,7 @@ class ScriptSession(Session[ScriptTask]):
                     description = await service.wait_for_description(config.cluster.worker_count)
                     plan = await self._make_plan(description, peer)
                     async with self._stopping_on_failure(service):
-                        await peers.train(
-                            plan, result, self.directory, on_state, self._on_driver, page
-                        )
+                        await self._drive(plan, config, peer, on_state, peers)
                     if result.status == "done":
                         await self._finish(plan.task, service)
                 except ParamserverError as error:

@@ -13,7 +13,6 @@ from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.warm_start import matching_rows
 from nodes.builtin.recipe.config import Recipe
-from nodes.run.joined import train_on_cluster
 from paramserver.base.arrays import Floats
 from paramserver.base.wording import echo
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, list_checkpoints, load_latest
@@ -111,15 +110,8 @@ class SuccessorSession(TrainingSession):
         history.load(self.directory / EVENTS_FILE, MAX_EPOCHS)  # a restart drops the later epochs
         return history
 
-    async def _drive(self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage) -> None:
+    async def _connect_and_drive(
+        self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage
+    ) -> None:
         async with self._connect_peer(plan, page) as peer:
-            await train_on_cluster(
-                peer,
-                plan.task.recipe,
-                plan,
-                self.result,
-                self.directory,
-                stream,
-                self._on_driver,
-                page,
-            )
+            await self._drive(plan, plan.task.recipe, peer, stream)

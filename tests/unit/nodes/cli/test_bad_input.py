@@ -32,6 +32,23 @@ def test_invalid_argument_is_reported(tmp_path: Path, arguments: list[str], expe
     assert expected in fails(code, "train", *arguments, "--json", cwd=tmp_path)
 
 
+@pytest.mark.parametrize(("command", "subject"), [("train", "digits"), ("run", "script.py")])
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("--peers 2 --shards 1", "either peers, or shards and workers"),
+        ("--shards 1", "requires cluster.workers"),
+        ("--workers 2:", "--workers 2:: expected a number or a range"),
+        ("--workers 2 --shards 1 --join 127.0.0.1:1", "--shards starts a new cluster"),
+        ("--microbatches 0", "train.microbatches: must be positive"),
+    ],
+)
+def test_train_and_run_combine_options_alike(
+    tmp_path: Path, command: str, subject: str, options: str, expected: str
+) -> None:
+    assert expected in fails(2, command, "--json", *options.split(), subject, cwd=tmp_path)
+
+
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

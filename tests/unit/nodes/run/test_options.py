@@ -8,6 +8,7 @@ from paramserver.config.loading import load
 def test_options_flags_and_keys() -> None:
     values = {"--join": "a:1", "--insecure": True, "--verbose": False, "--run": None, "a.b": False}
     assert to_options(values) == ["--join", "a:1", "--insecure", "--set", "a.b=false"]
+    assert to_options({"--set": ["a=1", "b=2"]}) == ["--set", "a=1", "--set", "b=2"]
 
 
 def test_nested_keys_survive_the_round_trip() -> None:

@@ -12,10 +12,9 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.run import peers
 from nodes.run.launched import driver_config
-from nodes.run.options import resume_options
+from nodes.run.options import expand_ranges, resume_options
 from nodes.run.peers import (
     check_reserved_gpus,
-    count_flags,
     max_local_peers,
     plan_peers,
     with_peer_per_gpu,
@@ -75,7 +74,7 @@ def test_gpu_that_is_selected_but_not_reserved_gets_a_warning() -> None:
 
 
 def test_range_requests_the_maximum_and_needs_the_minimum(tmp_path: Path) -> None:
-    flags = {**count_flags("workers", "2:4"), "launch.on": "slurm", "launch.gpus": 1}
+    flags = {**expand_ranges({"cluster.workers": "2:4"}), "launch.on": "slurm", "launch.gpus": 1}
     recipe = load_recipe("digits", sets=["device.cores=3"], flags=flags, environ={}).config
     job = plan_peers(recipe, "run", tmp_path).job
     assert {name: command.gpus for name, command in job.commands.items()} == {
@@ -88,7 +87,7 @@ def test_range_requests_the_maximum_and_needs_the_minimum(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("text", ["4:2", "2:2000"])
 def test_impossible_range_is_rejected(text: str, tmp_path: Path) -> None:
-    recipe = load_recipe("digits", flags=count_flags("peers", text), environ={}).config
+    recipe = load_recipe("digits", flags=expand_ranges({"cluster.peers": text}), environ={}).config
     with pytest.raises(ConfigurationError, match="^cluster.max_workers: must be from"):
         plan_peers(recipe, "run", tmp_path)
 
@@ -96,7 +95,7 @@ def test_impossible_range_is_rejected(text: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("text", ["", "two", "2:", ":4", "2-8", "1:2:3"])
 def test_malformed_range_is_rejected(text: str) -> None:
     with pytest.raises(UserError, match="expected a number or a range"):
-        count_flags("peers", text)
+        expand_ranges({"cluster.peers": text})
 
 
 @pytest.mark.parametrize(
@@ -136,7 +135,7 @@ def test_resume_options_reproduce_the_launch_settings() -> None:
 )
 def test_resume_options_repeat_a_range(key: str, count: str, options: str) -> None:
     recipe = load_recipe(
-        "digits", sets=["launch.on=ray"], flags=count_flags(key, count), environ={}
+        "digits", sets=["launch.on=ray"], flags=expand_ranges({f"cluster.{key}": count}), environ={}
     ).config
     assert " ".join(plan_of(recipe).cluster_options) == f"--on ray {options}"
 
