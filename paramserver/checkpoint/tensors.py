@@ -1,7 +1,9 @@
-"""Writes safetensors files that are reproducible byte for byte, and streams tensors of any size.
+"""The safetensors codec of model files, checkpoints and blocks of examples.
 
-The format is https://github.com/huggingface/safetensors#format. Its library needs a whole tensor
-in memory to write it, and copies what it reads.
+The format is https://github.com/huggingface/safetensors#format: the length of a JSON header, the
+header, and the tensors' bytes. Its library copies every tensor that it writes or reads, holds the GIL
+meanwhile, and orders the metadata randomly. This module copies nothing, streams tensors of any size,
+and writes the same bytes for the same input. The library still validates the files that are read.
 """
 
 from __future__ import annotations
@@ -19,37 +21,26 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 from safetensors import SafetensorError, safe_open
-from safetensors.numpy import save
 
 from paramserver.base.files import open_atomic, regular_file_size
 from paramserver.errors import BadCheckpoint
 
 COPY_BYTES = 4 << 20
-_DTYPES: dict[str, np.dtype[Any]] = {"F32": np.dtype("<f4"), "U64": np.dtype("<u8")}
+HEADER_ALIGNMENT = 64
+"""The header is padded to a multiple of this many bytes, so that the data starts on a cache line."""
+_DTYPES: dict[str, np.dtype[Any]] = {
+    f"{code[0].upper()}{8 * int(code[1])}": np.dtype(f"<{code}")
+    for code in ("f2", "f4", "f8", "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8")
+}
+_DTYPE_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
 _METADATA = "__metadata__"
 _MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
 """Without it, Linux refuses a copy-on-write mapping that exceeds its memory. Python 3.13 names it."""
 
 
-def write_safetensors(
-    path: Path, tensors: dict[str, npt.NDArray[Any]], metadata: Mapping[str, str]
-) -> None:
-    """Write contiguous arrays atomically, with metadata in the given order; the library's is random.
-
-    Raises:
-        NotReady: The file cannot be written.
-    """
-    content = memoryview(save(tensors))
-    end = 8 + int.from_bytes(content[:8], "little")
-    with open_atomic(path) as file:
-        file.write(_encode_header({_METADATA: metadata, **json.loads(bytes(content[8:end]))}))
-        file.write(content[end:])
-
-
-def _encode_header(header: Mapping[str, object]) -> bytes:
-    text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)  # aligns the tensors
-    return len(text).to_bytes(8, "little") + text
+Tensors = Mapping[str, npt.NDArray[Any]]
+_Spans = dict[str, tuple[int, int]]
+"""The range of each tensor's bytes, counted from the start of the file."""
 
 
 class TensorInfo(NamedTuple):
@@ -57,6 +48,78 @@ class TensorInfo(NamedTuple):
 
     dtype: str
     shape: tuple[int, ...]
+
+
+def _encode_header(
+    tensors: Mapping[str, TensorInfo], sizes: Mapping[str, int], metadata: Mapping[str, str]
+) -> bytes:
+    """Return the header of a file whose tensors follow each other in the order of ``sizes``."""
+    header: dict[str, object] = {_METADATA: dict(metadata)} if metadata else {}
+    end = 0
+    for name, size in sizes.items():
+        header[name] = {**tensors[name]._asdict(), "data_offsets": (end, end := end + size)}
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-(8 + len(text)) % HEADER_ALIGNMENT)
+    return len(text).to_bytes(8, "little") + text
+
+
+def _decode_header(
+    content: bytes | mmap.mmap,
+) -> tuple[dict[str, str], dict[str, TensorInfo], _Spans]:
+    """Return the metadata and the tensors of a file that is known to be valid."""
+    start = 8 + int.from_bytes(content[:8], "little")
+    header = json.loads(content[8:start])
+    metadata = header.pop(_METADATA, None) or {}
+    tensors = {name: TensorInfo(t["dtype"], tuple(t["shape"])) for name, t in header.items()}
+    offsets = {name: tensor["data_offsets"] for name, tensor in header.items()}
+    return metadata, tensors, {name: (start + a, start + b) for name, (a, b) in offsets.items()}
+
+
+def _view(content: bytes | mmap.mmap, info: TensorInfo, start: int) -> npt.NDArray[Any]:
+    flat = np.frombuffer(content, _DTYPES[info.dtype], math.prod(info.shape), start)
+    return flat.reshape(info.shape)
+
+
+def encode_tensors(
+    tensors: Tensors, metadata: Mapping[str, str] | None = None
+) -> list[bytes | memoryview]:
+    """Return the consecutive parts of a safetensors file. They share the memory of contiguous arrays.
+
+    The result does not depend on the order of ``tensors``. The metadata keeps its order.
+    """
+    # The format allows no padding, so wider types come first, which aligns every tensor.
+    arrays = sorted(tensors.items(), key=lambda item: (-item[1].itemsize, item[0]))
+    infos = {name: TensorInfo(_DTYPE_NAMES[array.dtype], array.shape) for name, array in arrays}
+    header = _encode_header(infos, {name: array.nbytes for name, array in arrays}, metadata or {})
+    return [header, *(array.ravel().view(np.uint8).data for _, array in arrays if array.size)]
+
+
+def view_tensors(content: bytes | mmap.mmap) -> Tensors:
+    """Return read-only views of the tensors in a file that `encode_tensors` wrote.
+
+    This does not validate the header, so the caller must have verified the file's hash.
+    """
+    _, tensors, spans = _decode_header(content)
+    return {name: _view(content, info, spans[name][0]) for name, info in tensors.items()}
+
+
+def write_safetensors(path: Path, tensors: Tensors, metadata: Mapping[str, str]) -> None:
+    """Atomically write the file that `encode_tensors` returns.
+
+    Raises:
+        NotReady: The file cannot be written.
+    """
+    with open_atomic(path) as file:
+        file.writelines(encode_tensors(tensors, metadata))
+
+
+def read_json_metadata(path: Path, key: str) -> dict[str, Any]:
+    """Return the JSON object in one entry of a file's metadata; it is empty if none can be read."""
+    try:
+        value = json.loads(MappedTensors(path).metadata[key])
+    except (BadCheckpoint, KeyError, ValueError, RecursionError):
+        return {}
+    return value if isinstance(value, dict) else {}
 
 
 class MappedTensors:
@@ -88,19 +151,12 @@ class MappedTensors:
                 # The library checks all sizes and offsets, of this very file even if it is replaced.
                 with safe_open(f"/dev/fd/{file.fileno()}", "numpy"):
                     pass
-            start = 8 + int.from_bytes(self._map[:8], "little")
-            header = json.loads(self._map[8:start])
+            self.metadata, self.tensors, self._spans = _decode_header(self._map)
         except OSError as error:
             raise BadCheckpoint(f"{path}: cannot be read: {error.strerror or error}") from None
         except (SafetensorError, ValueError, RecursionError) as error:
             raise BadCheckpoint(f"{path}: corrupt, or not a safetensors file: {error}") from None
         self._map.madvise(mmap.MADV_RANDOM)  # or each lookup would read megabytes ahead
-        self.metadata: dict[str, str] = header.pop(_METADATA, None) or {}
-        self.tensors = {n: TensorInfo(t["dtype"], tuple(t["shape"])) for n, t in header.items()}
-        self._spans: dict[str, tuple[int, int]] = {
-            name: (start + tensor["data_offsets"][0], start + tensor["data_offsets"][1])
-            for name, tensor in header.items()
-        }
 
     def size(self, name: str) -> int:
         """Return the size of a tensor in bytes."""
@@ -108,18 +164,18 @@ class MappedTensors:
         return stop - start
 
     def view(self, name: str) -> npt.NDArray[Any]:
-        """Return an F32 or U64 tensor without reading it.
+        """Return a tensor without reading it.
 
         Raises:
             BadCheckpoint: It is not aligned, so NumPy would copy all of it for each search.
         """
-        (dtype, shape), (start, _) = self.tensors[name], self._spans[name]
-        if start % _DTYPES[dtype].itemsize:
+        info, (start, _) = self.tensors[name], self._spans[name]
+        if start % _DTYPES[info.dtype].itemsize:
             raise BadCheckpoint(f"{self.path}: corrupt: tensor {name} is not aligned")
-        return np.frombuffer(self._map, _DTYPES[dtype], math.prod(shape), start).reshape(shape)
+        return _view(self._map, info, start)
 
     def read(self, name: str, start: int, stop: int) -> npt.NDArray[Any]:
-        """Copy ``[start, stop)`` along the first axis of an F32 or U64 tensor."""
+        """Copy ``[start, stop)`` along the first axis of a tensor."""
         dtype, (_, *shape) = self.tensors[name]
         stride = math.prod(shape) * _DTYPES[dtype].itemsize
         content = self.read_bytes(name, start * stride, stop * stride)
@@ -174,7 +230,7 @@ def extend_safetensors(
     Args:
         source: The file whose metadata and tensors are copied.
         target: The new file; it may be ``source``. It is unchanged if the block raises.
-        added: The F32 and U64 tensors to add. They replace those of the same names.
+        added: The tensors to add. They replace those of the same names.
 
     Yields:
         The writer of the added tensors.
@@ -189,17 +245,12 @@ def extend_safetensors(
     tensors = {**base.tensors, **added}
     sizes = {name: base.size(name) for name in kept}
     sizes |= {n: math.prod(t.shape) * _DTYPES[t.dtype].itemsize for n, t in added.items()}
-    header: dict[str, object] = {_METADATA: base.metadata}
-    spans, end = {}, 0
     # The format allows no padding, so sizes that are multiples of 8 go first, then those of 4.
-    for name in sorted(sizes, key=lambda name: (-math.gcd(sizes[name], 8), name)):
-        spans[name] = (end, end := end + sizes[name])
-        header[name] = {**tensors[name]._asdict(), "data_offsets": spans[name]}
-    encoded = _encode_header(header)
+    order = sorted(sizes, key=lambda name: (-math.gcd(sizes[name], 8), name))
+    header = _encode_header(tensors, {name: sizes[name] for name in order}, base.metadata)
     with open_atomic(target) as file:
-        file.write(encoded)
-        offset = len(encoded)
-        writer = TensorWriter(file, {n: (offset + a, offset + b) for n, (a, b) in spans.items()})
+        file.write(header)
+        writer = TensorWriter(file, _decode_header(header)[2])
         for name in kept:
             for start in range(0, sizes[name], COPY_BYTES):
                 writer.append(name, base.read_bytes(name, start, start + COPY_BYTES))

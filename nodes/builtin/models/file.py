@@ -75,7 +75,7 @@ from nodes.errors import DataError, ModelError
 from paramserver.base.arrays import Floats
 from paramserver.base.files import regular_file_size
 from paramserver.checkpoint.rows import ROWS_PREFIX, MappedRows
-from paramserver.checkpoint.tensors import write_safetensors
+from paramserver.checkpoint.tensors import MappedTensors, read_json_metadata, write_safetensors
 from paramserver.config.sections import PositiveInt, Section, field_error
 from paramserver.errors import BadCheckpoint
 
@@ -178,9 +178,7 @@ def write_model(
     Raises:
         NotReady: The file cannot be written.
     """
-    tensors: dict[str, npt.NDArray[Any]] = {
-        t.name: np.ascontiguousarray(weights[t.span]).reshape(t.shape) for t in model.layout
-    }
+    tensors: dict[str, Any] = {t.name: weights[t.span].reshape(t.shape) for t in model.layout}
     transform = schema.transform
     optional = {MEAN: transform.mean, FACTOR: transform.factor}
     tensors |= {name: value for name, value in optional.items() if value is not None}
@@ -340,23 +338,16 @@ def read_tabular_schema(path: Path) -> Schema | None:
         ModelError: It is such a model, but is corrupt.
     """
     try:
-        regular_file_size(path)
-        with safe_open(path, "numpy") as file:
-            metadata = file.metadata() or {}
+        metadata = MappedTensors(path).metadata
         is_tabular = metadata["format"] == FORMAT and json.loads(metadata["model"])["tabular"]
-    except (OSError, SafetensorError, ValueError, LookupError, TypeError, RecursionError):
+    except (BadCheckpoint, ValueError, LookupError, TypeError, RecursionError):
         return None
     return read_model(path).schema if is_tabular else None
 
 
 def read_recipe(path: Path) -> dict[str, Any]:
     """Return the recipe in a model file, without reading its weights; empty for any other file."""
-    try:
-        regular_file_size(path)
-        with safe_open(path, "numpy") as file:
-            return dict(json.loads(file.metadata()["recipe"]))
-    except (OSError, SafetensorError, ValueError, LookupError, TypeError, RecursionError):
-        return {}
+    return read_json_metadata(path, "recipe")
 
 
 def _checksum(tensors: Mapping[str, npt.NDArray[Any]], *texts: str) -> str:

@@ -45,6 +45,7 @@ from paramserver.checkpoint.messages import SliceFile
 from paramserver.checkpoint.runs.row_state import saved_rows
 from paramserver.checkpoint.runs.row_transfer import RowSource
 from paramserver.checkpoint.runs.snapshots import TableState
+from paramserver.checkpoint.tensors import MappedTensors
 from paramserver.cluster.messages import Folder
 from paramserver.config.spec.models import FrozenModel
 from paramserver.config.spec.run import MAX_ATTEMPTS, RunSpec
@@ -445,16 +446,8 @@ def _float_tensors(path: Path) -> dict[str, list[int]]:
     Raises:
         BadCheckpoint: The file is not a valid safetensors file.
     """
-    try:
-        with safe_open(path, "numpy") as file:
-            slices = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118
-            return {
-                name: tensor.get_shape()
-                for name, tensor in slices.items()
-                if tensor.get_dtype() == "F32"
-            }
-    except (OSError, SafetensorError) as error:
-        raise BadCheckpoint(f"{path}: {error}") from error
+    tensors = MappedTensors(path).tensors
+    return {name: list(info.shape) for name, info in tensors.items() if info.dtype == "F32"}
 
 
 def attempt_and_step(directory: Path) -> tuple[int, int]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import struct
 from typing import Annotated
 
 import safetensors.numpy
@@ -13,6 +12,7 @@ from pydantic import Field
 from paramserver.base.files import content_hash
 from paramserver.checkpoint.messages import SliceFile
 from paramserver.checkpoint.storage.directory import Content
+from paramserver.checkpoint.tensors import encode_tensors
 from paramserver.cluster.messages import Folder
 from paramserver.config.spec.models import FrozenModel
 from paramserver.config.spec.table import TableSpec
@@ -84,19 +84,9 @@ def _checksum(document: dict[str, object]) -> str:
 def encode_slice(snapshot: SliceSnapshot) -> tuple[list[Content], SliceFile]:
     """Return the parts of a slice's file, and its entry in the manifest.
 
-    The parts refer to the snapshot's arrays. safetensors' own writer would copy them, and hold the
-    GIL meanwhile.
+    The parts share the memory of the slice's arrays.
     """
-    tensors = sorted(snapshot.tensors.items(), key=lambda item: -item[1].itemsize)  # for alignment
-    header, end = {}, 0
-    for name, array in tensors:
-        start, end = end, end + array.nbytes
-        dtype = f"{array.dtype.kind.upper()}{8 * array.itemsize}"
-        header[name] = {"dtype": dtype, "shape": array.shape, "data_offsets": (start, end)}
-    text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)
-    parts: list[Content] = [struct.pack("<Q", len(text)) + text]
-    parts += [array.data.cast("B") for _, array in tensors if array.size]
+    parts: list[Content] = [*encode_tensors(snapshot.tensors)]
     hasher = blake3()
     for part in parts:
         hasher.update(part)

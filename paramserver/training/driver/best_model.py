@@ -9,16 +9,14 @@ so it is pinned under a second name, `PINNED_FILE`, until then.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import shutil
 from pathlib import Path
 
-from safetensors import SafetensorError, safe_open
-
-from paramserver.base.files import open_atomic, regular_file_size
+from paramserver.base.files import open_atomic
 from paramserver.base.wording import echo
 from paramserver.checkpoint.runs.files import Checkpoint
+from paramserver.checkpoint.tensors import read_json_metadata
 from paramserver.errors import NotReady
 
 BEST_FILE = "best.safetensors"
@@ -29,13 +27,8 @@ VALIDATION_KEY = "validation"
 
 def read_validation(path: Path) -> dict[str, object] | None:
     """Return the validation result stored in a model file; None if it has none or is unreadable."""
-    try:
-        regular_file_size(path)
-        with safe_open(path, "numpy") as file:
-            result = json.loads((file.metadata() or {}).get(VALIDATION_KEY, "null"))
-    except (OSError, SafetensorError, ValueError, RecursionError):
-        return None
-    return result if isinstance(result, dict) and isinstance(result.get("epoch"), int) else None
+    result = read_json_metadata(path, VALIDATION_KEY)
+    return result if isinstance(result.get("epoch"), int) else None
 
 
 def pin_best(directory: Path, validation: object = None) -> None:

@@ -4,15 +4,12 @@ A block is a safetensors file (https://github.com/huggingface/safetensors#format
 ``dense`` and ``labels``, and ``indptr``, ``indices`` and ``values`` if it has sparse features.
 Ids are dictionary-encoded: ``ids`` lists the block's distinct ones, so that those of a minibatch are
 found without sorting or hashing, and ``values`` is absent if all are 1. A block of training text has
-only ``text``. The library is not used here, because it copies tensors instead of mapping them.
+only ``text``.
 """
 
 from __future__ import annotations
 
-import json
-import math
-import mmap
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,12 +20,7 @@ from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.data.encoded import Encoded, IdBatch, Rows, Sparse, take
 from nodes.builtin.data.transforms.scaling import Transform
 from paramserver.base.arrays import Floats
-
-Tensors = Mapping[str, npt.NDArray[Any]]
-
-_DTYPES = {"F32": "<f4", "U8": "u1", "U16": "<u2", "I32": "<i4", "I64": "<i8"}
-_DTYPE_NAMES = {np.dtype(code): name for name, code in _DTYPES.items()}
-_ALIGNMENT = 64
+from paramserver.checkpoint.tensors import Tensors
 
 
 @dataclass(frozen=True, eq=False)
@@ -118,29 +110,3 @@ def _dictionary_encode(ids: npt.NDArray[Any]) -> tuple[npt.NDArray[np.int64], np
     position = np.empty(len(order), np.uint16 if len(order) <= 1 << 16 else np.int32)
     position[order] = np.arange(len(order))
     return distinct[order], position.take(encoded.indices.to_numpy())
-
-
-def serialize(tensors: Tensors) -> bytes:
-    """Return tensors as a safetensors file, which depends on nothing else."""
-    header, parts, offset = {}, [], 0
-    # Wider types come first, so that every tensor is aligned.
-    for name in sorted(tensors, key=lambda name: (-tensors[name].itemsize, name)):
-        array = np.ascontiguousarray(tensors[name])
-        span = [offset, offset := offset + array.nbytes]
-        dtype = _DTYPE_NAMES[array.dtype]
-        header[name] = {"dtype": dtype, "shape": array.shape, "data_offsets": span}
-        parts.append(array.reshape(-1).view(np.uint8).data)
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-(8 + len(text)) % _ALIGNMENT)
-    return b"".join([len(text).to_bytes(8, "little"), text, *parts])
-
-
-def deserialize(content: bytes | mmap.mmap) -> Tensors:
-    """Return read-only views of the tensors in the result of `serialize`."""
-    start = 8 + int.from_bytes(content[:8], "little")
-    return {
-        name: np.frombuffer(
-            content, _DTYPES[t["dtype"]], math.prod(t["shape"]), start + t["data_offsets"][0]
-        ).reshape(t["shape"])
-        for name, t in json.loads(content[8:start]).items()
-    }

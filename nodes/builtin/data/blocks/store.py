@@ -13,11 +13,12 @@ from pathlib import Path
 
 import xxhash
 
-from nodes.builtin.data.blocks.block import Block, deserialize
+from nodes.builtin.data.blocks.block import Block
 from nodes.builtin.data.blocks.cache import Cache, Reservation
 from nodes.builtin.data.blocks.manifest import HASH_PATTERN, BlockInfo, Manifest
 from nodes.errors import DataError
 from paramserver.base.files import content_hash
+from paramserver.checkpoint.tensors import view_tensors
 from paramserver_kernels.device.cache import write_atomic
 
 MANIFEST_FILE = "manifest.json"
@@ -108,7 +109,7 @@ class BlockStore:
                 if info.hash in self._open:
                     self._open.move_to_end(info.hash)
                     return self._open[info.hash]
-            block = Block.from_tensors(deserialize(self._content(info)), self.manifest)
+            block = Block.from_tensors(view_tensors(self._content(info)), self.manifest)
             with self._lock:
                 self._open[info.hash] = block
                 if len(self._open) > MAX_OPEN_BLOCKS:

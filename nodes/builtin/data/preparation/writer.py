@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 import numpy.typing as npt
 
-from nodes.builtin.data.blocks.block import Block, Tensors, serialize
+from nodes.builtin.data.blocks.block import Block
 from nodes.builtin.data.blocks.cache import Cache, Reservation
 from nodes.builtin.data.blocks.manifest import (
     SPLITS,
@@ -37,6 +37,7 @@ from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 from paramserver.base.files import content_hash
+from paramserver.checkpoint.tensors import Tensors, encode_tensors
 from paramserver_kernels.device.cache import write_atomic
 
 BLOCK_BYTES = 4 << 20
@@ -227,7 +228,7 @@ class BlockWriter:
                 self._write_held_out(split, self._held_out[split].add(rows))
 
     def _write(self, tensors: Tensors, rows: int) -> BlockInfo:
-        content = serialize(tensors)
+        content = b"".join(encode_tensors(tensors))
         digest = content_hash(content)
         write_atomic(self._directory / (digest + BLOCK_SUFFIX), content)
         return BlockInfo(hash=digest, checksum=checksum(content), size=len(content), rows=rows)

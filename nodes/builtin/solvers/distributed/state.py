@@ -8,11 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from safetensors import SafetensorError, safe_open
-from safetensors.numpy import save_file
 
 from paramserver.base.arrays import Floats
+from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.errors import BadCheckpoint
 from paramserver.training.task import SolverOutcome
 
@@ -37,13 +36,12 @@ class SolverState:
 
     def write(self, folder: Path) -> None:
         """Write the state into a checkpoint directory."""
-        arrays = {name: np.ascontiguousarray(array) for name, array in self.vectors.items()}
         known = {
             "solver": json.dumps(self.values),
             "passes": str(self.passes),
             "found": json.dumps(self.found),
         }
-        save_file(arrays, folder / FILE, known)
+        write_safetensors(folder / FILE, self.vectors, known)
 
     @classmethod
     def read(cls, folder: Path) -> SolverState | None:
