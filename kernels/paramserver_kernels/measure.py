@@ -7,7 +7,8 @@ from functools import partial
 
 import numpy as np
 
-from paramserver_kernels.engine.interface import Array, Engine, GemmLayout
+from paramserver_kernels.engine.arrays import Array, GemmLayout
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops import losses, reductions
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 

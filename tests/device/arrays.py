@@ -4,7 +4,9 @@ import math
 
 import numpy as np
 
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.reference.engine import HostArray
 
 
 def put(engine: Engine, host: np.ndarray) -> Array:
@@ -28,3 +30,9 @@ def batch_sums(engine: Engine, shape: tuple[int, ...]) -> Array:
 
 def normal(seed: int, *shape: int) -> np.ndarray:
     return np.random.default_rng(seed).standard_normal(shape, dtype=np.float32)
+
+
+def as_numpy(array: Array) -> np.ndarray:
+    """Return the NumPy array behind a NumPy engine's `Array`, without copying it."""
+    assert isinstance(array, HostArray)
+    return array.data

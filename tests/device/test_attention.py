@@ -3,11 +3,12 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.ops.attention import attention, attention_gradient, attention_saved_size
-from paramserver_kernels.reference.float64 import Float64Engine, as_numpy
-from tests.device.arrays import get, normal, put
+from paramserver_kernels.reference.float64 import Float64Engine
+from tests.device.arrays import as_numpy, get, normal, put
 from tests.device.gradients import assert_gradient
 
 SHAPES = [

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.device import device as device_module
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import vectors
 

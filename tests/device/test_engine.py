@@ -6,8 +6,9 @@ import numpy as np
 import pyopencl as cl
 import pytest
 
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.optimizer import OptimizerSpec
 from paramserver_kernels.errors import DeviceError, KernelError
 from paramserver_kernels.opencl.engine import OpenCLEngine

@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import DeviceError, KernelError
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import vectors

@@ -1,7 +1,8 @@
 import numpy as np
 import pytest
 
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.ops.lstm import (
     LstmWeights,
@@ -10,8 +11,8 @@ from paramserver_kernels.ops.lstm import (
     lstm_saved_size,
     lstm_workspace_size,
 )
-from paramserver_kernels.reference.float64 import Float64Engine, as_numpy
-from tests.device.arrays import get, normal, put
+from paramserver_kernels.reference.float64 import Float64Engine
+from tests.device.arrays import as_numpy, get, normal, put
 from tests.device.gradients import assert_gradient
 
 SHAPES = [(1, 1, 1, 1), (3, 3, 5, 7), (4, 2, 20, 16), (33, 4, 10, 35), (11, 3, 5, 32)]

@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.engine.activations import ACTIVATIONS
+from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.interface import Engine, GemmLayout
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference import matmul_conv as reference

@@ -4,7 +4,8 @@ from functools import partial
 import numpy as np
 import pytest
 
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.ops.batch_norm import (
     batch_norm,
@@ -13,8 +14,8 @@ from paramserver_kernels.ops.batch_norm import (
     running_stats_update,
 )
 from paramserver_kernels.ops.layer_norm import layer_norm, layer_norm_gradient
-from paramserver_kernels.reference.float64 import Float64Engine, as_numpy
-from tests.device.arrays import batch_sums, get, normal, put
+from paramserver_kernels.reference.float64 import Float64Engine
+from tests.device.arrays import as_numpy, batch_sums, get, normal, put
 from tests.device.gradients import assert_gradient
 
 ROWS = [(1, 1), (1, 33), (5, 16), (37, 17), (130, 40)]

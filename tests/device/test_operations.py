@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import (

@@ -12,8 +12,8 @@ from paramserver_kernels.errors import KernelError
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import sparse
 from paramserver_kernels.ops.sparse import Bags, BagSpec
-from paramserver_kernels.reference.float64 import Float64Engine, as_numpy
-from tests.device.arrays import get, normal, put
+from paramserver_kernels.reference.float64 import Float64Engine
+from tests.device.arrays import as_numpy, get, normal, put
 from tests.device.gradients import assert_gradient
 
 USED, SPARE = 11, 3

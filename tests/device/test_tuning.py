@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.device.device import DeviceContext
+from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.interface import GemmLayout
 from paramserver_kernels.opencl import tuning
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.opencl.gemm import Gemm

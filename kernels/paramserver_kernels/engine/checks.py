@@ -1,13 +1,12 @@
 """Shape and dtype validation that every engine performs before it accesses memory."""
 
 import math
-from collections.abc import Sequence
 
 import numpy as np
 
 from paramserver_kernels.engine.activations import get_activation
+from paramserver_kernels.engine.arrays import Array, GemmLayout
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.interface import Array, GemmLayout
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import KernelError
 
@@ -73,6 +72,14 @@ def check_shapes(op_name: str, *pairs: tuple[Array, tuple[int, ...]]) -> None:
             raise KernelError(f"{op_name}: expected shape {list(shape)}, got {list(array.shape)}")
 
 
+def check_arrays(op_name: str, *pairs: tuple[Array | None, tuple[int, ...]]) -> None:
+    """Raise KernelError unless the array in each (array, shape) pair is None, or float32 [shape]."""
+    for array, shape in pairs:
+        if array is not None:
+            check_shapes(op_name, (array, shape))
+            check_float32(op_name, array)
+
+
 def check_matrix(op_name: str, x: Array, *others: Array) -> tuple[int, int]:
     """Return the shape of `x`; raise `KernelError` unless all are float32 matrices of that shape."""
     if len(x.shape) != 2 or 0 in x.shape:
@@ -119,45 +126,12 @@ def check_matmul(
     return m, n, k
 
 
-def check_convolve(
+def check_convolution(
     x: Array, weights: Array, out: Array, window: Window, epilogue: Epilogue[Array]
 ) -> None:
-    """Raise KernelError unless the arguments of `Engine.convolve` are valid."""
-    if epilogue.derivative is not None:
-        raise KernelError("convolve: the epilogue must not have a derivative")
-    get_activation(epilogue.activation)
-    others = () if epilogue.bias is None else ((epilogue.bias, weights.shape[:1]),)
-    _check_convolution(x, weights, out, window, *others)
-
-
-def check_backward_data(
-    grad_output: Array, weights: Array, out: Array, window: Window, epilogue: Epilogue[Array]
-) -> None:
-    """Raise KernelError unless the arguments of `Engine.convolve_backward_data` are valid."""
-    if epilogue.bias is not None or epilogue.activation != "identity":
-        raise KernelError(
-            "convolve_backward_data: the epilogue must not have a bias or an activation"
-        )
-    get_activation(epilogue.names[1])
-    others = () if epilogue.y is None else ((epilogue.y, out.shape),)
-    _check_convolution(out, weights, grad_output, window, *others)
-
-
-def check_backward_filter(
-    x: Array, grad_output: Array, out: Array, window: Window, grad_bias: Array | None
-) -> None:
-    """Raise KernelError unless the arguments of `Engine.convolve_backward_filter` are valid."""
-    others = () if grad_bias is None else ((grad_bias, out.shape[:1]),)
-    _check_convolution(x, out, grad_output, window, *others)
-
-
-def _check_convolution(
-    x: Array, weights: Array, out: Array, window: Window, *others: tuple[Array, tuple[int, ...]]
-) -> None:
-    """Raise KernelError unless x[B,C,H,W], weights[F,C,h,w] and out[B,F,OH,OW] match the window.
-
-    `others` are additional (array, expected shape) pairs.
-    """
+    """Raise KernelError unless x[B,C,H,W], weights[F,C,h,w], out[B,F,OH,OW] and the epilogue fit."""
+    for name in epilogue.names:
+        get_activation(name)
     if not len(x.shape) == len(weights.shape) == len(out.shape) == 4 or 0 in x.shape:
         raise KernelError(
             "convolution: expected x[B,C,H,W], weights[F,C,h,w] and out[B,F,OH,OW], got "
@@ -166,15 +140,15 @@ def _check_convolution(
     batch, channels = x.shape[:2]
     filters = weights.shape[0]
     output_size = window.output_size((x.shape[2], x.shape[3]))
-    check_shapes(
-        "convolution",
+    for array, shape in (
+        (x, x.shape),
         (weights, (filters, channels, *window.size)),
         (out, (batch, filters, *output_size)),
-        *others,
-    )
-    for array in (x, weights, out, *(array for array, _ in others)):
-        check_dtype("convolution", array, np.float32)
-        if not 0 < array.size < 1 << 31:
+        (epilogue.bias, (filters,)),
+        (epilogue.y, x.shape),
+    ):
+        check_arrays("convolution", (array, shape))
+        if array is not None and not 0 < array.size < 1 << 31:
             raise KernelError(
                 f"convolution: arrays must have 1 to 2^31 - 1 elements, got {list(array.shape)}: "
                 "use a smaller minibatch or layer"
@@ -188,12 +162,3 @@ def check_same_size(op_name: str, *arrays: Array) -> int:
         if array.size != arrays[0].size:
             raise KernelError(f"{op_name}: size mismatch, {arrays[0].size} vs {array.size}")
     return arrays[0].size
-
-
-def check_optimizer(
-    name: str, states: int, weights: Array, out: Array, gradient: Array, state: Sequence[Array]
-) -> int:
-    """Return the size of an optimizer update; raise KernelError if its arrays do not match."""
-    if len(state) != states:
-        raise KernelError(f"optimizer {name} needs {states} state arrays, got {len(state)}")
-    return check_same_size(f"optimizer {name}", weights, out, gradient, *state)

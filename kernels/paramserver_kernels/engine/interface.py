@@ -1,44 +1,42 @@
-"""The `Engine` interface, implemented by the OpenCL and NumPy backends."""
+"""`Engine`, the base class of the OpenCL and NumPy engines.
+
+It validates the arguments of matrix multiplications, convolutions and optimizer steps, so that both
+engines accept exactly the same calls, and then passes them to a private method of the subclass.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Literal, Protocol
+from dataclasses import dataclass
+from typing import Any, Protocol
 
 import numpy as np
 
+from paramserver_kernels.engine.arrays import Array, GemmLayout, MappedArray, StagingArray
+from paramserver_kernels.engine.checks import check_convolution, check_matmul, check_same_size
+from paramserver_kernels.engine.convolution import Convolution, ConvolutionPass, ConvolutionShape
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
 from paramserver_kernels.engine.operation import Operation
-from paramserver_kernels.engine.optimizer import OptimizerSpec
+from paramserver_kernels.engine.optimizer import OptimizerSpec, state_count
 from paramserver_kernels.engine.window import Window
+from paramserver_kernels.errors import KernelError
 
-GemmLayout = Literal["nn", "tn", "nt"]
-"""Which matmul operands are transposed, as in BLAS: "tn" transposes a, "nt" transposes b."""
 ProgressCallback = Callable[[str], None]
 """Called with a one-line message for the user about each slow step, such as a kernel build."""
 
 
-class Array(Protocol):
-    """A C-contiguous array in device memory, or a view into one."""
+@dataclass(frozen=True)
+class DeviceOptimizer:
+    """An optimizer that updates arrays in device memory.
 
-    @property
-    def shape(self) -> tuple[int, ...]:
-        """Extent of each dimension."""
+    Attributes:
+        name: The optimizer's name.
+        enqueue: The engine's step. It takes the list of the validated arrays, and then the scale, the
+            rate, the step number and the momentum.
+    """
 
-    @property
-    def dtype(self) -> np.dtype[Any]:
-        """Element type."""
-
-    @property
-    def size(self) -> int:
-        """Number of elements."""
-
-    def view(self, offset: int, shape: tuple[int, ...]) -> "Array":
-        """Return a contiguous view that starts `offset` elements in and shares the memory."""
-
-
-class DeviceOptimizer(Protocol):
-    """An optimizer that updates arrays in device memory."""
+    name: str
+    enqueue: Callable[[list[Array], float, float, int, float | None], None]
 
     def __call__(
         self,
@@ -64,6 +62,11 @@ class DeviceOptimizer(Protocol):
             step: 1-based step number, for Adam's bias correction.
             momentum: Overrides the optimizer's momentum for this step.
         """
+        if len(state) != (count := state_count(self.name)):
+            raise KernelError(f"optimizer {self.name} needs {count} state arrays, got {len(state)}")
+        arrays = [weights, out, gradient, *state]
+        check_same_size(f"optimizer {self.name}", *arrays)
+        self.enqueue(arrays, scale, rate, step, momentum)
 
 
 class Replay(Protocol):
@@ -71,48 +74,6 @@ class Replay(Protocol):
 
     def __call__(self) -> None:
         """Enqueue the recorded operations on the arrays they were recorded with."""
-
-
-class MappedArray(Protocol):
-    """A host array that the device accesses in place (zero-copy).
-
-    The host owns the memory initially. From `to_device` until the `wait` that follows `to_host`, the
-    device owns it: the host must not write to it and may read stale values.
-    """
-
-    @property
-    def array(self) -> Array:
-        """The device array backed by the host memory."""
-
-    def to_device(self) -> None:
-        """Make the host's writes visible to operations enqueued from now on."""
-
-    def to_host(self) -> None:
-        """Make the results of all enqueued operations visible to the host after the next `wait`."""
-
-
-class StagingArray(Protocol):
-    """An array for transferring data between host and device on every step.
-
-    Host and device share one allocation where that saves a copy; otherwise each has its own.
-    """
-
-    @property
-    def host(self) -> np.ndarray:
-        """The host copy; valid from the `wait` after `fetch` until the array is next written."""
-
-    @property
-    def array(self) -> Array:
-        """The device array."""
-
-    def put(self, values: np.ndarray) -> None:
-        """Write values[n,...] to the first n rows, visible to operations enqueued from now on.
-
-        `values` must not be modified until the next `wait`.
-        """
-
-    def fetch(self) -> None:
-        """Make the results of all enqueued operations visible in `host` after the next `wait`."""
 
 
 class OptimizerBackend(Protocol):
@@ -204,6 +165,10 @@ class Engine(Protocol):
             column_sums: [N]; receives op(b) summed sequentially over K, which for "tn" is the bias
                 gradient. Must not overlap any other array, and cannot be combined with a bias.
         """
+        sizes = check_matmul(a, b, out, epilogue, layout, column_sums)
+        sums = None if column_sums is None else self._ref(column_sums)
+        arrays = *map(self._ref, (a, b, out)), epilogue.map(self._ref)
+        self._matmul(sizes, *arrays, layout=layout, column_sums=sums)
 
     def convolve(
         self,
@@ -225,6 +190,9 @@ class Engine(Protocol):
             window: Kernel size, stride, padding and dilation.
             epilogue: Fused bias and activation; no derivative.
         """
+        if epilogue.derivative is not None:
+            raise KernelError("convolve: the epilogue must not have a derivative")
+        self._convolve("forward", self._convolution(x, weights, out, window, epilogue))
 
     def convolve_backward_data(
         self,
@@ -243,6 +211,12 @@ class Engine(Protocol):
             window: As in the forward pass.
             epilogue: A fused derivative only.
         """
+        if epilogue.bias is not None or epilogue.activation != "identity":
+            raise KernelError(
+                "convolve_backward_data: the epilogue must not have a bias or an activation"
+            )
+        call = self._convolution(out, weights, grad_output, window, epilogue)
+        self._convolve("backward_data", call)
 
     def convolve_backward_filter(
         self,
@@ -265,6 +239,8 @@ class Engine(Protocol):
             window: As in the forward pass.
             grad_bias: [F]; receives `grad_output` summed over the batch and all positions.
         """
+        call = self._convolution(x, out, grad_output, window, Epilogue(grad_bias))
+        self._convolve("backward_filter", call)
 
     def run(
         self,
@@ -292,3 +268,22 @@ class Engine(Protocol):
 
     def close(self) -> None:
         """Wait for enqueued operations and release the device; the engine is unusable afterwards."""
+
+    def _convolution(
+        self, x: Array, weights: Array, y: Array, window: Window, epilogue: Epilogue[Array]
+    ) -> Convolution[Any]:
+        """Validate the arguments of a pass, and return them as the subclass addresses them."""
+        check_convolution(x, weights, y, window, epilogue)
+        batch, channels, height, width = x.shape
+        shape = ConvolutionShape(batch, channels, (height, width), weights.shape[0], window)
+        ref = self._ref
+        return Convolution(shape, ref(x), ref(weights), ref(y), epilogue.map(ref))
+
+    def _ref(self, array: Array) -> Any:
+        """Return how this engine's kernels address an array; raise KernelError for another's array."""
+
+    def _matmul(self, sizes: tuple[int, int, int], *arrays: Any, **options: Any) -> None:
+        """Enqueue a valid `matmul` of the sizes (M, N, K), whose arrays are the results of `_ref`."""
+
+    def _convolve(self, kind: ConvolutionPass, call: Convolution[Any]) -> None:
+        """Enqueue one pass of a valid convolution."""

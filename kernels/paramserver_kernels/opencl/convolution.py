@@ -2,11 +2,12 @@
 
 from functools import cached_property
 
-from paramserver_kernels.device.device import DeviceContext
+from paramserver_kernels.device.device import BufferRef, DeviceContext
+from paramserver_kernels.engine.convolution import Convolution, ConvolutionPass
 from paramserver_kernels.opencl.convolution_cpu import CpuConvolution
 from paramserver_kernels.opencl.convolution_few_channels import FewChannelsConvolution
 from paramserver_kernels.opencl.convolution_gpu import GpuConvolution
-from paramserver_kernels.opencl.convolution_kernels import ConvolutionKernels
+from paramserver_kernels.opencl.convolution_layout import ConvolutionKernels
 from paramserver_kernels.opencl.convolution_nhwc import NhwcConvolution, prefers_nhwc
 
 
@@ -29,10 +30,16 @@ class ConvolutionDispatcher:
     def _nhwc(self) -> NhwcConvolution:
         return NhwcConvolution(self._device)
 
-    def select(self, in_channels: int, out_channels: int, out_width: int = 0) -> ConvolutionKernels:
-        """Return the best kernel family for these channel counts and this output width."""
-        return (
-            self._nhwc
-            if self._device.has_avx512 and prefers_nhwc(in_channels, out_channels, out_width)
-            else self._default
-        )
+    def enqueue(self, kind: ConvolutionPass, call: Convolution[BufferRef]) -> None:
+        """Enqueue a pass with the family that suits the channels that it reads and writes."""
+        shape = call.shape
+        if kind == "forward":
+            self._select(shape.channels, shape.filters, shape.output_size[1]).forward(call)
+        elif kind == "backward_data":
+            self._select(shape.filters, shape.channels).backward_data(call)
+        else:
+            self._select(shape.channels, shape.filters).backward_filter(call)
+
+    def _select(self, read: int, written: int, out_width: int = 0) -> ConvolutionKernels:
+        use_nhwc = self._device.has_avx512 and prefers_nhwc(read, written, out_width)
+        return self._nhwc if use_nhwc else self._default

@@ -6,12 +6,12 @@ import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, source
 from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
 from paramserver_kernels.engine.window import Window
-from paramserver_kernels.opencl.convolution_kernels import ConvolutionKernels
 from paramserver_kernels.opencl.convolution_layout import (
+    ConvolutionKernels,
     ConvolutionLayout,
-    ConvolutionShape,
     LayoutCache,
     Workspace,
 )
@@ -61,10 +61,11 @@ class CpuConvolution(ConvolutionKernels):
     def _warm_up(self) -> None:
         """Run every kernel once, since many drivers compile on the first launch."""
         shape = ConvolutionShape(1, 1, (1, 1), 1, Window((1, 1)))
-        x, w, out = ((self._device.buffer(64), 0) for _ in range(3))
-        self.forward(shape, x, w, out, NO_EPILOGUE)
-        self.backward_data(shape, x, w, out, Epilogue(derivative=("relu", out)))
-        self.backward_filter(shape, x, w, out, None)
+        x, w, y = ((self._device.buffer(64), 0) for _ in range(3))
+        call = Convolution(shape, x, w, y, NO_EPILOGUE)
+        self.forward(call)
+        self.backward_data(call._replace(epilogue=Epilogue(derivative=("relu", x))))
+        self.backward_filter(call)
         self._device.finish()
 
     def _launch(self, name: str, items: int, work: int, *args: Any) -> None:
@@ -98,15 +99,9 @@ class CpuConvolution(ConvolutionKernels):
         )
         return destination, 0
 
-    def forward(
-        self,
-        shape: ConvolutionShape,
-        x: BufferRef,
-        w: BufferRef,
-        out: BufferRef,
-        epilogue: Epilogue[BufferRef],
-    ) -> None:
+    def forward(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the forward pass."""
+        shape, x, w, out, epilogue = call
         bias = epilogue.bias
         layout, taps, bases = self._layouts.get(shape)
         x = self._padded_input(shape, layout, x)
@@ -119,15 +114,9 @@ class CpuConvolution(ConvolutionKernels):
         sizes = (shape.channels * layout.plane, shape.filters, shape.k, *shape.output_size)
         self._kernels[self.FORWARD_KERNEL](grid, (1, 1), *arrays, *fused, *sizes, per_thread)
 
-    def backward_data(
-        self,
-        shape: ConvolutionShape,
-        grad_output: BufferRef,
-        w: BufferRef,
-        out: BufferRef,
-        epilogue: Epilogue[BufferRef],
-    ) -> None:
+    def backward_data(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the gradient with respect to the input."""
+        shape, out, w, grad_output, epilogue = call
         y, derivative = epilogue.y, epilogue.codes[1]
         layout, taps, bases = self._layouts.get(shape)
         grad_output = self._padded_grad_output(shape, layout, grad_output)
@@ -148,15 +137,9 @@ class CpuConvolution(ConvolutionKernels):
             geometry = (*layout.geometry, derivative)
             self._launch("unpad", planes, work, destination[0], *out, *(y or out), *geometry)
 
-    def backward_filter(
-        self,
-        shape: ConvolutionShape,
-        x: BufferRef,
-        grad_output: BufferRef,
-        out: BufferRef,
-        grad_bias: BufferRef | None,
-    ) -> None:
+    def backward_filter(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the gradient with respect to the weights and bias."""
+        shape, x, out, grad_output, (grad_bias, _, _) = call
         layout, taps, bases = self._layouts.get(shape)
         x = self._padded_input(shape, layout, x)
         grad_output = self._padded_grad_output(shape, layout, grad_output)

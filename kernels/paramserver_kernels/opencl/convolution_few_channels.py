@@ -4,8 +4,9 @@ import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, source
 from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.engine.convolution import Convolution
 from paramserver_kernels.opencl.convolution_cpu import CpuConvolution
-from paramserver_kernels.opencl.convolution_layout import ConvolutionShape, Workspace
+from paramserver_kernels.opencl.convolution_layout import Workspace
 
 MAX_SPLITS = 16
 """Maximum number of minibatch splits in the weight gradient; their partial sums are reduced last."""
@@ -37,15 +38,9 @@ class FewChannelsConvolution(CpuConvolution):
             )
         }
 
-    def backward_filter(
-        self,
-        shape: ConvolutionShape,
-        x: BufferRef,
-        grad_output: BufferRef,
-        out: BufferRef,
-        grad_bias: BufferRef | None,
-    ) -> None:
+    def backward_filter(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the gradient with respect to the weights and bias."""
+        shape, x, out, grad_output, (grad_bias, _, _) = call
         layout, taps, bases = self._layouts.get(shape)
         x = self._padded_input(shape, layout, x)
         grad_output = self._padded_grad_output(shape, layout, grad_output)

@@ -6,11 +6,10 @@ import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
-from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.opencl.convolution_kernels import ConvolutionKernels
+from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
 from paramserver_kernels.opencl.convolution_layout import (
+    ConvolutionKernels,
     ConvolutionLayout,
-    ConvolutionShape,
     LayoutCache,
     Workspace,
 )
@@ -65,15 +64,9 @@ class GpuConvolution(ConvolutionKernels):
         geometry = (window.size[1], *window.stride, *window.padding, *window.dilation)
         kernel(grid, (16, 16, 1), *arrays, split_size, m, n, total, *counts, *sizes, *geometry)
 
-    def forward(
-        self,
-        shape: ConvolutionShape,
-        x: BufferRef,
-        w: BufferRef,
-        out: BufferRef,
-        epilogue: Epilogue[BufferRef],
-    ) -> None:
+    def forward(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the forward pass."""
+        shape, x, w, out, epilogue = call
         bias = epilogue.bias
         layout, taps, bases = self._layouts.get(shape)
         x = self._padded_input(shape, layout, x)
@@ -82,40 +75,28 @@ class GpuConvolution(ConvolutionKernels):
         scalars = (int(bias is not None), epilogue.codes[0])
         self._run(self._passes[0], shape, sums, *arrays, *scalars, shape.k)
 
-    def backward_data(
-        self,
-        shape: ConvolutionShape,
-        grad_output: BufferRef,
-        w: BufferRef,
-        out: BufferRef,
-        epilogue: Epilogue[BufferRef],
-    ) -> None:
+    def backward_data(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the gradient with respect to the input."""
+        shape, out, w, grad_output, epilogue = call
         _, taps, bases = self._layouts.get(shape)
         total = shape.filters * shape.window.taps
         sums = (shape.channels, shape.batch * shape.plane[0] * shape.plane[1], total)
         arrays = (*w, *grad_output, *out, *(epilogue.y or out), taps, bases, 0, epilogue.codes[1])
         self._run(self._passes[1], shape, sums, *arrays, total)
 
-    def backward_filter(
-        self,
-        shape: ConvolutionShape,
-        x: BufferRef,
-        grad_output: BufferRef,
-        out: BufferRef,
-        sums: BufferRef | None,
-    ) -> None:
+    def backward_filter(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the gradient with respect to the weights and bias."""
+        shape, x, out, grad_output, (grad_bias, _, _) = call
         layout, taps, bases = self._layouts.get(shape)
         x = self._padded_input(shape, layout, x)
         size = shape.filters * shape.k
         tiles = -(-shape.filters // GROUP_TILE) * -(-shape.k // GROUP_TILE)
         images = -(-shape.batch // max(1, min(shape.batch, MAX_SPLITS // tiles)))
         count = -(-shape.batch // images)
-        items = size if sums is None else size + shape.filters
+        items = size if grad_bias is None else size + shape.filters
         partials = self._partials.get(count * items)
         extents = (shape.filters, shape.k, shape.batch * layout.groups)
-        arrays = (*grad_output, *x, partials, 0, *out, taps, bases, int(sums is not None), 0)
+        arrays = (*grad_output, *x, partials, 0, *out, taps, bases, int(grad_bias is not None), 0)
         self._run(self._passes[2], shape, extents, *arrays, images * layout.groups)
         scalars = (count, shape.filters, size, items)
-        self._reduce((items,), None, partials, *out, *(sums or out), *scalars)
+        self._reduce((items,), None, partials, *out, *(grad_bias or out), *scalars)

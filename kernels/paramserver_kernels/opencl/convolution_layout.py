@@ -1,34 +1,12 @@
-"""Convolution shapes, the padded memory layout of their inputs, and reusable workspaces."""
+"""What the families of convolution kernels share: an interface, a padded layout, and workspaces."""
 
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
-from paramserver_kernels.device.device import DeviceContext
-from paramserver_kernels.engine.window import Pair, Window
+from paramserver_kernels.device.device import BufferRef, DeviceContext
+from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
 from paramserver_kernels.errors import KernelError
-
-
-@dataclass(frozen=True, slots=True)
-class ConvolutionShape:
-    """The dimensions of a convolution; `plane` is the input's (H, W)."""
-
-    batch: int
-    channels: int
-    plane: Pair
-    filters: int
-    window: Window
-
-    @property
-    def output_size(self) -> Pair:
-        """The output's (OH, OW)."""
-        return self.window.output_size(self.plane)
-
-    @property
-    def k(self) -> int:
-        """The number of weights per filter, which is K of the equivalent GEMM."""
-        return self.channels * self.window.taps
 
 
 class ConvolutionLayout:
@@ -116,3 +94,16 @@ class Workspace:
             self._buffer = self._device.buffer(elements * 4)
             self._bytes = elements * 4
         return self._buffer
+
+
+class ConvolutionKernels(Protocol):
+    """The three passes of a convolution."""
+
+    def forward(self, call: Convolution[BufferRef]) -> None:
+        """Enqueue the forward pass, fused with the epilogue's bias and activation."""
+
+    def backward_data(self, call: Convolution[BufferRef]) -> None:
+        """Enqueue the input gradient, fused with the epilogue's derivative."""
+
+    def backward_filter(self, call: Convolution[BufferRef]) -> None:
+        """Enqueue the weight gradient, and the bias gradient if the epilogue has a bias."""

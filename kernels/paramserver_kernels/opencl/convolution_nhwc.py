@@ -7,10 +7,10 @@ import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
-from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
+from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
+from paramserver_kernels.engine.epilogue import NO_EPILOGUE
 from paramserver_kernels.engine.window import Window
-from paramserver_kernels.opencl.convolution_kernels import ConvolutionKernels
-from paramserver_kernels.opencl.convolution_layout import ConvolutionShape, Workspace
+from paramserver_kernels.opencl.convolution_layout import ConvolutionKernels, Workspace
 
 TILE_ROWS_BY_WIDTH = {8: 12, 16: 12, 24: 12, 32: 12, 40: 8, 48: 8, 56: 6, 64: 6}
 """Rows of the register tile for each tile width; most combinations use 24 accumulator registers."""
@@ -64,10 +64,11 @@ class NhwcConvolution(ConvolutionKernels):
     def _warm_up(self) -> None:
         """Run every kernel once, since many drivers compile on the first launch."""
         shape = ConvolutionShape(1, 1, (1, 1), 1, Window((1, 1)))
-        x, w, out = ((self._device.buffer(64), 0) for _ in range(3))
-        self.forward(shape, x, w, out, NO_EPILOGUE)
-        self._backward_data_by_rows(shape, x, w, out, NO_EPILOGUE)
-        self.backward_filter(shape, x, w, out, None)
+        x, w, y = ((self._device.buffer(64), 0) for _ in range(3))
+        call = Convolution(shape, x, w, y, NO_EPILOGUE)
+        self.forward(call)
+        self._backward_data_by_rows(call)
+        self.backward_filter(call)
         self._device.finish()
 
     def _launch(self, name: str, items: int, *args: Any) -> None:
@@ -75,30 +76,15 @@ class NhwcConvolution(ConvolutionKernels):
         per_thread = -(-items // (4 * self._device.info.compute_units))
         self._kernels[name]((-(-items // per_thread),), (1,), *args, items, per_thread)
 
-    def forward(
-        self,
-        shape: ConvolutionShape,
-        x: BufferRef,
-        w: BufferRef,
-        out: BufferRef,
-        epilogue: Epilogue[BufferRef],
-    ) -> None:
+    def forward(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the forward pass."""
-        taps = shape.window.taps
-        weight_strides = (shape.k, taps, 0)
-        self._convolve(shape, x, w, weight_strides, out, epilogue)
+        self._convolve(call, weight_strides=(call.shape.k, call.shape.window.taps, 0))
 
-    def backward_data(
-        self,
-        shape: ConvolutionShape,
-        grad_output: BufferRef,
-        w: BufferRef,
-        out: BufferRef,
-        epilogue: Epilogue[BufferRef],
-    ) -> None:
+    def backward_data(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the gradient with respect to the input."""
+        shape, out, w, grad_output, epilogue = call
         if not use_forward_kernel(shape):
-            self._backward_data_by_rows(shape, grad_output, w, out, epilogue)
+            self._backward_data_by_rows(call)
             return
         window = shape.window
         sides = zip(window.size, window.dilation, window.padding, strict=True)
@@ -111,17 +97,11 @@ class NhwcConvolution(ConvolutionKernels):
             replace(window, padding=(pad_y, pad_x)),
         )
         weight_strides = (window.taps, shape.k, 1)
-        self._convolve(transposed, grad_output, w, weight_strides, out, epilogue)
+        self._convolve(Convolution(transposed, grad_output, w, out, epilogue), weight_strides)
 
-    def _backward_data_by_rows(
-        self,
-        shape: ConvolutionShape,
-        grad_output: BufferRef,
-        w: BufferRef,
-        out: BufferRef,
-        epilogue: Epilogue[BufferRef],
-    ) -> None:
+    def _backward_data_by_rows(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the input gradient as a scatter-add, one filter row at a time."""
+        shape, out, w, grad_output, epilogue = call
         y = epilogue.y or out
         window, (h, width), (oh, ow) = shape.window, shape.plane, shape.output_size
         panel = panel_width(shape.channels)
@@ -146,19 +126,12 @@ class NhwcConvolution(ConvolutionKernels):
         vectors = (vector, _pack_shape(pointwise, lanes))
         self._kernels["backward_data_nhwc"](grid, (1, 1), *buffers, args, *vectors)
 
-    def _convolve(
-        self,
-        shape: ConvolutionShape,
-        x: BufferRef,
-        w: BufferRef,
-        weight_strides: tuple[int, int, int],
-        out: BufferRef,
-        epilogue: Epilogue[BufferRef],
-    ) -> None:
+    def _convolve(self, call: Convolution[BufferRef], weight_strides: tuple[int, int, int]) -> None:
         """Pack the weights and enqueue the forward kernel.
 
         `weight_strides` is (stride between filters, stride between channels, 1 to flip the filters).
         """
+        shape, x, w, out, epilogue = call
         bias, y = epilogue.bias or out, epilogue.y or out
         panel, taps = panel_width(shape.filters), shape.window.taps
         packed = self._packed.get(shape.k * _round_up_16(shape.filters))
@@ -177,15 +150,9 @@ class NhwcConvolution(ConvolutionKernels):
         buffers = (x[0], packed, out[0], bias[0], y[0], workspace)
         self._kernels["convolve_nhwc"]((items,), (1,), *buffers, args, _pack_shape(shape, panel))
 
-    def backward_filter(
-        self,
-        shape: ConvolutionShape,
-        x: BufferRef,
-        grad_output: BufferRef,
-        out: BufferRef,
-        grad_bias: BufferRef | None,
-    ) -> None:
+    def backward_filter(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the gradient with respect to the weights and bias."""
+        shape, x, out, grad_output, (grad_bias, _, _) = call
         panel = panel_width(shape.filters)
         filters, (oh, ow) = _round_up_16(shape.filters), shape.output_size
         splits = min(MAX_SPLITS, max(4, MAX_PARTIAL_ELEMENTS // (shape.k * filters)))

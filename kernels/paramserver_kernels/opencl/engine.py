@@ -10,31 +10,19 @@ import numpy as np
 from paramserver_kernels.device.device import BufferRef, DeviceContext
 from paramserver_kernels.device.kernel import RecordedLaunches, recording
 from paramserver_kernels.device.memory import allocate_host
+from paramserver_kernels.engine.arrays import Array, MappedArray
 from paramserver_kernels.engine.checks import (
-    check_backward_data,
-    check_backward_filter,
-    check_convolve,
     check_copy,
     check_map_host,
-    check_matmul,
-    check_optimizer,
     check_view,
 )
+from paramserver_kernels.engine.convolution import Convolution, ConvolutionPass
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
-from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.interface import (
-    Array,
-    DeviceOptimizer,
-    GemmLayout,
-    MappedArray,
-    ProgressCallback,
-)
+from paramserver_kernels.engine.interface import DeviceOptimizer, Engine, ProgressCallback
 from paramserver_kernels.engine.operation import Operation
-from paramserver_kernels.engine.optimizer import OptimizerSpec, coefficients, state_count
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.optimizer import OptimizerSpec, coefficients
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.opencl.convolution import ConvolutionDispatcher
-from paramserver_kernels.opencl.convolution_layout import ConvolutionShape
 from paramserver_kernels.opencl.gemm import Gemm
 from paramserver_kernels.opencl.host_memory import DeviceMappedArray, DeviceStagingArray
 from paramserver_kernels.opencl.operations import Operations
@@ -74,10 +62,11 @@ class DeviceArray:
         return f"DeviceArray({self.dtype}{list(self.shape)} on {self.owner.info.name})"
 
 
-class OpenCLEngine:
+class OpenCLEngine(Engine):
     """An `Engine` on one OpenCL device; see `open_engine` for the arguments.
 
-    Not thread-safe, because OpenCL kernel objects store their arguments.
+    It is not thread-safe, because OpenCL kernel objects store their arguments. In a matrix
+    multiplication, a row's result is independent of the batch size and of the tiling.
     """
 
     def __init__(
@@ -94,7 +83,7 @@ class OpenCLEngine:
         self._operations = Operations(self.device)
         self._gemm = Gemm(self.device)
         prepare(self.device, self._gemm, autotune=autotune)
-        self._convolution = ConvolutionDispatcher(self.device)
+        self._convolutions = ConvolutionDispatcher(self.device)
         self.zero_copy = info.type == "cpu"
 
     def _ref(self, array: Array) -> BufferRef:
@@ -154,71 +143,12 @@ class OpenCLEngine:
         """Return a context that records operations; see `Engine.recording`."""
         return recording(self.device)
 
-    def matmul(
-        self,
-        a: Array,
-        b: Array,
-        out: Array,
-        epilogue: Epilogue[Array] = NO_EPILOGUE,
-        *,
-        layout: GemmLayout = "nn",
-        column_sums: Array | None = None,
-    ) -> None:
-        """Enqueue a matrix multiplication; see `Engine.matmul`.
+    def _matmul(self, sizes: tuple[int, int, int], *arrays: Any, **options: Any) -> None:
+        m, n, k = sizes
+        self._gemm(*arrays, m=m, n=n, k=k, **options)
 
-        A row's result is independent of the batch size and of the tiling.
-        """
-        m, n, k = check_matmul(a, b, out, epilogue, layout, column_sums)
-        arrays = (self._ref(a), self._ref(b), self._ref(out))
-        sums = None if column_sums is None else self._ref(column_sums)
-        self._gemm(*arrays, epilogue.map(self._ref), layout=layout, m=m, n=n, k=k, column_sums=sums)
-
-    def convolve(
-        self,
-        x: Array,
-        weights: Array,
-        out: Array,
-        window: Window,
-        epilogue: Epilogue[Array] = NO_EPILOGUE,
-    ) -> None:
-        """Enqueue a convolution; see `Engine.convolve`."""
-        check_convolve(x, weights, out, window, epilogue)
-        arrays = (self._ref(x), self._ref(weights), self._ref(out))
-        shape = _convolution_shape(x, weights, window)
-        kernels = self._convolution.select(shape.channels, shape.filters, shape.output_size[1])
-        kernels.forward(shape, *arrays, epilogue.map(self._ref))
-
-    def convolve_backward_data(
-        self,
-        grad_output: Array,
-        weights: Array,
-        out: Array,
-        window: Window,
-        epilogue: Epilogue[Array] = NO_EPILOGUE,
-    ) -> None:
-        """Enqueue a convolution's input gradient; see `Engine.convolve_backward_data`."""
-        check_backward_data(grad_output, weights, out, window, epilogue)
-        arrays = (self._ref(grad_output), self._ref(weights), self._ref(out))
-        shape = _convolution_shape(out, weights, window)
-        kernels = self._convolution.select(shape.filters, shape.channels)
-        kernels.backward_data(shape, *arrays, epilogue.map(self._ref))
-
-    def convolve_backward_filter(
-        self,
-        x: Array,
-        grad_output: Array,
-        out: Array,
-        window: Window,
-        *,
-        grad_bias: Array | None = None,
-    ) -> None:
-        """Enqueue a convolution's weight gradient; see `Engine.convolve_backward_filter`."""
-        check_backward_filter(x, grad_output, out, window, grad_bias)
-        arrays = (self._ref(x), self._ref(grad_output), self._ref(out))
-        sums = None if grad_bias is None else self._ref(grad_bias)
-        shape = _convolution_shape(x, out, window)
-        kernels = self._convolution.select(shape.channels, shape.filters)
-        kernels.backward_filter(shape, *arrays, sums)
+    def _convolve(self, kind: ConvolutionPass, call: Convolution[BufferRef]) -> None:
+        self._convolutions.enqueue(kind, call)
 
     def run(
         self,
@@ -237,31 +167,14 @@ class OpenCLEngine:
     def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:
         """Compile an optimizer that updates this engine's arrays."""
         program = OptimizerProgram(self.device, spec)
-        states = state_count(spec.name)
 
-        def apply(
-            weights: Array,
-            out: Array,
-            gradient: Array,
-            state: Sequence[Array],
-            *,
-            scale: float,
-            rate: float,
-            step: int,
-            momentum: float | None = None,
-        ) -> None:
+        def enqueue(arrays: list[Array], *scalars: Any) -> None:
             self.device.check_not_recording()
-            size = check_optimizer(spec.name, states, weights, out, gradient, state)
-            program.enqueue(
-                self._ref(weights),
-                self._ref(out),
-                self._ref(gradient),
-                [self._ref(array) for array in state],
-                size,
-                coefficients(spec, scale, rate, step, momentum),
-            )
+            weights, out, gradient, *state = map(self._ref, arrays)
+            constants = coefficients(spec, *scalars)
+            program.enqueue(weights, out, gradient, state, arrays[0].size, constants)
 
-        return apply
+        return DeviceOptimizer(spec.name, enqueue)
 
     def tune(self) -> Iterator[TuningResult]:
         """Autotune GEMM for up to `tuning.FULL_TIMEOUT` seconds and cache the results on disk.
@@ -277,8 +190,3 @@ class OpenCLEngine:
     def close(self) -> None:
         """Wait for enqueued operations, then release the queues and the context."""
         self.device.close()
-
-
-def _convolution_shape(x: Array, weights: Array, window: Window) -> ConvolutionShape:
-    batch, channels, h, w = x.shape
-    return ConvolutionShape(batch, channels, (h, w), weights.shape[0], window)

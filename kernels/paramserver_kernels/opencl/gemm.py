@@ -14,9 +14,9 @@ from pyopencl import cltypes
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.device_info import INTEL, POCL
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.interface import GemmLayout
 from paramserver_kernels.opencl.tiling import (
     AVX2_TILE,
     AVX512_TILE,

@@ -5,8 +5,8 @@ from typing import Any
 import numpy as np
 
 from paramserver_kernels.device.device import DeviceContext
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_put
-from paramserver_kernels.engine.interface import Array
 
 
 class DeviceMappedArray:

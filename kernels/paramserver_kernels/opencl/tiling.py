@@ -6,7 +6,7 @@ All tilings give bit-identical results, because the summation order over K is fi
 from dataclasses import dataclass
 from functools import lru_cache
 
-from paramserver_kernels.engine.interface import GemmLayout
+from paramserver_kernels.engine.arrays import GemmLayout
 
 LAYOUTS: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
 

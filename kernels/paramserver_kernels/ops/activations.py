@@ -8,11 +8,12 @@ import math
 import numpy as np
 
 from paramserver_kernels.engine.activations import ACTIVATIONS_BY_CODE, get_activation
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import (
     check_matrix,
     check_same_size,
 )
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 
 GRAIN = 4096

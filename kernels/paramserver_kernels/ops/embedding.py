@@ -5,8 +5,9 @@ IDs are passed as float32, like all input features; integers up to 2^24 are exac
 
 import numpy as np
 
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_float32, check_shapes
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 

@@ -11,8 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_float32, check_shapes
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import KernelError

@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.cell import (
     STANDARD_CELL,
     CellActivations,
@@ -26,7 +27,7 @@ from paramserver_kernels.engine.cell import (
 )
 from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.ops.merge import transpose

@@ -10,13 +10,14 @@ from typing import Literal, get_args
 
 import numpy as np
 
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import (
     check_float32,
     check_matrix,
     check_same_size,
     check_shapes,
 )
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 
 GRAIN = 4096

@@ -11,8 +11,9 @@ from typing import Literal
 import numpy as np
 
 from paramserver_kernels.engine.activations import ACTIVATIONS_BY_CODE, get_activation
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_same_size, check_shapes
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.window import Pair, Window
 from paramserver_kernels.errors import KernelError

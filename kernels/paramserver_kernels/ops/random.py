@@ -13,8 +13,9 @@ from collections.abc import Callable
 
 import numpy as np
 
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_dtype, check_same_size, check_shapes
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.philox import philox4x32
 from paramserver_kernels.errors import KernelError

@@ -5,13 +5,14 @@ The summation order depends only on the shapes and is the same on every device.
 
 import numpy as np
 
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import (
     check_dtype,
     check_matrix,
     check_same_size,
     check_shapes,
 )
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 

@@ -7,23 +7,18 @@ from typing import Any
 
 import numpy as np
 
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import (
-    check_backward_data,
-    check_backward_filter,
-    check_convolve,
     check_copy,
     check_map_host,
-    check_matmul,
-    check_optimizer,
     check_put,
     check_view,
 )
+from paramserver_kernels.engine.convolution import Convolution, ConvolutionPass
 from paramserver_kernels.engine.device_info import DeviceInfo
-from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.interface import Array, DeviceOptimizer, GemmLayout
+from paramserver_kernels.engine.interface import DeviceOptimizer, Engine
 from paramserver_kernels.engine.operation import Operation
-from paramserver_kernels.engine.optimizer import OptimizerSpec, Update, state_count
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.optimizer import OptimizerSpec, Update
 from paramserver_kernels.errors import DeviceError, KernelError
 from paramserver_kernels.reference import matmul_conv
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
@@ -93,13 +88,7 @@ class RecordedOperations:
             operation()
 
 
-def _data(array: Array) -> np.ndarray:
-    if not isinstance(array, HostArray):
-        raise KernelError(f"{array!r} belongs to another engine, not the numpy engine")
-    return array.data
-
-
-class NumpyEngine:
+class NumpyEngine(Engine):
     """An `Engine` that runs every operation synchronously with NumPy.
 
     Matmuls use NumPy's BLAS, so unlike on the OpenCL engine a row's result may depend on the batch
@@ -162,77 +151,36 @@ class NumpyEngine:
         """Copy from `host` synchronously."""
         self.check_not_recording()
         check_copy(target, host)
-        _data(target).reshape(-1)[:] = host.reshape(-1)
+        self._ref(target).reshape(-1)[:] = host.reshape(-1)
 
     def download(self, source: Array, host: np.ndarray) -> None:
         """Copy to `host` synchronously."""
         self.check_not_recording()
         check_copy(source, host)
-        host[...] = _data(source).reshape(host.shape)
+        host[...] = self._ref(source).reshape(host.shape)
 
     def wait(self) -> None:
         """Increment `waits`; all operations have already finished."""
         self.check_not_recording()
         self.waits += 1
 
-    def matmul(
-        self,
-        a: Array,
-        b: Array,
-        out: Array,
-        epilogue: Epilogue[Array] = NO_EPILOGUE,
-        *,
-        layout: GemmLayout = "nn",
-        column_sums: Array | None = None,
-    ) -> None:
-        """Multiply matrices; see `Engine.matmul`."""
-        check_matmul(a, b, out, epilogue, layout, column_sums)
-        arrays = (_data(a), _data(b), _data(out))
-        sums = None if column_sums is None else _data(column_sums)
-        self._dispatch(
-            matmul_conv.matmul, *arrays, epilogue.map(_data), layout=layout, column_sums=sums
-        )
+    def _ref(self, array: Array) -> np.ndarray:
+        if not isinstance(array, HostArray):
+            raise KernelError(f"{array!r} belongs to another engine, not the numpy engine")
+        return array.data
 
-    def convolve(
-        self,
-        x: Array,
-        weights: Array,
-        out: Array,
-        window: Window,
-        epilogue: Epilogue[Array] = NO_EPILOGUE,
-    ) -> None:
-        """Compute a 2-D convolution; see `Engine.convolve`."""
-        check_convolve(x, weights, out, window, epilogue)
-        arrays = (_data(x), _data(weights), _data(out))
-        self._dispatch(matmul_conv.convolve, *arrays, window, epilogue.map(_data))
+    def _matmul(self, sizes: tuple[int, int, int], *arrays: Any, **options: Any) -> None:
+        self._dispatch(matmul_conv.matmul, *arrays, **options)
 
-    def convolve_backward_data(
-        self,
-        grad_output: Array,
-        weights: Array,
-        out: Array,
-        window: Window,
-        epilogue: Epilogue[Array] = NO_EPILOGUE,
-    ) -> None:
-        """Compute a convolution's input gradient; see `Engine.convolve_backward_data`."""
-        check_backward_data(grad_output, weights, out, window, epilogue)
-        arrays = (_data(grad_output), _data(weights), _data(out))
-        self._dispatch(matmul_conv.convolve_backward_data, *arrays, window, epilogue.map(_data))
-
-    def convolve_backward_filter(
-        self,
-        x: Array,
-        grad_output: Array,
-        out: Array,
-        window: Window,
-        *,
-        grad_bias: Array | None = None,
-    ) -> None:
-        """Compute a convolution's weight gradient; see `Engine.convolve_backward_filter`."""
-        check_backward_filter(x, grad_output, out, window, grad_bias)
-        arrays = (_data(x), _data(grad_output), _data(out))
-        sums = None if grad_bias is None else _data(grad_bias)
-        self._dispatch(matmul_conv.convolve_backward_filter, *arrays, window, grad_bias=sums)
+    def _convolve(self, kind: ConvolutionPass, call: Convolution[np.ndarray]) -> None:
+        (shape, x, weights, y, epilogue), run = call, self._dispatch
+        if kind == "forward":
+            run(matmul_conv.convolve, x, weights, y, shape.window, epilogue)
+        elif kind == "backward_data":
+            run(matmul_conv.convolve_backward_data, y, weights, x, shape.window, epilogue)
+        else:
+            bias = epilogue.bias
+            run(matmul_conv.convolve_backward_filter, x, y, weights, shape.window, grad_bias=bias)
 
     def run(
         self,
@@ -246,32 +194,23 @@ class NumpyEngine:
     ) -> None:
         """Call an operation's reference; see `Engine.run`."""
         if items:
-            data = [None if array is None else _data(array) for array in arrays]
+            data = [None if array is None else self._ref(array) for array in arrays]
             self._dispatch(operation.reference, *data, *scalars)
 
     def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:
         """Return the reference optimizer, adapted to this engine's arrays."""
         reference = ReferenceOptimizer(spec)
-        states = state_count(spec.name)
 
-        def apply(
-            weights: Array,
-            out: Array,
-            gradient: Array,
-            state: Sequence[Array],
-            *,
-            scale: float,
-            rate: float,
-            step: int,
-            momentum: float | None = None,
-        ) -> None:
+        def enqueue(arrays: list[Array], *scalars: Any) -> None:
             self.check_not_recording()
-            check_optimizer(spec.name, states, weights, out, gradient, state)
-            arrays = tuple(_data(array) for array in state)
-            old, new, grad = _data(weights), _data(out), _data(gradient)
-            reference.apply(Update(old, new, arrays, grad, scale, rate, step, momentum=momentum))
+            (old, new, grad, *state), (scale, rate, step, momentum) = (
+                map(self._ref, arrays),
+                scalars,
+            )
+            update = Update(old, new, tuple(state), grad, scale, rate, step, momentum=momentum)
+            reference.apply(update)
 
-        return apply
+        return DeviceOptimizer(spec.name, enqueue)
 
     def close(self) -> None:
         """Do nothing: there is no device to release."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.device_info import DeviceInfo
-from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.reference.engine import HostArray, HostMappedArray, NumpyEngine
 
 
@@ -38,14 +38,8 @@ class Float64Engine(NumpyEngine):
 
     def upload(self, target: Array, host: np.ndarray) -> None:
         """Copy from `host` synchronously, converting the dtype."""
-        as_numpy(target).reshape(-1)[...] = host.reshape(-1)
+        self._ref(target).reshape(-1)[...] = host.reshape(-1)
 
     def download(self, source: Array, host: np.ndarray) -> None:
         """Copy to `host` synchronously, converting the dtype."""
-        host[...] = as_numpy(source).reshape(host.shape)
-
-
-def as_numpy(array: Array) -> np.ndarray:
-    """Return the NumPy array behind a NumPy engine's `Array`, without copying it."""
-    assert isinstance(array, HostArray)
-    return array.data
+        host[...] = self._ref(source).reshape(host.shape)

@@ -7,8 +7,8 @@ Arguments are as in `paramserver_kernels.engine.interface.Engine`.
 import numpy as np
 
 from paramserver_kernels.engine.activations import get_activation
+from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.interface import GemmLayout
 from paramserver_kernels.engine.window import Window
 
 MAX_PATCH_ELEMENTS = 1 << 22

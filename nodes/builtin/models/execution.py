@@ -13,7 +13,8 @@ from nodes.builtin.models.graph import INPUT_VERTEX, Source
 from nodes.builtin.models.layers.interface import InputGrad, LayerContext
 from nodes.builtin.models.model import Model
 from nodes.builtin.models.row_buffers import RowBuffers
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops.activations import activate_gradient
 from paramserver_kernels.ops.vectors import affine, fill
 

@@ -15,7 +15,8 @@ from nodes.builtin.models.model import Model
 from nodes.builtin.models.row_buffers import SparseInput
 from nodes.errors import ModelError
 from paramserver.base.arrays import Doubles, Floats
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.reference.float64 import Float64Engine
 
 MAX_BATCH_ROWS = 1024

@@ -25,7 +25,7 @@ from nodes.builtin.models.layers.sparse import SparseLayer
 from nodes.errors import ModelError
 from paramserver.base.arrays import Floats
 from paramserver.config.spec.rows import RowsSpec
-from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.arrays import Array
 
 MAX_ACTIVATION_ELEMENTS = 1 << 25
 """The activation budget of one inference batch: 128 MiB in float32."""

@@ -10,7 +10,8 @@ from nodes.builtin.models import Model
 from nodes.builtin.models.execution import Parameters
 from nodes.errors import ModelError
 from paramserver.base.arrays import Floats
-from paramserver_kernels.engine.interface import Array, Engine, MappedArray
+from paramserver_kernels.engine.arrays import Array, MappedArray
+from paramserver_kernels.engine.interface import Engine
 
 MAX_MAPPED_ARRAYS = 64
 """Maximum number of host arrays mapped into the device; further ones are copied."""

@@ -29,7 +29,8 @@ from nodes.builtin.worker.targets import Targets
 from nodes.errors import ModelError
 from paramserver.base.arrays import Floats
 from paramserver.training.task import RowGradient, StepResult
-from paramserver_kernels.engine.interface import Array, Engine, Replay, StagingArray
+from paramserver_kernels.engine.arrays import Array, StagingArray
+from paramserver_kernels.engine.interface import Engine, Replay
 from paramserver_kernels.engine.magnitude import is_finite
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.ops.random import rng_state

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops import vectors
 from paramserver_kernels.optimizer import OptimizerSpec, state_count
 

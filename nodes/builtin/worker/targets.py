@@ -12,7 +12,8 @@ from nodes.builtin.models import Model
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, Loss
 from nodes.builtin.models.execution import Activations
 from paramserver.base.arrays import Floats
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops import losses
 from paramserver_kernels.ops.merge import copy_columns
 

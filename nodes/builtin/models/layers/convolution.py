@@ -11,8 +11,8 @@ from nodes.builtin.models.layers.interface import (
     Shape,
     Weight,
 )
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.ops.grouped_convolution import (
     grouped_convolve,

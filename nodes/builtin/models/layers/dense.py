@@ -13,8 +13,8 @@ from nodes.builtin.models.layers.interface import (
     Weight,
     as_matrix,
 )
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.max_norm import max_norm, max_norm_gradient
 
 

@@ -14,7 +14,7 @@ from nodes.builtin.models.layers.interface import (
     as_matrix,
 )
 from nodes.builtin.models.layers.rearranging import broadcast_view
-from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.ops.activations import activate, gelu, gelu_gradient, softmax
 from paramserver_kernels.ops.merge import combine
 from paramserver_kernels.ops.nonlinearities import (

@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops.sparse import Bags
 
 Shape = tuple[int, ...]

@@ -13,7 +13,7 @@ from nodes.builtin.models.layers.interface import (
     Shape,
     as_matrix,
 )
-from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.ops.merge import (
     Combination,
     combine,

@@ -12,7 +12,7 @@ from nodes.builtin.models.layers.interface import (
     Weight,
     as_matrix,
 )
-from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.ops.batch_norm import (
     batch_norm,
     batch_norm_gradient,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from nodes.builtin.models.layers.interface import BaseLayer, InputGrads, LayerContext, Shape
-from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.window import Pair, Window
 from paramserver_kernels.ops.pooling import Pooling, pool, pool_gradient
 

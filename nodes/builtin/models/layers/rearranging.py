@@ -7,7 +7,7 @@ from abc import abstractmethod
 from dataclasses import dataclass
 
 from nodes.builtin.models.layers.interface import BaseLayer, InputGrads, LayerContext, Shape
-from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.ops.strided import View, contiguous_strides, gather, scatter
 from paramserver_kernels.ops.vectors import fill
 

@@ -14,8 +14,8 @@ from nodes.builtin.models.layers.interface import (
     Weight,
     as_matrix,
 )
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.cell import STANDARD_CELL, CellActivations
-from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.attention import attention, attention_gradient, attention_saved_size
 from paramserver_kernels.ops.embedding import embedding, embedding_gradient
 from paramserver_kernels.ops.lstm import (

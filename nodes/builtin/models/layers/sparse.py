@@ -13,7 +13,7 @@ from nodes.builtin.models.layers.interface import (
     Weight,
 )
 from paramserver.config.spec.rows import RowsSpec
-from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.ops import sparse
 
 

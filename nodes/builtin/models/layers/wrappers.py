@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from nodes.builtin.models.layers.elementwise import Dropout
 from nodes.builtin.models.layers.interface import BaseLayer, InputGrads, LayerContext, Shape, Weight
-from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.ops.vectors import fill
 
 _TRAITS = ("activation", "fuses_activation_grad", "needs_output", "uses_batch_statistics")

@@ -12,8 +12,9 @@ from nodes.builtin.models.pretraining.step import (
 )
 from nodes.builtin.models.pretraining.units import mean, sample
 from paramserver.base.spans import Span
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops.boltzmann import binarize, pseudo_likelihood
 from paramserver_kernels.ops.reductions import column_sum
 from paramserver_kernels.ops.vectors import add_row, affine, difference, fill

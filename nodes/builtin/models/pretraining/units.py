@@ -6,7 +6,8 @@ A unit's pre-activation is its bias plus the weighted sum of the opposite layer'
 from __future__ import annotations
 
 from nodes.builtin.models.pretraining.config import UnitType
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops import random
 from paramserver_kernels.ops.activations import activate, softmax
 from paramserver_kernels.ops.random import truncated_exponential_mean

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import numpy as np
 
 from paramserver_kernels.device.discovery import numpy_device
-from paramserver_kernels.engine.interface import Array, Engine, GemmLayout
+from paramserver_kernels.engine.arrays import Array, GemmLayout
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops import losses, random, reductions
 from paramserver_kernels.reference.engine import NumpyEngine
 

@@ -6,7 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.engine.interface import Array, Engine, Replay
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine, Replay
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite

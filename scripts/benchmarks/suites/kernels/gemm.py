@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from paramserver_kernels.engine.interface import Array, Engine, GemmLayout, Replay
+from paramserver_kernels.engine.arrays import Array, GemmLayout
+from paramserver_kernels.engine.interface import Engine, Replay
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite

@@ -14,7 +14,8 @@ from nodes.builtin.worker.learner import Learner
 from nodes.errors import ModelError
 from paramserver_kernels.device.discovery import devices, numpy_device
 from paramserver_kernels.device.selection import select_device
-from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference.engine import NumpyEngine

@@ -16,7 +16,7 @@ from paramserver.monitor.doctor.checks import devices, names, ports, system, ver
 from paramserver.monitor.doctor.checks.correctness import find_mismatches
 from paramserver.monitor.doctor.findings import Findings
 from paramserver_kernels.device.discovery import numpy_device
-from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.measure import Measurement
 from paramserver_kernels.ops.reductions import COLUMN_SUM
