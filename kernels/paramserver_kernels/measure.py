@@ -59,7 +59,7 @@ def measure(engine: Engine) -> Iterator[Measurement]:
     yield from _optimizers(engine)
 
 
-def _time_per_call(engine: Engine, run: Callable[[], None]) -> float:
+def _time_per_call(engine: Engine, run: Callable[[], object]) -> float:
     """Return seconds per call in the fastest of three rounds, synchronizing once per round."""
     run()
     engine.wait()
@@ -106,12 +106,7 @@ def _matmuls(engine: Engine) -> Iterator[Measurement]:
             a = _random_array(engine, (k, m) if layout == "tn" else (m, k), 1)
             b = _random_array(engine, (n, k) if layout == "nt" else (k, n), 2)
             out = engine.empty((m, n))
-
-            def run(
-                a: Array = a, b: Array = b, out: Array = out, layout: GemmLayout = layout
-            ) -> None:
-                engine.matmul(a, b, out, layout=layout)
-
+            run = partial(engine.matmul, a, b, out, layout=layout)
             rate = 2e-9 * m * n * k / _time_per_call(engine, run)
             yield Measurement("matmul", f"{layout}/{m}x{n}x{k}", rate, "GFLOP/s")
 
@@ -159,6 +154,6 @@ def _optimizers(engine: Engine) -> Iterator[Measurement]:
         arrays = np.zeros((2 + state_count(name), size), np.float32)
         weights, gradient, *state = arrays
         update = Update(weights, weights, tuple(state), gradient, 1.0, 0.001, 1, bounded=True)
-        seconds = _time_per_call(engine, lambda r=runner, u=update: r.apply([u]))  # type: ignore[misc]
+        seconds = _time_per_call(engine, partial(runner.apply, [update]))
         gigabytes_moved = (3 + 2 * len(state)) * size * 4e-9
         yield Measurement("optimizer", f"{name}/{size}", gigabytes_moved / seconds, "GB/s")

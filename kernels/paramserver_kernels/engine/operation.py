@@ -5,8 +5,10 @@ The OpenCL engine launches the kernel and the NumPy engine calls the reference, 
 operation requires no change to the engines.
 """
 
+import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Self
 
 import numpy as np
 
@@ -35,3 +37,16 @@ class Operation:
     arrays: int
     scalars: tuple[Scalar, ...]
     reference: Callable[..., None]
+
+    @classmethod
+    def of(cls, reference: Callable[..., None], source: str, *scalars: Scalar) -> Self:
+        """Return the operation of the kernel ``NAME``, given the function ``NAME_reference``.
+
+        Every parameter of the function that precedes those of ``scalars`` is an array.
+        """
+        arrays = reference.__code__.co_argcount
+        if not reference.__code__.co_flags & inspect.CO_VARARGS:  # ``*args`` takes all scalars
+            arrays -= len(scalars)
+        return cls(
+            reference.__name__.removesuffix("_reference"), source, arrays, scalars, reference
+        )

@@ -102,10 +102,8 @@ def softmax_reference(x: np.ndarray, out: np.ndarray, columns: int) -> None:
     out /= out.sum(axis=1, keepdims=True)
 
 
-ACTIVATE = Operation("activate", "activations.cl", 2, (np.int32,), activate_reference)
-ACTIVATE_GRADIENT = Operation(
-    "activate_gradient", "activations.cl", 3, (np.int32,), activate_gradient_reference
-)
-GELU = Operation("gelu", "activations.cl", 2, (), gelu_reference)
-GELU_GRADIENT = Operation("gelu_gradient", "activations.cl", 3, (), gelu_gradient_reference)
-SOFTMAX = Operation("softmax", "softmax.cl", 2, (np.int32,), softmax_reference)
+ACTIVATE = Operation.of(activate_reference, "activations.cl", np.int32)
+ACTIVATE_GRADIENT = Operation.of(activate_gradient_reference, "activations.cl", np.int32)
+GELU = Operation.of(gelu_reference, "activations.cl")
+GELU_GRADIENT = Operation.of(gelu_gradient_reference, "activations.cl")
+SOFTMAX = Operation.of(softmax_reference, "softmax.cl", np.int32)

@@ -11,7 +11,7 @@ import math
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_float32, check_shapes
+from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
@@ -79,8 +79,7 @@ def attention_gradient(
     """
     op_name = "attention_gradient"
     scalars, items, grain = _check(op_name, qkv, out, saved, heads, causal, mask)
-    check_shapes(op_name, (grad_output, out.shape), (grad_qkv, qkv.shape))
-    check_float32(op_name, grad_output, grad_qkv)
+    check_arrays(op_name, (grad_output, out.shape), (grad_qkv, qkv.shape))
     arrays = (grad_output, qkv, mask, out, saved, grad_qkv)
     engine.run(ATTENTION_GRADIENT, arrays, scalars, items=items, grain=max(1, grain // 2))
 
@@ -97,9 +96,7 @@ def _check(
     check_shapes(op_name, (qkv, (batch, steps, 3 * features)))
     check_shapes(op_name, (saved, (attention_saved_size(batch, steps, heads),)))
     check_float32(op_name, qkv, out, saved)
-    if mask is not None:
-        check_shapes(op_name, (mask, (batch, steps)))
-        check_float32(op_name, mask)
+    check_arrays(op_name, (mask, (batch, steps)))
     width = features // heads
     scalars = (steps, heads, width, int(causal), int(mask is not None), 1 / math.sqrt(width))
     items = batch * heads * -(-steps // TILE) * TILE
@@ -177,7 +174,5 @@ def attention_gradient_reference(
 
 
 _SCALARS = (np.int32, np.int32, np.int32, np.int32, np.int32, np.float32)
-ATTENTION = Operation("attention", "attention.cl", 4, _SCALARS, attention_reference)
-ATTENTION_GRADIENT = Operation(
-    "attention_gradient", "attention.cl", 6, _SCALARS, attention_gradient_reference
-)
+ATTENTION = Operation.of(attention_reference, "attention.cl", *_SCALARS)
+ATTENTION_GRADIENT = Operation.of(attention_gradient_reference, "attention.cl", *_SCALARS)

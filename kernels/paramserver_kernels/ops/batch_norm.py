@@ -14,7 +14,7 @@ import math
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_float32, check_shapes
+from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
@@ -52,8 +52,7 @@ def batch_norm(
     """
     op_name = "batch_norm"
     batch, channels, size = _check_planes(op_name, x, gain, moments, workspace)
-    check_shapes(op_name, (bias, (channels,)), (out, x.shape))
-    check_float32(op_name, bias, out)
+    check_arrays(op_name, (bias, (channels,)), (out, x.shape))
     planes, count, geometry = batch * channels, batch * size, (channels, size)
     grain, column_grain = max(1, GRAIN // size), max(16, GRAIN // batch)
     if size == 1:
@@ -132,8 +131,7 @@ def batch_norm_inference(
     """
     op_name = "batch_norm_inference"
     _, channels, size = _check_planes(op_name, x, gain, moments, None)
-    check_shapes(op_name, (bias, (channels,)), (running, (2, channels)), (out, x.shape))
-    check_float32(op_name, bias, running, out)
+    check_arrays(op_name, (bias, (channels,)), (running, (2, channels)), (out, x.shape))
     engine.run(RUNNING_MOMENTS, (running, moments), (epsilon,), items=channels, grain=GRAIN)
     _normalize(engine, x, gain, bias, moments, out, (channels, size))
 
@@ -164,9 +162,8 @@ def batch_norm_gradient(
     """
     op_name = "batch_norm_gradient"
     batch, channels, size = _check_planes(op_name, x, gain, moments, workspace)
-    check_shapes(op_name, (grad_output, x.shape), (out, x.shape))
-    check_shapes(op_name, (grad_gain, (channels,)), (grad_bias, (channels,)))
-    check_float32(op_name, grad_output, out, grad_gain, grad_bias)
+    check_arrays(op_name, (grad_output, x.shape), (out, x.shape))
+    check_arrays(op_name, (grad_gain, (channels,)), (grad_bias, (channels,)))
     planes, geometry = batch * channels, (channels, size)
     if size == 1:
         column_grain = max(16, GRAIN // batch)
@@ -205,8 +202,7 @@ def _check_planes(
     check_shapes(op_name, (gain, (channels,)), (moments, (2, channels)))
     check_float32(op_name, x, gain, moments)
     if workspace is not None and math.prod(extent) > 1:
-        check_shapes(f"{op_name}'s workspace", (workspace, (2, batch, channels)))
-        check_float32(op_name, workspace)
+        check_arrays(f"{op_name}'s workspace", (workspace, (2, batch, channels)))
     return batch, channels, math.prod(extent)
 
 
@@ -334,32 +330,18 @@ def batch_normalize_gradient_reference(
 
 _SOURCE = "normalize.cl"
 _PLANES = (np.uint64, np.uint64)  # channels, H * W
-COLUMN_MOMENTS = Operation(
-    "column_moments", _SOURCE, 2, (np.int32, np.float32), column_moments_reference
+COLUMN_MOMENTS = Operation.of(column_moments_reference, _SOURCE, np.int32, np.float32)
+COLUMN_PRODUCTS = Operation.of(column_products_reference, _SOURCE, np.int32)
+PLANE_SUMS = Operation.of(plane_sums_reference, _SOURCE, np.int32)
+CHANNEL_MEANS = Operation.of(channel_means_reference, _SOURCE, np.int32, np.float32)
+PLANE_SQUARES = Operation.of(plane_squares_reference, _SOURCE, *_PLANES)
+CHANNEL_DEVIATIONS = Operation.of(
+    channel_deviations_reference, _SOURCE, np.int32, np.float32, np.float32
 )
-COLUMN_PRODUCTS = Operation("column_products", _SOURCE, 5, (np.int32,), column_products_reference)
-PLANE_SUMS = Operation("plane_sums", _SOURCE, 2, (np.int32,), plane_sums_reference)
-CHANNEL_MEANS = Operation(
-    "channel_means", _SOURCE, 2, (np.int32, np.float32), channel_means_reference
-)
-PLANE_SQUARES = Operation("plane_squares", _SOURCE, 3, _PLANES, plane_squares_reference)
-CHANNEL_DEVIATIONS = Operation(
-    "channel_deviations",
-    _SOURCE,
-    2,
-    (np.int32, np.float32, np.float32),
-    channel_deviations_reference,
-)
-RUNNING_STATS_UPDATE = Operation(
-    "running_stats_update", _SOURCE, 3, (np.float32,) * 3, running_stats_update_reference
-)
-RUNNING_MOMENTS = Operation("running_moments", _SOURCE, 2, (np.float32,), running_moments_reference)
-BATCH_NORMALIZE = Operation("batch_normalize", _SOURCE, 5, _PLANES, batch_normalize_reference)
-PLANE_PRODUCTS = Operation("plane_products", _SOURCE, 4, _PLANES, plane_products_reference)
-BATCH_NORMALIZE_GRADIENT = Operation(
-    "batch_normalize_gradient",
-    _SOURCE,
-    7,
-    (*_PLANES, np.float32),
-    batch_normalize_gradient_reference,
+RUNNING_STATS_UPDATE = Operation.of(running_stats_update_reference, _SOURCE, *(np.float32,) * 3)
+RUNNING_MOMENTS = Operation.of(running_moments_reference, _SOURCE, np.float32)
+BATCH_NORMALIZE = Operation.of(batch_normalize_reference, _SOURCE, *_PLANES)
+PLANE_PRODUCTS = Operation.of(plane_products_reference, _SOURCE, *_PLANES)
+BATCH_NORMALIZE_GRADIENT = Operation.of(
+    batch_normalize_gradient_reference, _SOURCE, *_PLANES, np.float32
 )

@@ -3,7 +3,12 @@
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_dtype, check_same_size, check_shapes
+from paramserver_kernels.engine.checks import (
+    check_arrays,
+    check_dtype,
+    check_same_size,
+    check_shapes,
+)
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 
@@ -42,16 +47,15 @@ def pseudo_likelihood(
         out: [rows]; receives the estimates.
     """
     (rows, inputs), units = x.shape, preactivation.shape[1]
-    check_shapes(
+    check_arrays(
         "pseudo_likelihood",
+        (x, x.shape),
         (preactivation, (rows, units)),
         (weights, (inputs, units)),
         (bias, (inputs,)),
-        (rng_state, (4,)),
         (out, (rows,)),
     )
-    for array in (x, preactivation, weights, bias, out):
-        check_dtype("pseudo_likelihood", array, np.float32)
+    check_shapes("pseudo_likelihood", (rng_state, (4,)))
     check_dtype("pseudo_likelihood's rng_state", rng_state, np.int32)
     arrays = (x, preactivation, weights, bias, rng_state, out)
     grain = max(1, GRAIN // (8 * units))
@@ -87,7 +91,5 @@ def pseudo_likelihood_reference(
     out[...] = inputs * np.logaddexp(0, change)
 
 
-BINARIZE = Operation("binarize", "boltzmann.cl", 2, (), binarize_reference)
-PSEUDO_LIKELIHOOD = Operation(
-    "pseudo_likelihood", "boltzmann.cl", 6, (np.uint32, np.uint32), pseudo_likelihood_reference
-)
+BINARIZE = Operation.of(binarize_reference, "boltzmann.cl")
+PSEUDO_LIKELIHOOD = Operation.of(pseudo_likelihood_reference, "boltzmann.cl", np.uint32, np.uint32)

@@ -77,7 +77,5 @@ def embedding_gradient_reference(
 
 
 _SCALARS = (np.int32, np.int32)
-EMBEDDING = Operation("embedding", "embedding.cl", 3, _SCALARS, embedding_reference)
-EMBEDDING_GRADIENT = Operation(
-    "embedding_gradient", "embedding.cl", 3, _SCALARS, embedding_gradient_reference
-)
+EMBEDDING = Operation.of(embedding_reference, "embedding.cl", *_SCALARS)
+EMBEDDING_GRADIENT = Operation.of(embedding_gradient_reference, "embedding.cl", *_SCALARS)

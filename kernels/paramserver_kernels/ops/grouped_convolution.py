@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_float32, check_shapes
+from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.window import Window
@@ -26,8 +26,7 @@ def grouped_convolve(
     engine: Engine, x: Array, weights: Array, bias: Array, out: Array, window: Window
 ) -> None:
     """Compute the convolution of `x` plus `bias[F]`."""
-    check_shapes("grouped_convolve", (bias, weights.shape[:1]))
-    check_float32("grouped_convolve", bias)
+    check_arrays("grouped_convolve", (bias, weights.shape[:1]))
     _run(engine, FORWARD, (x, weights, bias, out), (x, weights, out), window, out.shape[:3])
 
 

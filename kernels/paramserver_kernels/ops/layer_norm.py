@@ -8,7 +8,10 @@ The summation order depends only on the shapes.
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_float32, check_matrix, check_shapes
+from paramserver_kernels.engine.checks import (
+    check_arrays,
+    check_matrix,
+)
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 
@@ -41,8 +44,7 @@ def layer_norm(
         epsilon: Added to the variance.
     """
     rows, columns = _check_rows("layer_norm", x, gain, moments)
-    check_shapes("layer_norm", (bias, (columns,)), (out, x.shape))
-    check_float32("layer_norm", bias, out)
+    check_arrays("layer_norm", (bias, (columns,)), (out, x.shape))
     scalars = (columns, epsilon)
     grain = max(1, GRAIN // columns)
     engine.run(LAYER_NORM, (x, gain, bias, out, moments), scalars, items=rows, grain=grain)
@@ -72,9 +74,8 @@ def layer_norm_gradient(
     """
     op_name = "layer_norm_gradient"
     rows, columns = _check_rows(op_name, x, gain, moments)
-    check_shapes(op_name, (grad_output, x.shape), (out, x.shape))
-    check_shapes(op_name, (grad_gain, (columns,)), (grad_bias, (columns,)))
-    check_float32(op_name, grad_output, out, grad_gain, grad_bias)
+    check_arrays(op_name, (grad_output, x.shape), (out, x.shape))
+    check_arrays(op_name, (grad_gain, (columns,)), (grad_bias, (columns,)))
     arrays = (grad_output, x, moments, grad_gain, grad_bias)
     column_grain = max(16, GRAIN // rows)
     engine.run(LAYER_NORM_PRODUCTS, arrays, (rows,), items=columns, grain=column_grain)
@@ -86,8 +87,7 @@ def layer_norm_gradient(
 def _check_rows(op_name: str, x: Array, gain: Array, moments: Array) -> tuple[int, int]:
     """Validate the shapes; return (B, C)."""
     rows, columns = check_matrix(op_name, x)
-    check_shapes(op_name, (gain, (columns,)), (moments, (2, rows)))
-    check_float32(op_name, gain, moments)
+    check_arrays(op_name, (gain, (columns,)), (moments, (2, rows)))
     return rows, columns
 
 
@@ -139,10 +139,6 @@ def layer_norm_products_reference(
 
 
 _SOURCE = "normalize.cl"
-LAYER_NORM = Operation("layer_norm", _SOURCE, 5, (np.int32, np.float32), layer_norm_reference)
-LAYER_NORM_GRADIENT = Operation(
-    "layer_norm_gradient", _SOURCE, 5, (np.int32,), layer_norm_gradient_reference
-)
-LAYER_NORM_PRODUCTS = Operation(
-    "layer_norm_products", _SOURCE, 5, (np.int32,), layer_norm_products_reference
-)
+LAYER_NORM = Operation.of(layer_norm_reference, _SOURCE, np.int32, np.float32)
+LAYER_NORM_GRADIENT = Operation.of(layer_norm_gradient_reference, _SOURCE, np.int32)
+LAYER_NORM_PRODUCTS = Operation.of(layer_norm_products_reference, _SOURCE, np.int32)

@@ -23,7 +23,13 @@ from dataclasses import dataclass
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_dtype, check_float32, check_matrix, check_shapes
+from paramserver_kernels.engine.checks import (
+    check_arrays,
+    check_dtype,
+    check_float32,
+    check_matrix,
+    check_shapes,
+)
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
@@ -76,8 +82,7 @@ class Loss:
         if class_weights is not None:
             if not self.labeled:
                 raise KernelError("loss: class weights need a loss with labels")
-            check_shapes("loss", (class_weights, (columns,)))
-            check_float32("loss", class_weights)
+            check_arrays("loss", (class_weights, (columns,)))
         scalars = (columns, weight, float_labels)
         grain = max(1, GRAIN // columns)
         engine.run(self.operation, (output, target, grad, rows), scalars, items=count, grain=grain)
@@ -244,7 +249,5 @@ Ties go to the first class. A prediction is correct if the argmax is the label.
 Source: Crammer and Singer 2001, "On the algorithmic implementation of multiclass kernel-based
 vector machines", as in scikit-learn and Keras.
 """
-WEIGHT_CLASSES = Operation(
-    "weight_classes", "losses.cl", 4, (np.int32, np.int32), weight_classes_reference
-)
-SUM_ROWS = Operation("sum_rows", "losses.cl", 2, (np.int32,), sum_rows_reference)
+WEIGHT_CLASSES = Operation.of(weight_classes_reference, "losses.cl", np.int32, np.int32)
+SUM_ROWS = Operation.of(sum_rows_reference, "losses.cl", np.int32)

@@ -25,7 +25,7 @@ from paramserver_kernels.engine.cell import (
     gate,
     gate_gradient,
 )
-from paramserver_kernels.engine.checks import check_float32, check_shapes
+from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
@@ -217,9 +217,7 @@ def _check(
         (workspace, (lstm_workspace_size(batch, units),)),
     )
     check_float32(op_name, x, out, saved, workspace)
-    if mask is not None:
-        check_shapes(op_name, (mask, (batch, steps)))
-        check_float32(op_name, mask)
+    check_arrays(op_name, (mask, (batch, steps)))
     return batch, steps, units
 
 
@@ -333,10 +331,8 @@ def _split_steps(rows: np.ndarray, steps: int) -> np.ndarray:
 
 
 _SCALARS = (np.uint64, np.int32, np.int32, np.int32, np.int32, np.float32)
-LSTM_STEP = Operation("lstm_step", "lstm.cl", 7, _SCALARS, lstm_step_reference)
-LSTM_STEP_GRADIENT = Operation(
-    "lstm_step_gradient", "lstm.cl", 8, _SCALARS, lstm_step_gradient_reference
-)
+LSTM_STEP = Operation.of(lstm_step_reference, "lstm.cl", *_SCALARS)
+LSTM_STEP_GRADIENT = Operation.of(lstm_step_gradient_reference, "lstm.cl", *_SCALARS)
 LSTM_SEQUENCE = Operation("lstm_sequence", "lstm.cl", 8, _SCALARS, lstm_sequence_reference)
 LSTM_SEQUENCE_GRADIENT = Operation(
     "lstm_sequence_gradient", "lstm.cl", 9, _SCALARS, lstm_sequence_gradient_reference

@@ -7,7 +7,7 @@ rescaling. So neither the optimizer nor the shards need to know about the constr
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_float32, check_shapes
+from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
@@ -31,8 +31,7 @@ def max_norm_gradient(
     All arrays are [I,U]; `out` may alias `grad_output`.
     """
     rows, columns = _check("max_norm_gradient", weights, out, limit)
-    check_shapes("max_norm_gradient", (grad_output, weights.shape))
-    check_float32("max_norm_gradient", grad_output)
+    check_arrays("max_norm_gradient", (grad_output, weights.shape))
     arrays, grain = (grad_output, weights, out), max(16, GRAIN // rows)
     engine.run(MAX_NORM_GRADIENT, arrays, (rows, limit), items=columns, grain=grain)
 
@@ -70,7 +69,5 @@ def max_norm_gradient_reference(
     out[...] = (grad_output - weights * projection.astype(weights.dtype)) * factor
 
 
-MAX_NORM = Operation("max_norm", "max_norm.cl", 2, (np.int32, np.float32), max_norm_reference)
-MAX_NORM_GRADIENT = Operation(
-    "max_norm_gradient", "max_norm.cl", 3, (np.int32, np.float32), max_norm_gradient_reference
-)
+MAX_NORM = Operation.of(max_norm_reference, "max_norm.cl", np.int32, np.float32)
+MAX_NORM_GRADIENT = Operation.of(max_norm_gradient_reference, "max_norm.cl", np.int32, np.float32)

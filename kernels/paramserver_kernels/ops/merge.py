@@ -8,6 +8,7 @@ import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import (
+    check_arrays,
     check_float32,
     check_matrix,
     check_same_size,
@@ -143,8 +144,7 @@ def l2_normalize_gradient(engine: Engine, grad_output: Array, x: Array, out: Arr
 def distance(engine: Engine, a: Array, b: Array, out: Array) -> None:
     """Compute the L2 distance between corresponding rows of a[B,F] and b[B,F] into out[B,1]."""
     rows, columns = check_matrix("distance", a, b)
-    check_shapes("distance", (out, (rows, 1)))
-    check_float32("distance", out)
+    check_arrays("distance", (out, (rows, 1)))
     grain = max(1, GRAIN // columns)
     engine.run(ROW_DISTANCES, (a, b, out), (columns,), items=rows, grain=grain)
 
@@ -155,8 +155,7 @@ def distance_gradient(engine: Engine, grad_output: Array, a: Array, b: Array, ou
     It is 0 where the rows are equal. Swap `a` and `b` for the gradient with respect to `b`.
     """
     rows, columns = check_matrix("distance_gradient", a, b, out)
-    check_shapes("distance_gradient", (grad_output, (rows, 1)))
-    check_float32("distance_gradient", grad_output)
+    check_arrays("distance_gradient", (grad_output, (rows, 1)))
     grain, scalars = max(1, GRAIN // columns), (columns,)
     engine.run(ROW_DISTANCES_GRADIENT, (grad_output, a, b, out), scalars, items=rows, grain=grain)
 
@@ -246,13 +245,9 @@ COMBINE_GRADIENT = Operation(
     (*_COMBINED, np.int32),
     combine_gradient_reference,
 )
-COPY_COLUMNS = Operation("copy_columns", _SOURCE, 2, _COLUMNS, copy_columns_reference)
-TRANSPOSE = Operation("transpose", _SOURCE, 2, (np.uint64, np.uint64), transpose_reference)
-L2_NORMALIZE = Operation("l2_normalize", _SOURCE, 2, (np.int32,), l2_normalize_reference)
-L2_NORMALIZE_GRADIENT = Operation(
-    "l2_normalize_gradient", _SOURCE, 3, (np.int32,), l2_normalize_gradient_reference
-)
-ROW_DISTANCES = Operation("row_distances", _SOURCE, 3, (np.int32,), row_distances_reference)
-ROW_DISTANCES_GRADIENT = Operation(
-    "row_distances_gradient", _SOURCE, 4, (np.int32,), row_distances_gradient_reference
-)
+COPY_COLUMNS = Operation.of(copy_columns_reference, _SOURCE, *_COLUMNS)
+TRANSPOSE = Operation.of(transpose_reference, _SOURCE, np.uint64, np.uint64)
+L2_NORMALIZE = Operation.of(l2_normalize_reference, _SOURCE, np.int32)
+L2_NORMALIZE_GRADIENT = Operation.of(l2_normalize_gradient_reference, _SOURCE, np.int32)
+ROW_DISTANCES = Operation.of(row_distances_reference, _SOURCE, np.int32)
+ROW_DISTANCES_GRADIENT = Operation.of(row_distances_gradient_reference, _SOURCE, np.int32)

@@ -12,10 +12,9 @@ import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import (
-    check_float32,
+    check_arrays,
     check_matrix,
     check_same_size,
-    check_shapes,
 )
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
@@ -79,8 +78,7 @@ def softmax_gradient(engine: Engine, grad_output: Array, y: Array, out: Array) -
 def any_differs(engine: Engine, x: Array, value: float, out: Array) -> None:
     """Set out[B] to 1 where a row of x[B,C] has an element other than `value`, and else to 0."""
     rows, columns = check_matrix("any_differs", x)
-    check_shapes("any_differs", (out, (rows,)))
-    check_float32("any_differs", out)
+    check_arrays("any_differs", (out, (rows,)))
     engine.run(ANY_DIFFERS, (x, out), (columns, value), items=rows, grain=max(1, GRAIN // columns))
 
 
@@ -147,11 +145,7 @@ def any_differs_reference(x: np.ndarray, out: np.ndarray, columns: int, value: f
 
 
 _SOURCE, _FUNCTION = "nonlinearities.cl", (np.int32, np.float32, np.float32)
-NONLINEARITY = Operation("nonlinearity", _SOURCE, 2, _FUNCTION, nonlinearity_reference)
-NONLINEARITY_GRADIENT = Operation(
-    "nonlinearity_gradient", _SOURCE, 3, _FUNCTION, nonlinearity_gradient_reference
-)
-SOFTMAX_GRADIENT = Operation(
-    "softmax_gradient", _SOURCE, 3, (np.int32,), softmax_gradient_reference
-)
-ANY_DIFFERS = Operation("any_differs", _SOURCE, 2, (np.int32, np.float32), any_differs_reference)
+NONLINEARITY = Operation.of(nonlinearity_reference, _SOURCE, *_FUNCTION)
+NONLINEARITY_GRADIENT = Operation.of(nonlinearity_gradient_reference, _SOURCE, *_FUNCTION)
+SOFTMAX_GRADIENT = Operation.of(softmax_gradient_reference, _SOURCE, np.int32)
+ANY_DIFFERS = Operation.of(any_differs_reference, _SOURCE, np.int32, np.float32)

@@ -150,11 +150,7 @@ def mean_pool_gradient_reference(
 
 
 _GEOMETRY = (np.int32,) * 10
-MAX_POOL = Operation("max_pool", "pooling.cl", 2, _GEOMETRY, max_pool_reference)
-MAX_POOL_GRADIENT = Operation(
-    "max_pool_gradient", "pooling.cl", 3, (*_GEOMETRY, np.int32), max_pool_gradient_reference
-)
-MEAN_POOL = Operation("mean_pool", "pooling.cl", 2, _GEOMETRY, mean_pool_reference)
-MEAN_POOL_GRADIENT = Operation(
-    "mean_pool_gradient", "pooling.cl", 3, (*_GEOMETRY, np.int32), mean_pool_gradient_reference
-)
+MAX_POOL = Operation.of(max_pool_reference, "pooling.cl", *_GEOMETRY)
+MAX_POOL_GRADIENT = Operation.of(max_pool_gradient_reference, "pooling.cl", *_GEOMETRY, np.int32)
+MEAN_POOL = Operation.of(mean_pool_reference, "pooling.cl", *_GEOMETRY)
+MEAN_POOL_GRADIENT = Operation.of(mean_pool_gradient_reference, "pooling.cl", *_GEOMETRY, np.int32)

@@ -265,9 +265,5 @@ BERNOULLI = _elementwise_sampler("bernoulli", _bernoulli)
 GAUSSIAN = _elementwise_sampler("gaussian", _gaussian)
 NOISY_RELU = _elementwise_sampler("noisy_relu", _noisy_relu)
 TRUNCATED_EXPONENTIAL = _elementwise_sampler("truncated_exponential", _truncated_exponential)
-SAMPLE_CLASS = Operation(
-    "sample_class", "random.cl", 3, (np.uint32, np.uint32), sample_class_reference
-)
-TRUNCATED_EXPONENTIAL_MEAN = Operation(
-    "truncated_exponential_mean", "random.cl", 2, (), truncated_exponential_mean_reference
-)
+SAMPLE_CLASS = Operation.of(sample_class_reference, "random.cl", np.uint32, np.uint32)
+TRUNCATED_EXPONENTIAL_MEAN = Operation.of(truncated_exponential_mean_reference, "random.cl")

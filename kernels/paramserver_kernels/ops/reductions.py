@@ -93,7 +93,5 @@ def sum_chunks_reference(
         out[...] = _sum_lanes(padded)
 
 
-COLUMN_SUM = Operation("column_sum", "reductions.cl", 2, (np.int32,), column_sum_reference)
-SUM_CHUNKS = Operation(
-    "sum_chunks", "reductions.cl", 2, (np.uint64, np.float32, np.int32), sum_chunks_reference
-)
+COLUMN_SUM = Operation.of(column_sum_reference, "reductions.cl", np.int32)
+SUM_CHUNKS = Operation.of(sum_chunks_reference, "reductions.cl", np.uint64, np.float32, np.int32)

@@ -8,13 +8,13 @@ An output with more columns than there are units starts with zeros. One unit z t
 (0, z) of two classes, whose softmax is the sigmoid of z.
 """
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import (
+    check_arrays,
     check_dtype,
     check_float32,
     check_matrix,
@@ -169,8 +169,7 @@ def interactions(engine: Engine, x: Array, out: Array) -> None:
 def interactions_gradient(engine: Engine, x: Array, grad_output: Array, out: Array) -> None:
     """Write the gradient of `interactions` with respect to `x` to `out`, which has its shape."""
     scalars = _check_interactions("interactions_gradient", x, grad_output)
-    check_shapes("interactions_gradient", (out, x.shape))
-    check_float32("interactions_gradient", out)
+    check_arrays("interactions_gradient", (out, x.shape))
     grain = max(1, GRAIN * x.shape[0] // x.size)
     engine.run(INTERACTIONS_GRADIENT, (x, grad_output, out), scalars, items=x.shape[0], grain=grain)
 
@@ -213,10 +212,7 @@ def _check_bag(
             f"sums exactly if it has factors; got {list(table.shape)} and {list(out.shape)}"
         )
     _check_lists(op_name, bags, examples)
-    for array, shape in ((bias, (spec.units,)), (sums, (examples, spec.units * spec.rank))):
-        if array is not None:
-            check_shapes(op_name, (array, shape))
-            check_float32(op_name, array)
+    check_arrays(op_name, (bias, (spec.units,)), (sums, (examples, spec.units * spec.rank)))
     return examples, width - spec.units
 
 
@@ -387,17 +383,12 @@ def interactions_gradient_reference(
     out[...] = grad_output[:, None, pad:, None] * (x.sum(axis=1, keepdims=True) - x)
 
 
-def _operation(name: str, arrays: int, scalars: int, reference: Callable[..., None]) -> Operation:
-    return Operation(name, "sparse.cl", arrays, (np.int32,) * scalars, reference)
-
-
-EMBEDDING_BAG = _operation("embedding_bag", 8, 5, embedding_bag_reference)
-EMBEDDING_BAG_GRADIENT = _operation(
-    "embedding_bag_gradient", 9, 6, embedding_bag_gradient_reference
+_SOURCE = "sparse.cl"
+EMBEDDING_BAG = Operation.of(embedding_bag_reference, _SOURCE, *[np.int32] * 5)
+EMBEDDING_BAG_GRADIENT = Operation.of(embedding_bag_gradient_reference, _SOURCE, *[np.int32] * 6)
+SPARSE_EMBEDDING = Operation.of(sparse_embedding_reference, _SOURCE, *[np.int32] * 2)
+SPARSE_EMBEDDING_GRADIENT = Operation.of(
+    sparse_embedding_gradient_reference, _SOURCE, *[np.int32] * 3
 )
-SPARSE_EMBEDDING = _operation("sparse_embedding", 6, 2, sparse_embedding_reference)
-SPARSE_EMBEDDING_GRADIENT = _operation(
-    "sparse_embedding_gradient", 6, 3, sparse_embedding_gradient_reference
-)
-INTERACTIONS = _operation("interactions", 2, 4, interactions_reference)
-INTERACTIONS_GRADIENT = _operation("interactions_gradient", 3, 4, interactions_gradient_reference)
+INTERACTIONS = Operation.of(interactions_reference, _SOURCE, *[np.int32] * 4)
+INTERACTIONS_GRADIENT = Operation.of(interactions_gradient_reference, _SOURCE, *[np.int32] * 4)

@@ -128,4 +128,4 @@ _SCALARS: tuple[Scalar, ...] = (
     np.uint64,
     *(np.int32,) * (3 * COPIED_AXES + 2 * SUMMED_AXES),
 )
-STRIDED_COPY = Operation("strided_copy", "strided.cl", 2, _SCALARS, strided_copy_reference)
+STRIDED_COPY = Operation.of(strided_copy_reference, "strided.cl", *_SCALARS)

@@ -126,9 +126,9 @@ def clip_norm_reference(a: np.ndarray, squares: np.ndarray) -> None:
             a *= a.dtype.type(1) / np.sqrt(square)
 
 
-FILL = Operation("fill", "vectors.cl", 1, (np.float32,), fill_reference)
-DIFFERENCE = Operation("difference", "vectors.cl", 3, (np.float32,), difference_reference)
-ADD_ROW = Operation("add_row", "vectors.cl", 3, (np.int32,), add_row_reference)
-AFFINE = Operation("affine", "vectors.cl", 2, (np.float32, np.float32, np.int32), affine_reference)
-CLIP_VALUE = Operation("clip_value", "vectors.cl", 1, (np.float32,), clip_value_reference)
-CLIP_NORM = Operation("clip_norm", "vectors.cl", 2, (), clip_norm_reference)
+FILL = Operation.of(fill_reference, "vectors.cl", np.float32)
+DIFFERENCE = Operation.of(difference_reference, "vectors.cl", np.float32)
+ADD_ROW = Operation.of(add_row_reference, "vectors.cl", np.int32)
+AFFINE = Operation.of(affine_reference, "vectors.cl", np.float32, np.float32, np.int32)
+CLIP_VALUE = Operation.of(clip_value_reference, "vectors.cl", np.float32)
+CLIP_NORM = Operation.of(clip_norm_reference, "vectors.cl")
