@@ -7,7 +7,11 @@ import difflib
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 CONTROL_ESCAPES = {
     code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"
@@ -130,48 +134,35 @@ _replacements: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("replacement
 
 
 @contextlib.contextmanager
-def replace_in_echo(old: str, new: str) -> Iterator[None]:
+def _setting(variable: ContextVar[Any], value: T) -> Iterator[T]:
+    """Give a context variable a value within this context."""
+    token = variable.set(value)
+    try:
+        yield value
+    finally:
+        variable.reset(token)
+
+
+def replace_in_echo(old: str, new: str) -> AbstractContextManager[object]:
     """Replace a string in `echo` output within this context, such as a copy's path by its origin."""
-    token = _replacements.set((*_replacements.get(), (old, new)))
-    try:
-        yield
-    finally:
-        _replacements.reset(token)
+    return _setting(_replacements, (*_replacements.get(), (old, new)))
 
 
-@contextlib.contextmanager
-def record_echo() -> Iterator[list[str]]:
+def record_echo() -> AbstractContextManager[list[str]]:
     """Also collect `echo` output in a list. Only the innermost of nested contexts gets it."""
-    lines: list[str] = []
-    token = _record.set(lines)
-    try:
-        yield lines
-    finally:
-        _record.reset(token)
+    return _setting(_record, [])
 
 
-@contextlib.contextmanager
-def redirect_echo(sink: Callable[[str], None]) -> Iterator[None]:
+def redirect_echo(sink: Callable[[str], None]) -> AbstractContextManager[object]:
     """Send the current task's or thread's `echo` output to ``sink`` within this context."""
-    token = _sink.set(sink)
-    try:
-        yield
-    finally:
-        _sink.reset(token)
+    return _setting(_sink, sink)
 
 
-@contextlib.contextmanager
-def suppress_echo(quiet: bool = True) -> Iterator[None]:
+def suppress_echo(quiet: bool = True) -> AbstractContextManager[object]:
     """Discard `echo` output within this context, if ``quiet`` is True."""
-    with redirect_echo(lambda text: None) if quiet else contextlib.nullcontext():
-        yield
+    return redirect_echo(lambda text: None) if quiet else contextlib.nullcontext()
 
 
-@contextlib.contextmanager
-def mute_notes(muted: bool = True) -> Iterator[None]:
+def mute_notes(muted: bool = True) -> AbstractContextManager[object]:
     """Discard `echo` output, but unlike `suppress_echo` let progress through, which unmutes itself."""
-    token = _muted.set(muted)
-    try:
-        yield
-    finally:
-        _muted.reset(token)
+    return _setting(_muted, muted)

@@ -24,8 +24,8 @@ from paramserver.checkpoint.tables.service import DurableTables
 from paramserver.cluster.coordination.connecting import open_store
 from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.cluster.coordination.store.embedded import EmbeddedStore
-from paramserver.cluster.coordination.store.interface import CoordinationStore
 from paramserver.cluster.coordination.store.service import StoreService
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.joining import WILDCARDS, announced_address, register, verify_membership
 from paramserver.cluster.leader.service import Leader
@@ -45,9 +45,8 @@ from paramserver.monitor.health.monitor import HealthMonitor
 from paramserver.monitor.status.server import StatusServer, StatusServerFactory
 from paramserver.monitor.status.snapshot import StatusBuilder
 from paramserver.peer.drain import Drain
+from paramserver.peer.limits import default_shard_memory, raise_open_file_limit
 from paramserver.peer.map_exchange import MapExchange
-from paramserver.peer.memory_limit import default_shard_memory
-from paramserver.peer.open_files import raise_open_file_limit
 from paramserver.peer.requests import RequestRouter
 from paramserver.rpc.dial_monitor import DialMonitor
 from paramserver.rpc.inprocess import LoopbackChannel

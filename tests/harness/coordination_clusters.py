@@ -13,15 +13,14 @@ from paramserver.base.clock import Clock
 from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.cluster.coordination.store.embedded import TreeHost
 from paramserver.cluster.coordination.store.ensemble import EnsembleDialer, parse_address
-from paramserver.cluster.coordination.store.interface import Delete
-from paramserver.cluster.coordination.store.link import Dial, StoreLink
+from paramserver.cluster.coordination.store.interface import Delete, Dial, StoreLink
 from paramserver.cluster.coordination.store.messages import (
     Caller,
     CloseSession,
     OpenSession,
     Transact,
 )
-from paramserver.cluster.coordination.store.session import SessionStore
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.errors import ConnectionLost, DeadlineExceeded, Unreachable
 from tests.harness.faults.proxy import FaultProxy
 from tests.harness.virtual_time import VirtualLoop
@@ -170,7 +169,7 @@ class ZooKeeperBackend:
     def delete(self, path: str) -> None:
         async def go() -> None:
             dial = self._ensemble(self._servers).dial
-            store = SessionStore(dial, "the test", session_timeout=T, single=False)
+            store = CoordinationStore(dial, "the test", session_timeout=T, single=False)
             await store.open(5.0)
             await store.delete(path, -1)
             await store.close()
@@ -195,9 +194,9 @@ class Cluster:
         self._tasks: list[asyncio.Task[None]] = []
         self.faults: dict[Any, Faults] = {}
 
-    async def store(self) -> SessionStore:
+    async def store(self) -> CoordinationStore:
         faults = await self._host.faults()
-        store = SessionStore(
+        store = CoordinationStore(
             faults.dial,
             "the test",
             session_timeout=T,
@@ -219,7 +218,7 @@ class Cluster:
             await peer.register()
         return peer
 
-    def expire(self, store: SessionStore) -> None:
+    def expire(self, store: CoordinationStore) -> None:
         self._host.end(self.faults[store].inner, store.session.id)
 
     def delete(self, path: str) -> None:
@@ -236,7 +235,9 @@ class Cluster:
 class Peer:
     """A peer that runs only its `Coordinator`."""
 
-    def __init__(self, store: SessionStore, faults: AnyFaults, name: str, incarnation: int) -> None:
+    def __init__(
+        self, store: CoordinationStore, faults: AnyFaults, name: str, incarnation: int
+    ) -> None:
         self.store = store
         self.faults = faults
         self.info = MemberInfo(

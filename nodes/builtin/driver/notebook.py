@@ -17,7 +17,7 @@ CURVE_COLORS = {"loss": "#1f77b4", "val_loss": "#e6770b"}
 MAX_POINTS = 500
 
 
-def echo_for_notebooks() -> contextlib.AbstractContextManager[None]:
+def echo_for_notebooks() -> contextlib.AbstractContextManager[object]:
     """Return a context that redirects `echo` to stdout when running in a Jupyter kernel.
 
     Notebooks show stderr in red, which makes every line look like an error.

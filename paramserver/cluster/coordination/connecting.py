@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 
 from paramserver.base.clock import Clock
 from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.coordination.store.interface import CoordinationStore
 from paramserver.cluster.coordination.store.remote import open_remote
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import NotReady, Unavailable, Unsupported
 from paramserver.rpc.network import Network

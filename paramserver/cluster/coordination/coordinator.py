@@ -13,7 +13,8 @@ from paramserver.cluster.coordination.members import MemberInfo, Members
 from paramserver.cluster.coordination.node_data import NodeReader
 from paramserver.cluster.coordination.records import Records
 from paramserver.cluster.coordination.removal import Removals
-from paramserver.cluster.coordination.store.interface import CoordinationStore, StoreSession
+from paramserver.cluster.coordination.store.interface import StoreSession
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.watching import WatchSet
 
 __all__ = ["ABSENT", "Coordinator", "LeaderInfo", "MemberInfo"]

@@ -18,7 +18,6 @@ from paramserver.cluster.coordination.layout import ParentNodes
 from paramserver.cluster.coordination.node_data import NodeReader, encode
 from paramserver.cluster.coordination.store.interface import (
     ANY,
-    CoordinationStore,
     Create,
     Delete,
     Op,
@@ -26,6 +25,7 @@ from paramserver.cluster.coordination.store.interface import (
     SessionState,
     Set,
 )
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.watching import (
     CONNECTION_ERRORS,
     WatchSet,

@@ -25,13 +25,13 @@ from paramserver.cluster.coordination.store.interface import (
     ANY,
     SEQUENCE_DIGITS,
     Check,
-    CoordinationStore,
     Delete,
     Op,
     OpResult,
     SessionState,
     Stat,
 )
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.watching import WatchSet
 from paramserver.errors import BadVersion, Fenced, Forbidden, InvalidDocument, NoNode
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 
-from paramserver.cluster.coordination.store.interface import CoordinationStore
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.errors import ConfigurationError, NodeExists, OutcomeUnknown, Unavailable
 
 _NAME = re.compile(r"(?!\.{1,2}\Z)[A-Za-z0-9._-]{1,128}\Z")

@@ -10,14 +10,15 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated
 
-from pydantic import AfterValidator, BaseModel, Field
+from pydantic import AfterValidator, Field, RootModel
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import PREDECESSOR_POLL_FRACTION, PREDECESSOR_WAIT_SESSIONS
 from paramserver.base.waiting import Notifier
 from paramserver.cluster.coordination.layout import Layout, ParentNodes, is_name
 from paramserver.cluster.coordination.node_data import NodeReader, encode
-from paramserver.cluster.coordination.store.interface import ANY, CoordinationStore, Delete, Stat
+from paramserver.cluster.coordination.store.interface import ANY, Delete, Stat
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.watching import (
     CONNECTION_ERRORS,
     WatchSet,
@@ -42,9 +43,15 @@ MAX_MEMBER_BYTES = 16 * 1024
 """Maximum size of a member znode, whose content appears on the status page."""
 
 
+def _address(text: str) -> str:
+    if not is_peer_address(text):
+        raise ValueError(f"must be host:port, not {text!r:.100}")
+    return text
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberInfo:
-    """The data that a peer registers in its member znode.
+    """The data that a peer registers in its member znode. Only `read` validates the fields.
 
     Attributes:
         name: Peer name, unique in the cluster.
@@ -64,8 +71,8 @@ class MemberInfo:
     """
 
     name: str
-    incarnation: int
-    address: str
+    incarnation: Annotated[int, Field(ge=0, lt=1 << 63)]
+    address: Annotated[str, AfterValidator(_address)]
     roles: Sequence[str] = ()
     status: str = ""
     device: str = ""
@@ -74,9 +81,9 @@ class MemberInfo:
     task: str = RECIPE_TASK
     run: str | None = None
     declined: tuple[tuple[str, int], ...] = ()
-    memory: int | None = None
+    memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
     storage: bool = False
-    placement_group: str | None = None
+    placement_group: Annotated[str, Field(max_length=64)] | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "roles", tuple(self.roles))
@@ -104,34 +111,7 @@ class MemberInfo:
         """
         if not stat.owner:
             raise InvalidDocument("znode is not ephemeral, so no peer created it")
-        return cls(
-            **parse_strict(_MemberSchema, reader.decode(data, MAX_MEMBER_BYTES)).model_dump()
-        )
-
-
-def _address(text: str) -> str:
-    if not is_peer_address(text):
-        raise ValueError(f"must be host:port, not {text!r:.100}")
-    return text
-
-
-class _MemberSchema(BaseModel):
-    """Validation schema for a member znode."""
-
-    name: str
-    incarnation: Annotated[int, Field(ge=0, lt=1 << 63)]
-    address: Annotated[str, AfterValidator(_address)]
-    roles: tuple[str, ...] = ()
-    status: str = ""
-    device: str = ""
-    driver: bool = False
-    leaving: bool = False
-    task: str = RECIPE_TASK
-    run: str | None = None
-    declined: tuple[tuple[str, int], ...] = ()
-    memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
-    storage: bool = False
-    placement_group: Annotated[str, Field(max_length=64)] | None = None
+        return parse_strict(RootModel[MemberInfo], reader.decode(data, MAX_MEMBER_BYTES)).root
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,12 +19,8 @@ from paramserver.base.timing import (
     STORE_RETRY_SESSIONS,
 )
 from paramserver.base.waiting import Notifier
-from paramserver.cluster.coordination.store.interface import (
-    CoordinationStore,
-    SessionState,
-    StoreSession,
-    WatchKind,
-)
+from paramserver.cluster.coordination.store.interface import SessionState, StoreSession, WatchKind
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.errors import (
     AuthenticationFailed,
     Forbidden,

@@ -12,13 +12,8 @@ from aiozk.states import States
 
 from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.cluster.coordination.store.ensemble import open_zookeeper
-from paramserver.cluster.coordination.store.interface import (
-    ANY,
-    Check,
-    CoordinationStore,
-    Create,
-    SessionState,
-)
+from paramserver.cluster.coordination.store.interface import ANY, Check, Create, SessionState
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.config.sections import ClusterConfig, ZooKeeperConfig
 from paramserver.errors import Unavailable
 

@@ -11,7 +11,8 @@ import numpy as np
 
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
-from paramserver.cluster.coordination.store.interface import ANY, CoordinationStore, Delete
+from paramserver.cluster.coordination.store.interface import ANY, Delete
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES

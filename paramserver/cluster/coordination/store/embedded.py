@@ -7,9 +7,9 @@ import time
 from typing import TypeVar
 
 from paramserver.base.clock import Clock
-from paramserver.cluster.coordination.store.link import StoreLink
+from paramserver.cluster.coordination.store.interface import StoreLink
 from paramserver.cluster.coordination.store.service import StoreService
-from paramserver.cluster.coordination.store.session import SessionStore
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.store.tree import TICK, Tree
 from paramserver.errors import DeadlineExceeded
 from paramserver.rpc.wire.registry import RequestMessage
@@ -57,7 +57,7 @@ class TreeHost:
         return LocalLink(self.service)
 
 
-class EmbeddedStore(SessionStore):
+class EmbeddedStore(CoordinationStore):
     """A coordination store that hosts its znode tree in this process.
 
     Requires a running event loop. Other processes access ``tree`` through a `StoreService`. The

@@ -12,9 +12,8 @@ from pathlib import Path
 from paramserver.base.clock import Clock
 from paramserver.base.files import regular_file_size
 from paramserver.base.hosts import connect_to
-from paramserver.cluster.coordination.store.interface import CoordinationStore
-from paramserver.cluster.coordination.store.link import StoreLink
-from paramserver.cluster.coordination.store.session import SessionStore
+from paramserver.cluster.coordination.store.interface import StoreLink
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.store.zookeeper import ZooKeeperCredentials, ZooKeeperLink
 from paramserver.cluster.coordination.store.zookeeper_connection import SessionRecord
 from paramserver.config.address import EnsembleAddress, parse_address
@@ -141,7 +140,7 @@ async def open_zookeeper(
         create_chroot=create_chroot,
         clock=clock,
     )
-    store = SessionStore(
+    store = CoordinationStore(
         ensemble.dial,
         f"ZooKeeper {address}",
         session_timeout=cluster.session_timeout,

@@ -10,18 +10,18 @@ The store never retries. A request that was not sent, or a read without a reply,
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol, TypeVar
 
 from paramserver.base.clock import Clock
 from paramserver.base.timing import ENSEMBLE_VALIDITY_FRACTION, REJOIN_GRACE, VALIDITY_FRACTION
 from paramserver.base.waiting import Notifier
 from paramserver.errors import ValueTooLarge
+from paramserver.rpc.wire.registry import RequestMessage
 
 ANY = -1
 """The version that matches every version."""
@@ -226,72 +226,6 @@ class StoreSession:
             self.valid_until = max(self.valid_until, sent + self.validity * self.timeout)
 
 
-class CoordinationStore(Protocol):
-    """Client interface of a coordination store, bound to one session.
-
-    Every request may raise `Unavailable` or `SessionExpired`; writes also `OutcomeUnknown`.
-    """
-
-    @property
-    def session(self) -> StoreSession:
-        """The session state. The object lives as long as the store; its ID changes on expiry."""
-
-    @property
-    def host(self) -> str:
-        """Display name of the server, for messages."""
-
-    async def create(
-        self, path: str, data: bytes, *, ephemeral: bool = False, sequential: bool = False
-    ) -> Written:
-        """Create a znode; return its path (with the suffix, if sequential) and stat.
-
-        Raises:
-            NodeExists: The path already exists.
-            NoNode: The parent does not exist.
-            ValueTooLarge: ``data`` exceeds `MAX_ZNODE_BYTES`.
-        """
-
-    async def get(self, path: str) -> tuple[bytes, Stat]:
-        """Return a znode's data and stat, or raise `NoNode`."""
-
-    async def set(self, path: str, data: bytes, version: int) -> Stat:
-        """Replace a znode's data if it has ``version`` (or `ANY`); return its new stat.
-
-        Raises:
-            NoNode, BadVersion, ValueTooLarge
-        """
-
-    async def delete(self, path: str, version: int) -> None:
-        """Delete a znode if it has ``version`` (or `ANY`).
-
-        Raises:
-            NoNode, BadVersion, NotEmpty
-        """
-
-    async def children(self, path: str) -> list[str]:
-        """Return the sorted names of a znode's children, or raise `NoNode`."""
-
-    async def multi(self, ops: Sequence[Op]) -> list[OpResult]:
-        """Apply ``ops`` atomically and return their results.
-
-        Raises:
-            StoreError: The error of the first failed operation; ``detail["op"]`` is its index.
-        """
-
-    def watch(self, path: str, kind: WatchKind) -> asyncio.Future[None]:
-        """Set a one-shot watch and return a future that completes when it fires.
-
-        Any change not visible to a read started after this call fires the watch. It may also fire
-        spuriously after a reconnect or in a new session. The znode need not exist.
-        """
-
-    async def sync(self, path: str) -> None:
-        """Make subsequent reads see all writes that any session completed before this call."""
-
-    async def close(self) -> None:
-        """Close the session. Its ephemeral znodes are deleted now if the server is reachable."""
-
-
 def check_size(path: str, data: bytes) -> None:
     """Raise `ValueTooLarge` if ``data`` exceeds `MAX_ZNODE_BYTES`."""
     if len(data) > MAX_ZNODE_BYTES:
@@ -311,3 +245,31 @@ def check_sizes(ops: Sequence[Op]) -> None:
         raise ValueTooLarge(
             f"a multi of {total} bytes; the coordinator's limit is {MAX_MULTI_BYTES}"
         )
+
+
+A = TypeVar("A")
+
+
+class StoreLink(Protocol):
+    """One connection to the store's server."""
+
+    async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
+        """Send a request, without retries, and return the reply within ``timeout`` seconds.
+
+        Raises:
+            Unreachable: The request was not sent.
+            RequestFailed: The request may have been sent, but no reply arrived.
+            ParamserverError: The server replied with an error.
+        """
+
+    async def close(self) -> None:
+        """Close the connection but not the session."""
+
+
+Dial = Callable[[float], Awaitable[StoreLink]]
+"""Opens a link within the given number of seconds.
+
+Raises:
+    Unreachable: The server did not respond.
+    NotReady: The server rejected the client: wrong secret, cluster or protocol version.
+"""

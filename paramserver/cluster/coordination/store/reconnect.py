@@ -26,8 +26,13 @@ from paramserver.base.timing import (
 )
 from paramserver.base.waiting import root_cause
 from paramserver.base.wording import echo
-from paramserver.cluster.coordination.store.interface import SessionState, StoreSession, WatchKind
-from paramserver.cluster.coordination.store.link import Dial, StoreLink
+from paramserver.cluster.coordination.store.interface import (
+    Dial,
+    SessionState,
+    StoreLink,
+    StoreSession,
+    WatchKind,
+)
 from paramserver.cluster.coordination.store.messages import (
     AwaitEvents,
     Caller,

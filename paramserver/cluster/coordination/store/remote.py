@@ -6,9 +6,8 @@ import time
 from typing import TypeVar
 
 from paramserver.base.clock import Clock
-from paramserver.cluster.coordination.store.interface import CoordinationStore
-from paramserver.cluster.coordination.store.link import Dial, StoreLink
-from paramserver.cluster.coordination.store.session import SessionStore
+from paramserver.cluster.coordination.store.interface import Dial, StoreLink
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.errors import Unreachable
 from paramserver.rpc.network import Channel, Network
 from paramserver.rpc.wire.registry import RequestMessage
@@ -57,7 +56,7 @@ async def open_remote(
         Unavailable: The host was unreachable.
         NotReady: The host has a different secret, cluster name or protocol version.
     """
-    store = SessionStore(
+    store = CoordinationStore(
         dial(address, network), address, session_timeout=session_timeout, clock=clock
     )
     await store.open(timeout)

@@ -15,6 +15,7 @@ from paramserver.base.clock import Clock
 from paramserver.cluster.coordination.store.interface import (
     Create,
     Delete,
+    Dial,
     Op,
     OpResult,
     SessionState,
@@ -25,7 +26,6 @@ from paramserver.cluster.coordination.store.interface import (
     Written,
     check_sizes,
 )
-from paramserver.cluster.coordination.store.link import Dial
 from paramserver.cluster.coordination.store.messages import (
     AddWatch,
     GetNode,
@@ -38,8 +38,11 @@ from paramserver.cluster.coordination.store.reconnect import SessionKeeper
 from paramserver.cluster.coordination.store.watches import StoreWatches
 
 
-class SessionStore:
-    """A `CoordinationStore` that sends each operation as a request over a link. Call `open` first.
+class CoordinationStore:
+    """A client that sends each operation as a request over a link. Call `open` first.
+
+    Every request may raise `Unavailable` or `SessionExpired`, and a write also `OutcomeUnknown`. The
+    attribute ``session`` lives as long as the store, and its ID changes when the session expires.
 
     Args:
         dial: Opens a link to the server.
@@ -89,13 +92,19 @@ class SessionStore:
     async def create(
         self, path: str, data: bytes, *, ephemeral: bool = False, sequential: bool = False
     ) -> Written:
-        """Create a znode; see `CoordinationStore.create`."""
+        """Create a znode; return its path (with the suffix, if sequential) and stat.
+
+        Raises:
+            NodeExists: The path already exists.
+            NoNode: The parent does not exist.
+            ValueTooLarge: ``data`` exceeds `MAX_ZNODE_BYTES`.
+        """
         written = (await self.multi([Create(path, data, ephemeral, sequential)]))[0]
         assert written is not None
         return written
 
     async def get(self, path: str) -> tuple[bytes, Stat]:
-        """Return a znode's data and stat."""
+        """Return a znode's data and stat, or raise `NoNode`."""
         await self._watches.wait_registered()
         node = await self._keeper.request(
             lambda caller: GetNode(caller=caller, path=path), writes=False
@@ -103,17 +112,25 @@ class SessionStore:
         return node.data, node.stat
 
     async def set(self, path: str, data: bytes, version: int) -> Stat:
-        """Replace a znode's data if its version matches."""
+        """Replace a znode's data if it has ``version`` (or `ANY`); return its new stat.
+
+        Raises:
+            NoNode, BadVersion, ValueTooLarge
+        """
         written = (await self.multi([Set(path, data, version)]))[0]
         assert written is not None
         return written.stat
 
     async def delete(self, path: str, version: int) -> None:
-        """Delete a znode if its version matches."""
+        """Delete a znode if it has ``version`` (or `ANY`).
+
+        Raises:
+            NoNode, BadVersion, NotEmpty
+        """
         await self.multi([Delete(path, version)])
 
     async def children(self, path: str) -> list[str]:
-        """Return the sorted names of a znode's children."""
+        """Return the sorted names of a znode's children, or raise `NoNode`."""
         await self._watches.wait_registered()
         reply = await self._keeper.request(
             lambda caller: ListChildren(caller=caller, path=path), writes=False
@@ -121,7 +138,11 @@ class SessionStore:
         return list(reply.names)
 
     async def multi(self, ops: Sequence[Op]) -> list[OpResult]:
-        """Apply ``ops`` atomically and return their results."""
+        """Apply ``ops`` atomically and return their results.
+
+        Raises:
+            StoreError: The error of the first failed operation; ``detail["op"]`` is its index.
+        """
         check_sizes(ops)
         wire = [op_to_wire(op) for op in ops]
         reply = await self._keeper.request(
@@ -137,7 +158,11 @@ class SessionStore:
     # Watches
 
     def watch(self, path: str, kind: WatchKind) -> asyncio.Future[None]:
-        """Set a one-shot watch and return a future that completes when it fires."""
+        """Set a one-shot watch and return a future that completes when it fires.
+
+        Any change not visible to a read started after this call fires the watch. It may also fire
+        spuriously after a reconnect or in a new session. The znode need not exist.
+        """
         if self.session.state is SessionState.CLOSED:
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             future.cancel()

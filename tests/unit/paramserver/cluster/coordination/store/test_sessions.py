@@ -8,8 +8,7 @@ import pytest
 
 from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.cluster.coordination.store.embedded import EmbeddedStore, TreeHost
-from paramserver.cluster.coordination.store.interface import CoordinationStore, SessionState
-from paramserver.cluster.coordination.store.link import StoreLink
+from paramserver.cluster.coordination.store.interface import SessionState, StoreLink
 from paramserver.cluster.coordination.store.messages import (
     AwaitEvents,
     Caller,
@@ -18,7 +17,7 @@ from paramserver.cluster.coordination.store.messages import (
 )
 from paramserver.cluster.coordination.store.remote import open_remote
 from paramserver.cluster.coordination.store.service import StoreService
-from paramserver.cluster.coordination.store.session import SessionStore
+from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.errors import AuthenticationFailed, Unavailable, Unreachable, Unsupported
 from paramserver.rpc.tcp.network import TcpNetwork
 from paramserver.rpc.tcp.server import Server
@@ -145,7 +144,7 @@ async def test_open_times_out() -> None:
     clock = asyncio.get_running_loop().time
     faults = Faults(TreeHost(clock).dial)
     faults.frozen = True
-    store = SessionStore(faults.dial, "host:1", session_timeout=T, clock=clock)
+    store = CoordinationStore(faults.dial, "host:1", session_timeout=T, clock=clock)
     began = clock()
     with pytest.raises(Unavailable, match="host:1 after 3 s"):
         await store.open(3.0)
@@ -163,7 +162,7 @@ async def test_open_reports_the_error_of_a_full_length_attempt() -> None:
         raise Unreachable("its certificate has expired")
 
     clock = asyncio.get_running_loop().time
-    store = SessionStore(dial, "host:1", session_timeout=T, clock=clock)
+    store = CoordinationStore(dial, "host:1", session_timeout=T, clock=clock)
     for seconds in (1.0, 3.0):
         with pytest.raises(Unavailable, match="its certificate has expired"):
             await store.open(seconds)
@@ -201,7 +200,7 @@ async def test_backoff_grows_no_further_than_two_seconds() -> None:
     host = TreeHost(clock)
     ticking = asyncio.create_task(host.run())
     faults = Faults(host.dial)
-    store = SessionStore(faults.dial, "host:1", session_timeout=T, clock=clock)
+    store = CoordinationStore(faults.dial, "host:1", session_timeout=T, clock=clock)
     await store.open(1.0)
     dials = []
     dial = faults.inner

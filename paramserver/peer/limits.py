@@ -1,13 +1,15 @@
-"""How much memory a shard offers for slices."""
+"""The limits of a peer's process: the memory that a shard offers, and the number of open files."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import resource
 from pathlib import Path
 
 SHARD_MEMORY_FRACTION = 0.8
 """The default share of the process's memory; the rest is for connections, snapshots and a worker."""
+
 CGROUP_LIMITS = (
     Path("/sys/fs/cgroup/memory.max"),
     Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
@@ -22,3 +24,16 @@ def default_shard_memory() -> int:
         with contextlib.suppress(OSError, ValueError):  # absent, or "max"
             limits.append(int(path.read_text()))
     return int(SHARD_MEMORY_FRACTION * min(limits))
+
+
+MIN_OPEN_FILES = 4096
+"""Enough file descriptors for a peer's inbound connections, outbound connections and files."""
+
+
+def raise_open_file_limit() -> None:
+    """Raise the soft ``RLIMIT_NOFILE`` to `MIN_OPEN_FILES`, or to the hard limit if that is lower."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    target = MIN_OPEN_FILES if hard == resource.RLIM_INFINITY else min(MIN_OPEN_FILES, hard)
+    if soft != resource.RLIM_INFINITY and soft < target:
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))

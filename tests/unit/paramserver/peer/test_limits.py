@@ -2,7 +2,7 @@
 
 import resource
 
-from paramserver.peer.open_files import MIN_OPEN_FILES, raise_open_file_limit
+from paramserver.peer.limits import MIN_OPEN_FILES, raise_open_file_limit
 
 
 def test_the_limit_is_raised_and_never_lowered() -> None:
