@@ -7,18 +7,15 @@ import contextlib
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from paramserver.base.identity import new_identity
 from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
 from paramserver.base.wording import pluralize
 from paramserver.client.connect import Client
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
-from paramserver.cluster.coordination.connecting import connect_observer
+from paramserver.client.run_config import observe
 from paramserver.cluster.coordination.coordinator import MemberInfo
 from paramserver.cluster.messages import DrainPeer, DrainStatus, GetHealth, GetHealthReply
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import NotReady, ParamserverError, UserError
-from paramserver.rpc.tcp.network import TcpNetwork
-from paramserver.rpc.wire.handshake import Identity
 from paramserver.rpc.wire.registry import RequestMessage
 from paramserver.scheduler.messages import (
     RequestCheckpoint,
@@ -277,11 +274,7 @@ async def list_members(cluster: ClusterConfig, join: str | None, secret: bytes) 
         NotReady: The cluster has no members, or the coordinator is unreachable.
         AuthenticationFailed: The coordinator rejects the credentials.
     """
-    me = new_identity(None)
-    identity = Identity(cluster.name, me.name, me.incarnation, "client")
-    async with connect_observer(
-        cluster, join, TcpNetwork(identity, secret, cluster.tls)
-    ) as coordinator:
+    async with observe(cluster, join, secret) as coordinator:
         members = await coordinator.members.read()
     if not members:
         raise NotReady(f"cluster {cluster.name} has no peers")

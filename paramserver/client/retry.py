@@ -55,11 +55,6 @@ class RetryState:
         """Seconds until the deadline; at least a millisecond."""
         return max(self.deadline.remaining, 0.001)
 
-    @property
-    def expired(self) -> bool:
-        """True if the deadline has passed."""
-        return self.deadline.remaining <= 0
-
     def restart(self) -> None:
         """Start over with a deadline of its own, because the peer has replied "keep waiting".
 

@@ -82,7 +82,7 @@ async def list_runs(cluster: ClusterConfig, join: str | None, secret: bytes) -> 
 
     The arguments and errors are those of `paramserver.client.operator.list_members`.
     """
-    async with _observe(cluster, join, secret) as coordinator:
+    async with observe(cluster, join, secret) as coordinator:
         return await _names(coordinator)
 
 
@@ -90,7 +90,7 @@ async def read_run_config(
     cluster: ClusterConfig, join: str | None, secret: bytes, run: str | None
 ) -> dict[str, Any]:
     """Return the configuration of ``run``, or of the only run; see `get_run_config`."""
-    async with _observe(cluster, join, secret) as coordinator:
+    async with observe(cluster, join, secret) as coordinator:
         names = await _names(coordinator)
         if run is None and len(names) == 1:
             (run,) = names
@@ -102,9 +102,10 @@ async def read_run_config(
     return config
 
 
-def _observe(
+def observe(
     cluster: ClusterConfig, join: str | None, secret: bytes
 ) -> AbstractAsyncContextManager[Coordinator]:
+    """Connect to a cluster's coordinator as a client that does not become a member."""
     me = new_identity(None)
     identity = Identity(cluster.name, me.name, me.incarnation, "client")
     return connect_observer(cluster, join, TcpNetwork(identity, secret, cluster.tls))

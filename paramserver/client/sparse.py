@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -12,7 +10,7 @@ import numpy.typing as npt
 from paramserver.base.arrays import Floats
 from paramserver.client.results import PushResult
 from paramserver.client.table import TableClient
-from paramserver.client.values import as_array, check_integer
+from paramserver.client.values import as_array, check_integer, to_numpy
 from paramserver.config.spec.rows import (
     LIBRARY_ROWS,
     Ids,
@@ -69,14 +67,7 @@ def as_ids(table: str, ids: object) -> Ids:
         UserError: ``ids`` are not 64-bit integers.
     """
     prefix = f"table {table!r} expects 64-bit integer ids"
-    tensor: Any = getattr(sys.modules.get("torch"), "Tensor", ())
-    try:
-        array = np.asarray(ids.numpy(force=True) if isinstance(ids, tensor) else ids)
-    except Exception as error:  # each array library raises its own type when conversion fails
-        reason = next(iter(str(error).splitlines()), type(error).__name__)
-        raise UserError(f"{prefix}, not this {type(ids).__name__}: {reason:.200}") from error
-    if isinstance(ids, np.ma.MaskedArray):
-        raise UserError(f"{prefix}, not a masked array: fill it first")
+    array = to_numpy(ids, prefix)
     if isinstance(ids, list | tuple) and array.dtype.kind in "fO":
         exact = np.array(ids, object)  # NumPy makes floats of a list with both -1 and 2**63
         if all(type(id_) is int and -(1 << 63) <= id_ < 1 << 64 for id_ in exact.flat):
@@ -96,6 +87,7 @@ class SparseTableClient:
 
     Attributes:
         name: The table's name.
+        dim: The number of weights in a row.
         spec: The rows' width, optimizer, admission and expiry.
 
     Example:
@@ -108,20 +100,14 @@ class SparseTableClient:
     """
 
     def __init__(self, table: TableClient) -> None:
-        spec = table.router.entry.spec
         self._table = table
-        self._slices = spec.slices
         self._last_pull: tuple[bytes, Keys, npt.NDArray[np.intp]] | None = None
         self.name = table.name
-        self.spec: RowsSpec = spec.rows[LIBRARY_ROWS]
+        self.spec: RowsSpec = table.router.entry.spec.rows[LIBRARY_ROWS]
+        self.dim = self.spec.dim
 
     def __repr__(self) -> str:
         return f"<SparseTableClient {self.name!r}, dim={self.dim}>"
-
-    @property
-    def dim(self) -> int:
-        """The number of weights in a row."""
-        return self.spec.dim
 
     @property
     def step(self) -> int:
@@ -189,7 +175,7 @@ class SparseTableClient:
                 _NO_ELEMENTS, rows=(block,), scale=scale, learning_rate=learning_rate
             )
         except ShardFull as error:
-            offsets = slice_offsets(block.keys, self._slices)
+            offsets = slice_offsets(block.keys, self._table.router.entry.slices)
             keys = [block.keys[offsets[i] : offsets[i + 1]] for i in error.detail["slices"]]
             raise ShardFull(error.text, ids=np.sort(ids_of(np.concatenate(keys)))) from None
 

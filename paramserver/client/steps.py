@@ -163,7 +163,7 @@ class StepPush:
                 break
             if not self._bounded:
                 retry.restart()
-            elif retry.expired:
+            elif retry.deadline.remaining <= 0:
                 message, first = self._message, self._message.subtrees[0].start
                 raise DeadlineExceeded(
                     f"step {message.step} of table {message.table!r} is still missing microbatches "

@@ -15,8 +15,7 @@ from collections.abc import Coroutine, Mapping
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 from paramserver.base.arrays import Floats
 from paramserver.base.loop import run_loop
@@ -31,6 +30,7 @@ from paramserver.config.spec.table import Optimizer
 from paramserver.errors import ClientClosed, DeadlineExceeded, UserError
 
 T = TypeVar("T")
+Handle = TypeVar("Handle", TableClient, SparseTableClient)
 
 GRACE_PERIOD = 5.0
 """Seconds that the background thread gets beyond the timeout, to cancel a call, and to exit."""
@@ -150,35 +150,15 @@ class _ClientThread:
             self._thread.join(GRACE_PERIOD)
 
 
-class SyncTable:
-    """A handle to one table, with blocking calls: the counterpart of `TableClient`.
+class _SyncHandle(Generic[Handle]):
+    """What the blocking handles to dense and to sparse tables have in common."""
 
-    Get one from `SyncClient.create_table` or `SyncClient.open_table`. Weights and gradients have the
-    structure and shapes of the value that the table was created with.
-
-    Example:
-        ```python
-        for x, y in minibatches:
-            table.push(gradient(table.pull(), x, y))
-        ```
-    """
-
-    def __init__(self, client: SyncClient, table: TableClient) -> None:
-        self._client = client
-        self._table = table
+    def __init__(self, client: SyncClient, table: Handle) -> None:
+        self._client, self.name = client, table.name
+        self._table: Handle = table
 
     def __repr__(self) -> str:
-        return f"<SyncTable {self.name!r}>"
-
-    @property
-    def name(self) -> str:
-        """The table's name."""
-        return self._table.name
-
-    @property
-    def size(self) -> int:
-        """The number of elements in the table."""
-        return self._table.size
+        return f"<{type(self).__name__} {self.name!r}>"
 
     @property
     def step(self) -> int:
@@ -197,6 +177,28 @@ class SyncTable:
             RolledBack: The table went back to an earlier checkpoint; open it again.
         """
         self._client.call(self._table.checkpoint())
+
+
+class SyncTable(_SyncHandle[TableClient]):
+    """A handle to one table, with blocking calls: the counterpart of `TableClient`.
+
+    Get one from `SyncClient.create_table` or `SyncClient.open_table`. Weights and gradients have the
+    structure and shapes of the value that the table was created with.
+
+    Attributes:
+        name: The table's name.
+
+    Example:
+        ```python
+        for x, y in minibatches:
+            table.push(gradient(table.pull(), x, y))
+        ```
+    """
+
+    @property
+    def size(self) -> int:
+        """The number of elements in the table."""
+        return self._table.size
 
     def pull(self, *, step: int | None = None) -> Any:
         """Pull the current weights.
@@ -262,7 +264,7 @@ class SyncTable:
         )
 
 
-class SyncSparseTable:
+class SyncSparseTable(_SyncHandle[SparseTableClient]):
     """A handle to a sparse table, with blocking calls: the counterpart of `SparseTableClient`.
 
     Get one from `SyncClient.create_sparse_table` or `SyncClient.open_sparse_table`.
@@ -280,17 +282,11 @@ class SyncSparseTable:
     """
 
     def __init__(self, client: SyncClient, table: SparseTableClient) -> None:
-        self._client = client
-        self._table = table
-        self.name, self.dim, self.spec = table.name, table.dim, table.spec
+        super().__init__(client, table)
+        self.dim, self.spec = table.dim, table.spec
 
     def __repr__(self) -> str:
         return f"<SyncSparseTable {self.name!r}, dim={self.dim}>"
-
-    @property
-    def step(self) -> int:
-        """The BSP step that the table was at in the last `pull`; a restarted worker resumes there."""
-        return self._table.step
 
     def pull(self, ids: object, *, step: int | None = None, training: bool = True) -> Floats:
         """Return the rows of ids, float32 [*ids.shape, dim]; see `SparseTableClient.pull`."""
@@ -322,10 +318,6 @@ class SyncSparseTable:
             )
         )
 
-    def checkpoint(self) -> None:
-        """Save the table in ``cluster.storage``; see `SyncTable.checkpoint`."""
-        self._client.call(self._table.checkpoint())
-
 
 class SyncClient:
     """A blocking connection to a cluster. Create one with `connect_sync`.
@@ -349,12 +341,7 @@ class SyncClient:
     def __enter__(self) -> SyncClient:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:

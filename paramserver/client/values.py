@@ -112,27 +112,36 @@ def _is_numbers(value: list[object] | tuple[object, ...]) -> bool:
     )
 
 
-def as_array(table: str, path: str, value: object) -> npt.NDArray[Any]:
-    """Convert the array at ``path`` of a value to NumPy; raise `UserError` unless it is numeric."""
-    prefix = f"table {table!r} expects numbers{f' for {path!r:.80}' if path else ''}"
+def to_numpy(value: object, expects: str) -> npt.NDArray[Any]:
+    """Convert a list, or an array of any library, to NumPy.
+
+    Raises:
+        UserError: The conversion failed; the message starts with ``expects``.
+    """
+    if isinstance(value, np.ma.MaskedArray):
+        raise UserError(f"{expects}, not a masked array: fill it first")
     tensor: Any = getattr(sys.modules.get("torch"), "Tensor", ())
-    if isinstance(value, list | tuple) and not _is_numbers(value):
-        value = [as_array(table, path, item) for item in value]  # numpy rejects lists of tensors
     try:
         if isinstance(value, tensor):
             # numpy has no bfloat16, and rejects tensors that are on a GPU or require grad.
             value = (value.float() if value.is_floating_point() else value).numpy(force=True)
-        array = np.asarray(value)
+        return np.asarray(value)
     except Exception as error:  # each array library raises its own type when conversion fails
         reason = next(iter(str(error).splitlines()), type(error).__name__)
-        raise UserError(f"{prefix}, not this {type(value).__name__}: {reason:.200}") from error
+        raise UserError(f"{expects}, not this {type(value).__name__}: {reason:.200}") from error
+
+
+def as_array(table: str, path: str, value: object) -> npt.NDArray[Any]:
+    """Convert the array at ``path`` of a value to NumPy; raise `UserError` unless it is numeric."""
+    prefix = f"table {table!r} expects numbers{f' for {path!r:.80}' if path else ''}"
+    if isinstance(value, list | tuple) and not _is_numbers(value):
+        value = [as_array(table, path, item) for item in value]  # numpy rejects lists of tensors
+    array = to_numpy(value, prefix)
     is_integer = array.dtype.kind in "biu"
     if not is_integer and "float" not in array.dtype.name:  # also matches JAX's bfloat16
         what = f"{type(value).__name__} of {array.dtype}" if array.ndim else type(value).__name__
         hint = ": convert it to a list" if isinstance(value, Iterator) else ""
         raise UserError(f"{prefix}, not {what}{hint}")
-    if isinstance(value, np.ma.MaskedArray):
-        raise UserError(f"{prefix}, not a masked array: fill it first")
     if (
         is_integer
         and array.size
@@ -169,15 +178,11 @@ def concatenate(table: str, arrays: Arrays, spec: TableSpec) -> Floats:
     """Concatenate arrays, given by path, into a table's flat array; see `flatten`."""
     if {path: array.shape for path, array in arrays.items()} != spec.arrays:
         raise UserError(f"table {table!r} expects {_format_mismatches(arrays, spec.arrays)}")
-    if len(arrays) == 1:
-        (array,) = arrays.values()
-        if array.dtype != np.float32:
-            with np.errstate(over="ignore"):
-                array = array.astype(np.float32)
-        flat = np.ascontiguousarray(array).reshape(-1)
-    else:
-        flat = aligned(spec.size)
-        with np.errstate(over="ignore"):
+    with np.errstate(over="ignore"):
+        if len(arrays) == 1:
+            flat = np.ascontiguousarray(next(iter(arrays.values())), np.float32).reshape(-1)
+        else:
+            flat = aligned(spec.size)
             for path, view in _views(spec, flat):
                 view[...] = arrays[path]
     if not is_finite(flat):

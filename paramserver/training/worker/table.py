@@ -82,10 +82,9 @@ class WorkerTable(TableClient):
         reply. On a solver's table, the call returns once the step's summed gradient is committed.
 
         Args:
-            sums: Disjoint subtrees; single microbatches if the table averages them. Their values
-                must be finite, since no shard can speak for the others. They must not
-                be modified until the call returns, and never if it fails: a shard in this
-                process keeps them without a copy.
+            sums: Disjoint subtrees; single microbatches if the table averages them. The caller
+                has checked that they are finite. Their values must not be modified until the call
+                returns, and never if it fails: a shard in this process keeps them without a copy.
             step: The step, counted from 0.
             microbatches: The number of microbatches in the step; the same in all its pushes.
             into: Receives the weights of ``step + 1`` if they are still retained, otherwise the
@@ -100,7 +99,7 @@ class WorkerTable(TableClient):
 
         Raises:
             StepNotOpen: A primary is at an earlier step, because a failover has undone a step.
-            NonFinite: A sum contains NaN or infinity, or the step overflowed.
+            NonFinite: The step overflowed.
             Evicted: This worker was evicted from the run.
             RequestFailed: A primary did not respond within the timeout.
         """
