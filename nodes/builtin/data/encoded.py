@@ -251,3 +251,16 @@ class RawFeatures(Protocol):
     def __getitem__(self, rows: Any, /) -> Any: ...
 
     def __array__(self) -> npt.NDArray[Any]: ...
+
+
+Mask = npt.NDArray[np.bool_]
+
+
+FLOAT32_MAX = float(np.finfo(np.float32).max)
+
+
+def fits_float32(values: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
+    """Return a mask of the values that are finite when cast to float32."""
+    if values.dtype.itemsize <= np.dtype(np.float32).itemsize:
+        return np.asarray(np.isfinite(values))  # float16 cannot hold float32's maximum
+    return np.asarray(np.abs(values) <= FLOAT32_MAX)

@@ -4,29 +4,11 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Literal
 
 from nodes.builtin.data.config import Task
 from nodes.builtin.data.images.format import ImageFormat
 from nodes.builtin.data.transforms.scaling import Transform
 from nodes.builtin.data.transforms.target import TargetScale
-
-ColumnType = Literal["number", "text", "date", "other"]
-
-
-@dataclass(frozen=True)
-class TabularColumn:
-    """A column that a model's pipeline reads, and how it was parsed in training.
-
-    Attributes:
-        name: Its name; its index if the file had no header.
-        type: The type that later files are parsed as, however few rows they have.
-        date_format: The `strptime` format of dates that were text.
-    """
-
-    name: str
-    type: ColumnType
-    date_format: str | None = None
 
 
 @dataclass(frozen=True)
@@ -46,7 +28,7 @@ class TabularSchema:
     """
 
     pipeline: str = field(repr=False)
-    columns: tuple[TabularColumn, ...]
+    columns: tuple[str, ...]
     names: tuple[str, ...]
     label: str
     named: bool = True
@@ -57,7 +39,7 @@ class TabularSchema:
 
     def __post_init__(self) -> None:
         features = set(self.names) - {self.label}
-        if len(features) != len(self.names) - 1 or not {c.name for c in self.columns} <= features:
+        if len(features) != len(self.names) - 1 or not set(self.columns) <= features:
             raise ValueError("names must list the label and each column once")
 
 

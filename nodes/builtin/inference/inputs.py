@@ -141,7 +141,7 @@ def _is_tabular(data: Any, schema: Schema, options: InputOptions, *, labeled: bo
 def _open_tabular(
     data: Any, schema: Schema, options: InputOptions, *, labeled: bool
 ) -> Iterator[InputBatches]:
-    from nodes.builtin.data.tabular.opening import open_for_model  # slow to import
+    from nodes.builtin.data.tabular.any_input import open_for_model  # slow to import
 
     # A program that predicts on frames with further columns need not hear of them in each call.
     with contextlib.ExitStack() as stack:

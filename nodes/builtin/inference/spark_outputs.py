@@ -61,7 +61,7 @@ class SparkOutputs:
             DataError: One is missing.
         """
         found = []
-        for name in (column.name for column in self._tabular.columns):
+        for name in self._tabular.columns:
             owners = [name] if name in available else []
             owners = owners or [one for one in available if name.startswith(f"{one}.")]
             if not owners:

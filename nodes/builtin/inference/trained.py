@@ -14,9 +14,8 @@ import numpy.typing as npt
 from pydantic import ValidationError
 
 from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig, infer_source, parse_column
-from nodes.builtin.data.encoded import IdBatch, Labels
+from nodes.builtin.data.encoded import IdBatch, Labels, fits_float32
 from nodes.builtin.data.label_encoding import label_key
-from nodes.builtin.data.preparation.assemble import fits_float32
 from nodes.builtin.data.readers.arrays import DataFrame
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.inference.inputs import InputBatches, InputOptions, open_inputs

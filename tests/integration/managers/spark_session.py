@@ -261,7 +261,7 @@ def test_classifier_in_a_saved_pipeline(spark: Any, tmp_path: Path) -> None:
         [{n % 7 * 700: 1.0} for n in table["id"]], pa.map_(pa.int64(), pa.float64())
     )
     model = paramserver.load(next((tmp_path / "pipeline/stages").glob("1_*")))
-    read = [column.name for column in model.schema.tabular.columns]
+    read = list(model.schema.tabular.columns)
     assert read == ["features", "home.city", "at", "well.depth", "words"]
     np.testing.assert_array_equal(table["p"], model.predict(table))
     np.testing.assert_array_equal(table["prediction"], model.predict_classes(table))

@@ -16,24 +16,23 @@ from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.config import DataConfig, drop_columns_option
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
-from nodes.builtin.data.pipeline.inference import infer_column
-from nodes.builtin.data.pipeline.inputs import Input, plain_array
+from nodes.builtin.data.pipeline.inference import infer_column, infer_formats
+from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import Ragged, Strings, Tokens, Value, ValueCounts
-from nodes.builtin.data.readers.tabular.cells import cast_numbers, is_missing_token, without_missing
+from nodes.builtin.data.readers.tabular.cells import is_missing_token
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.labels import count_labels, only_numbers
+from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.selection import choose_features, find_column
-from nodes.builtin.data.tabular.training import open_split
+from nodes.builtin.data.tabular.training import verbatim_columns
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 from paramserver.base.arrays import Doubles
 from paramserver.base.wording import pluralize
 
 SAMPLE_ROWS = 50_000
-SAMPLE_BYTES = 32 << 20
-MIN_SAMPLE_ROWS = 1000
 TOP_VALUES = 5
 MOSTLY_MISSING = 0.5
 
@@ -57,8 +56,8 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
         label = find_column(source, config.label, "data.label")
         features = choose_features(source, label, config)
         text = [*text_columns(config.pipeline, features), *([label] if classes else [])]
-        with source.select(text=text, lossless=True) as data:
-            sample = _sample(data)
+        with source.select(text=text, any_type=True) as data:
+            sample = data.sample(SAMPLE_ROWS)
             analysis = Analysis(data.name, data.rows, len(sample), config.task, label)
             sparse = None if choose_sparse else config.sparse
             inputs = _describe_training(analysis, config, sample, features, sparse)
@@ -79,30 +78,6 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
     return analysis
 
 
-def _sample(data: TabularData) -> pa.Table:
-    """Return all rows of a small table, and a uniform sample of a large one."""
-    first = next(data.batches())
-    size = min(SAMPLE_ROWS, max(SAMPLE_BYTES * len(first) // max(first.nbytes, 1), MIN_SAMPLE_ROWS))
-    chosen = np.sort(np.random.default_rng(0).choice(data.rows, min(size, data.rows), False))
-    batches, seen = [], 0
-    for batch in data.batches():
-        start, stop = np.searchsorted(chosen, [seen, seen + len(batch)])
-        batches.append(batch.take(chosen[start:stop] - seen))
-        seen += len(batch)
-    return pa.Table.from_batches(batches).combine_chunks()
-
-
-def _as_in_training(sample: pa.Table, config: DataConfig) -> pa.Table:
-    """Convert codes such as 02134 to numbers, as training does unless a step or a query says not to."""
-    exact = text_columns(config.pipeline, sample.column_names)
-    for index, name in enumerate(sample.column_names):
-        if pa.types.is_string(sample[name].type) and name not in exact and config.sql is None:
-            present = without_missing(plain_array(sample[name]))
-            if (numbers := cast_numbers(present, integers=True)) is not None:
-                sample = sample.set_column(index, name, numbers)
-    return sample
-
-
 def _describe_training(
     analysis: Analysis,
     config: DataConfig,
@@ -112,14 +87,16 @@ def _describe_training(
 ) -> dict[str, Input]:
     """Add the columns with what the pipeline makes of them; return how to read each."""
     pipeline: FittedPipeline | None = None
+    formats = infer_formats(sample, set(verbatim_columns(config, list(features))))
     try:
-        selected, paths = _as_in_training(sample.select(features), config), ImagePaths(config.path)
+        selected, paths = sample.select(features), ImagePaths(config.path)
         selected = paths.resolve(selected, paths.find_columns(selected, config.pipeline))
         pipeline = fit_pipeline(
             config.pipeline,
             selected,
             rows=analysis.rows,
             scaling=config.standardize,
+            formats=formats,
             sparse=sparse,
         )
         analysis.shape, analysis.sparse = (pipeline.width,), pipeline.sparse
@@ -132,11 +109,11 @@ def _describe_training(
         use = "feature"
         if name in used:
             is_id = used[name].kind == "id"  # summarized by its values, not by their hashes
-            inputs[name] = Input(name=name, kind="category") if is_id else used[name]
+            inputs[name] = used[name].model_copy(update={"kind": "category"} if is_id else {})
         elif name == analysis.label and config.task == "classification":
             inputs[name], use = Input(name=name, kind="category"), "label"
         else:
-            inferred = infer_column(name, sample[name])
+            inferred = infer_column(name, sample[name], formats.get(name))
             use = (inferred.unusable if name in features else None) or "dropped"
             use = "label" if name == analysis.label else use
             if inferred.unusable == "unsupported":

@@ -13,10 +13,10 @@ import pyarrow as pa
 from pydantic import Field, ValidationError, model_validator
 from typing_extensions import override
 
-from nodes.builtin.data.encoded import Encoded, KnownIds, Sparse
+from nodes.builtin.data.encoded import FLOAT32_MAX, Encoded, KnownIds, Sparse
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.pipeline.hashing import hash_strings
-from nodes.builtin.data.pipeline.inputs import FLOAT32_MAX, Input
+from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.categories import Hash, OneHot
 from nodes.builtin.data.pipeline.operations.dates import DateParts
 from nodes.builtin.data.pipeline.operations.ids import MakeIds

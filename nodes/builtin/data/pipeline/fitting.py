@@ -22,7 +22,7 @@ from nodes.builtin.data.pipeline.fitted import (
     advance,
     apply_operation,
 )
-from nodes.builtin.data.pipeline.inputs import Input, is_string, plain_array, read_strings
+from nodes.builtin.data.pipeline.inputs import Input, is_string, read_strings
 from nodes.builtin.data.pipeline.operations import (
     categories,
     dates,
@@ -85,7 +85,7 @@ def fit_pipeline(
     *,
     rows: int | None = None,
     scaling: Scaling = True,
-    date_formats: Mapping[str, str] | None = None,
+    formats: Mapping[str, inference.InferredType] | None = None,
     sparse: bool | None = False,
 ) -> FittedPipeline:
     """Fit a pipeline. The same arguments always give the same result.
@@ -97,13 +97,13 @@ def fit_pipeline(
         sample: Training rows, or a uniform sample of them, without the label.
         rows: The number of training rows, if ``sample`` has fewer. Large tables get fewer features.
         scaling: `data.standardize`, for numbers that no step scales.
-        date_formats: The formats from which the source parsed dates, to read later ones alike.
+        formats: The result of `infer_formats` for all rows. By default ``sample`` decides.
         sparse: Make ids for a sparse model, as an `ids` step also implies. None decides by the data.
 
     Raises:
         DataError: A step names no column or one of another type, or no usable column remains.
     """
-    fitter = _Fitter(sample, date_formats or {})
+    fitter = _Fitter(sample, formats or {})
     stages = []
     with np.errstate(all="ignore"):
         for index, step in enumerate(steps):
@@ -150,12 +150,15 @@ class _Fitter:
     and prediction needs no column that training left out.
     """
 
-    def __init__(self, sample: pa.Table, date_formats: Mapping[str, str]) -> None:
-        self._date_formats = date_formats
-        self._sample = sample
-        self._names = frozenset(sample.column_names)
+    def __init__(self, sample: pa.Table, formats: Mapping[str, inference.InferredType]) -> None:
+        self._rows = len(sample)
+        self._sample = {
+            name: inference.with_numbers(sample[name], formats.get(name))
+            for name in sample.column_names
+        }
         self._unread = {
-            name: inference.infer_column(name, sample[name]) for name in sample.column_names
+            name: inference.infer_column(name, array, formats.get(name))
+            for name, array in self._sample.items()
         }
         self._values: dict[str, Value] = {}
         self._operations: list[Operation] = []
@@ -215,7 +218,7 @@ class _Fitter:
         try:
             outputs = advance(self.schema, operation)
             for result in outputs:
-                if result != name and result in self._names:
+                if result != name and result in self._sample:
                     raise ValueError(f"a column named {result!r} exists already")
         except ValueError as error:
             raise DataError(f"{error}: rename it, or choose another output") from None
@@ -260,7 +263,7 @@ class _Fitter:
             elif len(identifiers) == 1 or not inferred.is_plain_identifier:
                 self.left_out.append(f"column {name!r} {inferred.remark}")
         if self.left_out:
-            basis = f", judging by {len(self._sample):,} rows" if rows > len(self._sample) else ""
+            basis = f", judging by {self._rows:,} rows" if rows > self._rows else ""
             self.notes.insert(0, f"left out{basis}: {join_first(self.left_out)}")
         while kinds := [c.kind for c in self.schema.values() if c.kind not in FEATURE_KINDS]:
             defaults = Defaults(
@@ -294,8 +297,10 @@ class _Fitter:
 
     def _read(self, source: Input) -> None:
         del self._unread[source.name]
-        if source.kind == "date" and source.name in self._date_formats:
-            source = source.model_copy(update={"format": self._date_formats[source.name]})
+        stored = self._sample[source.name].type
+        is_number = pa.types.is_integer(stored) or pa.types.is_floating(stored)
+        if is_number and source.kind in ("category", "id", "text"):
+            source = source.model_copy(update={"numeric": True})
         self.inputs[source.name] = source
         self.schema[source.name] = Column(source.kind, source.name)
         self._values[source.name] = source.read(
@@ -330,7 +335,7 @@ class _Fitter:
         """Return how to read a column as the type ``step.to``."""
         assert step.to is not None
         source = Input(name=name, kind=step.to)
-        array = plain_array(self._sample[name])
+        array = self._sample[name]
         if step.format is not None:
             source = source.model_copy(update={"format": step.format})
         elif is_string(array.type) and step.to in ("number", "date"):

@@ -8,8 +8,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.builtin.data.encoded import offsets
-from nodes.builtin.data.pipeline import parsing
 from nodes.builtin.data.pipeline.values import Ints, positions
+from nodes.builtin.data.readers.tabular import cells
 
 
 def mix(keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
@@ -42,8 +42,8 @@ def string_ids(strings: pa.Array) -> Ints:
     2⁶⁴ - 1 keep their bits, and are negative as int64.
     """
     ids = hash_strings(strings).view(np.int64)
-    rows = np.flatnonzero(parsing.to_mask(pc.ascii_is_decimal(pc.ascii_ltrim(strings, "-"))))
-    rows = rows[parsing.matches(strings.take(rows), r"^(0|-?[1-9]\d{0,19})$")]
+    rows = np.flatnonzero(cells.to_mask(pc.ascii_is_decimal(pc.ascii_ltrim(strings, "-"))))
+    rows = rows[cells.matches(strings.take(rows), r"^(0|-?[1-9]\d{0,19})$")]
     if len(rows):
         wide = strings.take(rows).cast(pa.decimal128(20))  # no 64-bit type holds both ranges
         low, high = np.frombuffer(wide.buffers()[1], "<i8", 2 * len(rows)).reshape(-1, 2).T

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -17,10 +18,11 @@ from nodes.builtin.data.images.file_types import (
     is_image,
     is_video,
 )
-from nodes.builtin.data.pipeline import inputs, parsing
+from nodes.builtin.data.pipeline import inputs
 from nodes.builtin.data.pipeline.inputs import Input, quote
 from nodes.builtin.data.pipeline.operations.text import UNSPACED_SCRIPTS
 from nodes.builtin.data.pipeline.values import InputKind, Ints, ValueCounts
+from nodes.builtin.data.readers.tabular import cells
 from nodes.builtin.data.readers.tabular.cells import (
     find_date_formats,
     parse_dates,
@@ -74,9 +76,41 @@ class InferredType:
         return self.remark.startswith(_IDENTIFIER)
 
 
-def infer_column(name: str, array: pa.Array | pa.ChunkedArray) -> InferredType:
-    """Infer the type of a column from its name and a sample of its rows. Never raises for bad cells."""
-    array = inputs.plain_array(array)
+def infer_formats(sample: pa.Table, verbatim: Collection[str] = ()) -> dict[str, InferredType]:
+    """Infer how the cells of text columns are spelled: as numbers, as dates, or as neither.
+
+    This is the first half of type inference. It may see all rows, also those that are held out, since
+    every row must be readable. `infer_column` then decides by the training rows what the values mean.
+
+    Args:
+        sample: A uniform sample of the rows.
+        verbatim: Columns to leave out, in which codes such as 007 must keep their spelling.
+
+    Returns:
+        The type "number", "date" or "category" for each column of text or of floats.
+    """
+    formats = {}
+    for name in (name for name in sample.column_names if name not in verbatim):
+        array = inputs.plain_array(sample[name])
+        is_text = inputs.is_string(array.type)
+        if pa.types.is_floating(array.type) or (is_text and cells.exact_numbers(array) is not None):
+            formats[name] = InferredType(Input(name=name, kind="number"))
+        elif is_text:
+            formats[name] = _infer_format(name, array)
+    return formats
+
+
+def infer_column(
+    name: str, array: pa.Array | pa.ChunkedArray, spelling: InferredType | None = None
+) -> InferredType:
+    """Infer the type of a column from its name and a sample of its rows. Never raises for bad cells.
+
+    Args:
+        name: The column's name.
+        array: The sample.
+        spelling: The column's entry in `infer_formats`. By default the sample decides that too.
+    """
+    array = with_numbers(array, spelling)
     kind = array.type
     if array.null_count == len(array):
         read_as: InputKind = "category" if inputs.is_string(kind) else "number"
@@ -84,14 +118,14 @@ def infer_column(name: str, array: pa.Array | pa.ChunkedArray) -> InferredType:
     if inputs.is_string(kind) and (files := media_files(array)):
         if any(map(os.path.isfile, files)):
             return InferredType(Input(name=name, kind="image"))
-        inferred = _infer_strings(name, array)
+        inferred = _infer_strings(name, array, spelling)
         remark = (
             f"names files such as {quote(files[0])} that are not beside the table: the path of a "
             "decode_image step can say where they are"
         )
         return replace(inferred, remark=remark) if inferred.unusable else inferred
     if inputs.is_string(kind):
-        return _infer_strings(name, array)
+        return _infer_strings(name, array, spelling)
     if inputs.is_binary(kind):
         first = array.drop_null()[:FEW_VALUES].to_pylist()
         if any(is_encoded_image(content) or is_encoded_video(content) for content in first):
@@ -108,6 +142,14 @@ def infer_column(name: str, array: pa.Array | pa.ChunkedArray) -> InferredType:
         return InferredType(Input(name=name, kind="tokens"))
     remark = f"has the unsupported type {kind}"
     return InferredType(Input(name=name, kind="category"), "unsupported", remark)
+
+
+def with_numbers(array: pa.Array | pa.ChunkedArray, spelling: InferredType | None) -> pa.Array:
+    """Return a column as one array, with text that spells only plain numbers converted to them."""
+    array = inputs.plain_array(array)
+    if spelling is None or not spelling.input.is_plain_number or not inputs.is_string(array.type):
+        return array
+    return array if (numbers := cells.exact_numbers(array)) is None else numbers
 
 
 def media_files(strings: pa.Array | pa.ChunkedArray) -> list[str]:
@@ -158,33 +200,42 @@ def _identifier_remark(distinct: int, rows: int) -> str:
     return f"{_IDENTIFIER} ({distinct:,} distinct values in {pluralize(rows, 'row')})"
 
 
-def _infer_strings(name: str, array: pa.Array) -> InferredType:
-    strings = inputs.read_strings(array).distinct()
-    valid = parsing.to_mask(strings.dictionary.is_valid())
-    counts = np.bincount(strings.codes, minlength=len(valid))[valid]
-    distinct = strings.dictionary.filter(valid)
-    category = Input(name=name, kind="category")
-    cells = distinct.filter(~parsing.missing_tokens(distinct))
-    if not len(cells) and len(distinct) <= 1 and counts.sum() in (0, len(array)):
-        return InferredType(category, "empty", "is empty in every row")
-    if len(cells) > MAX_EXAMINED:
-        cells = cells.take(np.linspace(0, len(cells) - 1, MAX_EXAMINED).astype(np.int64))
+def _distinct_strings(array: pa.Array) -> tuple[pa.Array, Ints, pa.Array]:
+    """Return a column's distinct strings, their counts, and a sample of them without "NA"."""
+    encoded = inputs.read_strings(array).distinct()
+    valid = cells.to_mask(encoded.dictionary.is_valid())
+    distinct = encoded.dictionary.filter(valid)
+    strings = distinct.filter(~cells.missing_tokens(distinct))
+    if len(strings) > MAX_EXAMINED:
+        strings = strings.take(np.linspace(0, len(strings) - 1, MAX_EXAMINED).astype(np.int64))
+    return distinct, np.bincount(encoded.codes, minlength=len(valid))[valid], strings
+
+
+def _infer_format(name: str, array: pa.Array) -> InferredType:
+    distinct, counts, strings = _distinct_strings(array)
     unique = len(distinct) > FEW_VALUES and _rarely_repeat(counts)
-    if len(cells):
-        if (number := _number_format(name, cells, unique=unique)) is not None:
-            inferred = _infer_numbers(number, array)
-            signs = pc.unique(pc.extract_regex(cells, r"(?P<sign>\p{Sc})").drop_null().field(0))
-            if len(signs) > 1:
-                remark = (
-                    f"mixes currencies ({' '.join(signs.to_pylist())}), which are not converted"
-                )
-                return replace(inferred, remark=remark)
-            return inferred
-        if (date := infer_date_format(name, cells)) is not None:
-            return date
+    if not len(strings) or (number := _number_format(name, strings, unique=unique)) is None:
+        return infer_date_format(name, strings) or InferredType(Input(name=name, kind="category"))
+    signs = pc.unique(pc.extract_regex(strings, r"(?P<sign>\p{Sc})").drop_null().field(0))
+    remark = f"mixes currencies ({' '.join(signs.to_pylist())}), which are not converted"
+    return InferredType(number, remark=remark if len(signs) > 1 else "")
+
+
+def _infer_strings(name: str, array: pa.Array, spelling: InferredType | None) -> InferredType:
+    spelling = spelling or _infer_format(name, array)
+    if spelling.input.kind == "number":
+        inferred = _infer_numbers(spelling.input, array)
+        return replace(inferred, remark=spelling.remark or inferred.remark)
+    distinct, counts, strings = _distinct_strings(array)
+    category = Input(name=name, kind="category")
+    if not len(strings) and len(distinct) <= 1 and counts.sum() in (0, len(array)):
+        return InferredType(category, "empty", "is empty in every row")
+    if spelling.input.kind == "date":
+        return spelling
+    unique = len(distinct) > FEW_VALUES and _rarely_repeat(counts)
     if len(distinct) == 1 and counts[0] == len(array):
         return InferredType(category, "constant", f"is {quote(distinct[0].as_py())} in every row")
-    if len(distinct) > FEW_VALUES and _is_text(name, cells, unique=unique):
+    if len(distinct) > FEW_VALUES and _is_text(name, strings, unique=unique):
         return InferredType(Input(name=name, kind="text"))
     if unique:
         return InferredType(category, "identifier", _identifier_remark(len(distinct), len(array)))
@@ -196,63 +247,65 @@ def _rarely_repeat(counts: Ints) -> bool:
     return bool(2 * len(counts) > total and 4 * counts[counts >= REPEATED].sum() < total)
 
 
-def _number_format(name: str, cells: pa.Array, *, unique: bool) -> Input | None:
+def _number_format(name: str, strings: pa.Array, *, unique: bool) -> Input | None:
     """Return how to read distinct strings as numbers, or None if they are something else."""
-    digits = parsing.matches(cells, r"^\d+$")
-    if digits.all() and parsing.matches(cells, r"^0\d\d").any():  # postal codes, 007
+    digits = cells.matches(strings, r"^\d+$")
+    if digits.all() and cells.matches(strings, r"^0\d\d").any():  # postal codes, 007
         return None
-    malformed = int(np.isnan(parsing.parse_numbers(cells)).sum())
+    malformed = int(np.isnan(cells.parse_numbers(strings)).sum())
     if not malformed:
         return Input(name=name, kind="number")
-    few = len(cells) <= FEW_VALUES
-    if few and not parsing.matches(cells, r"[\p{Sc}%]").all():  # "1,2" and "3a" may be codes
+    few = len(strings) <= FEW_VALUES
+    if few and not cells.matches(strings, r"[\p{Sc}%]").all():  # "1,2" and "3a" may be codes
         return None
-    source = infer_number_format(name, cells)
-    bad = np.isnan(parsing.parse_numbers(cells, source.decimal, source.unit))
-    if few and (bad | parsing.matches(cells, r"\.\d{3}")).any():  # 1.200 € is ambiguous
+    source = infer_number_format(name, strings)
+    bad = np.isnan(cells.parse_numbers(strings, source.decimal, source.unit))
+    if few and (bad | cells.matches(strings, r"\.\d{3}")).any():  # 1.200 € is ambiguous
         return None
-    codes = parsing.matches(cells.filter(bad), r"\d").sum()
+    codes = cells.matches(strings.filter(bad), r"\d").sum()
     if unique and codes > 2 and (digits | bad).all():  # serial numbers, some with a prefix
         return None
-    if unique and parsing.matches(cells, r"^[+(]?\d+\)? [\d ]{6,}$").mean() > 0.5:  # telephones
+    if unique and cells.matches(strings, r"^[+(]?\d+\)? [\d ]{6,}$").mean() > 0.5:  # telephones
         return None
     return source if bad.mean() < MAX_MALFORMED else None
 
 
-def infer_number_format(name: str, cells: pa.Array) -> Input:
-    """Return the number format that reads most of the trimmed strings ``cells``."""
-    suffixes = pc.extract_regex(cells, r"\d\s?(?P<unit>[\pL°][\pL/²³°]{0,11})$").drop_null()
-    units = pc.unique(suffixes.field("unit")).to_pylist() if 2 * len(suffixes) > len(cells) else []
+def infer_number_format(name: str, strings: pa.Array) -> Input:
+    """Return the number format that reads most of the trimmed ``strings``."""
+    suffixes = pc.extract_regex(strings, r"\d\s?(?P<unit>[\pL°][\pL/²³°]{0,11})$").drop_null()
+    units = (
+        pc.unique(suffixes.field("unit")).to_pylist() if 2 * len(suffixes) > len(strings) else []
+    )
     unit = units[0] if len(units) == 1 else ""  # different units cannot be compared
-    if unit in _MULTIPLIERS and parsing.matches(cells, r"[1-9][\d.,]*$").any():  # nor 950 and 1.2K
+    if unit in _MULTIPLIERS and cells.matches(strings, r"[1-9][\d.,]*$").any():  # nor 950 and 1.2K
         unit = ""
-    decimals: tuple[parsing.Decimal | None, ...] = (None, ".", ",")
-    decimal = min(decimals, key=lambda d: np.isnan(parsing.parse_numbers(cells, d, unit)).sum())
+    decimals: tuple[cells.Decimal | None, ...] = (None, ".", ",")
+    decimal = min(decimals, key=lambda d: np.isnan(cells.parse_numbers(strings, d, unit)).sum())
     return Input(name=name, kind="number", decimal=decimal, unit=unit)
 
 
-def infer_date_format(name: str, cells: pa.Array) -> InferredType | None:
-    """Return how to read the trimmed strings ``cells`` as dates, or None if they are not dates."""
-    formats = find_date_formats(cells[:MAX_DATES_EXAMINED]) if len(cells) else []
+def infer_date_format(name: str, strings: pa.Array) -> InferredType | None:
+    """Return how to read the trimmed ``strings`` as dates, or None if they are not dates."""
+    formats = find_date_formats(strings[:MAX_DATES_EXAMINED]) if len(strings) else []
     if not formats:
         return None
-    failures = {pattern: parse_dates(cells, pattern).null_count for pattern in formats}
+    failures = {pattern: parse_dates(strings, pattern).null_count for pattern in formats}
     best = min(formats, key=failures.__getitem__)
-    if failures[best] >= MAX_MALFORMED * len(cells):
+    if failures[best] >= MAX_MALFORMED * len(strings):
         return None
     remark = ""
     if failures.get(swap_day_and_month(best) or "none") == failures[best]:
         remark = (
-            f"has ambiguous dates such as {quote(cells[0].as_py())}, read as {best}: a cast step "
+            f"has ambiguous dates such as {quote(strings[0].as_py())}, read as {best}: a cast step "
             "in data.pipeline can set another format"
         )
     return InferredType(Input(name=name, kind="date", format=best), remark=remark)
 
 
-def _is_text(name: str, cells: pa.Array, *, unique: bool) -> bool:
+def _is_text(name: str, strings: pa.Array, *, unique: bool) -> bool:
     """Return True if distinct strings are free text, as opposed to names, codes or categories."""
-    words = pc.mean(pc.count_substring_regex(cells, rf"{UNSPACED_SCRIPTS}|\S*\pL\S*")).as_py()
-    capitalized = pc.mean(pc.count_substring_regex(cells, r"\S*\p{Lu}\S*")).as_py()
+    words = pc.mean(pc.count_substring_regex(strings, rf"{UNSPACED_SCRIPTS}|\S*\pL\S*")).as_py()
+    capitalized = pc.mean(pc.count_substring_regex(strings, r"\S*\p{Lu}\S*")).as_py()
     if capitalized > 0.8 * words and words < (6 if "name" in name.lower() else 2.5):
         return False
-    return bool(words >= 1.5 if unique else words >= 4 and len(cells) > 5 * FEW_VALUES)
+    return bool(words >= 1.5 if unique else words >= 4 and len(strings) > 5 * FEW_VALUES)

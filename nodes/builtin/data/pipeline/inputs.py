@@ -10,14 +10,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pydantic import Field
 
-from nodes.builtin.data.encoded import offsets
-from nodes.builtin.data.pipeline import parsing
+from nodes.builtin.data.encoded import FLOAT32_MAX, Mask, offsets
 from nodes.builtin.data.pipeline.hashing import MISSING_ID, string_ids
 from nodes.builtin.data.pipeline.values import (
     Images,
     InputKind,
     Ints,
-    Mask,
     Ragged,
     Strings,
     Tokens,
@@ -30,7 +28,6 @@ from nodes.errors import DataError
 from paramserver.base.arrays import Doubles
 from paramserver.config.sections import Section
 
-FLOAT32_MAX = float(np.finfo(np.float32).max)
 MAX_QUOTED_LENGTH = 60
 _ROUNDED_INTEGER = r"^-?[1-9](\.\d+)?[eE]\+1[5-9]$"
 """A large integer as pandas and spreadsheets write its float. Hexadecimal ids have no plus sign."""
@@ -47,16 +44,23 @@ class Input(Section):
         format: The `strptime` format of dates that are text.
         path: For images, the file that a cell names, with `{}` for the cell. The caller replaces
             cells by such paths, since only it knows where the table is.
+        numeric: The categories or ids were numbers in training, so "02134" is the same one as 2134.
         invalid: Whether a cell of another type is an error or counts as missing.
     """
 
     name: str
     kind: InputKind
-    decimal: parsing.Decimal | None = None
+    decimal: cells.Decimal | None = None
     unit: Annotated[str, Field(max_length=16)] = ""
     format: Annotated[str, Field(max_length=64)] = cells.ISO
     path: Annotated[str, Field(max_length=4096)] = "{}"
+    numeric: bool = False
     invalid: Literal["error", "missing"] = "error"
+
+    @property
+    def is_plain_number(self) -> bool:
+        """True if the column holds numbers without thousands separators, signs of units or the like."""
+        return self.kind == "number" and self.decimal is None and not self.unit
 
     def read(self, array: pa.Array | pa.ChunkedArray, report: ValueCounts) -> Value:
         """Convert a column to the values of `kind`.
@@ -67,6 +71,8 @@ class Input(Section):
         """
         array = plain_array(array)
         try:
+            if self.numeric and is_string(array.type):
+                array = self._read_codes(array, report)
             match self.kind:
                 case "number":
                     return self._read_numbers(array, report)
@@ -99,7 +105,7 @@ class Input(Section):
     def ids_of(self, strings: Strings, report: ValueCounts) -> Ragged:
         """Return the id of each string, and reject large floats such as "1.2e+18"; see `read`."""
         if cells.contains(strings.dictionary, "+"):
-            rounded = parsing.matches(strings.dictionary, _ROUNDED_INTEGER)[strings.codes]
+            rounded = cells.matches(strings.dictionary, _ROUNDED_INTEGER)[strings.codes]
             if rounded.any():
                 cell = strings.dictionary[strings.codes[rounded.argmax()]].as_py()
                 report.reject(self.name, np.flatnonzero(rounded), _lost_digits(cell))
@@ -118,20 +124,30 @@ class Input(Section):
     def _check_exact(self, ids: pa.Array, rows: Ints, report: ValueCounts) -> None:
         """Reject floats that may stand for several integers, since those ids would collide."""
         if pa.types.is_floating(ids.type):
-            values = parsing.to_doubles(ids)
+            values = cells.to_doubles(ids)
             if (rounded := np.abs(values) >= cells.MAX_EXACT_INTEGER).any():
                 problem = _lost_digits(values[rounded.argmax()])
                 report.reject(self.name, np.unique(rows[rounded]), problem)
 
+    def _read_codes(self, strings: pa.Array, report: ValueCounts) -> pa.Array:
+        """Parse numeric codes without rounding; those that are too long for that stay strings."""
+        if (numbers := cells.exact_numbers(strings)) is not None:
+            return numbers
+        self._read_numbers(strings, report)  # this rejects words
+        return cells.without_missing(strings)
+
     def _read_numbers(self, array: pa.Array, report: ValueCounts) -> Doubles:
+        if is_string(array.type) and self.is_plain_number:
+            numbers = cells.cast_numbers(array, integers=False)  # much faster than what follows
+            array = array if numbers is None else numbers
         if is_string(array.type):
             strings = read_strings(array)
-            parsed = parsing.parse_numbers(strings.dictionary, self.decimal, self.unit)
+            parsed = cells.parse_numbers(strings.dictionary, self.decimal, self.unit)
             values = self._expand(parsed, strings, "a number", report)
         elif pa.types.is_duration(array.type):
-            values = parsing.to_seconds(array)
+            values = cells.to_seconds(array)
         else:
-            values = parsing.to_doubles(array)
+            values = cells.to_doubles(array)
         if (huge := np.abs(values) > FLOAT32_MAX).any():
             self._reject(huge, f"{values[huge.argmax()]}", "a finite float32", report)
             values = np.where(huge, np.nan, values)
@@ -139,10 +155,10 @@ class Input(Section):
 
     def _read_dates(self, array: pa.Array, report: ValueCounts) -> Doubles:
         if is_moment(array.type):
-            return parsing.to_seconds(array)
+            return cells.to_seconds(array)
         strings = read_strings(array)
         try:
-            parsed = parsing.to_seconds(cells.parse_dates(strings.dictionary, self.format))
+            parsed = cells.to_seconds(cells.parse_dates(strings.dictionary, self.format))
         except duckdb.Error:
             raise DataError(f"column {self.name!r}: invalid date format {self.format!r}") from None
         return self._expand(parsed, strings, f"a date of the form {self.format}", report)
@@ -152,7 +168,7 @@ class Input(Section):
     ) -> Doubles:
         """Return the parsed dictionary values by row, and reject the cells that did not parse."""
         if np.isnan(parsed).any():
-            bad = (np.isnan(parsed) & ~parsing.missing_tokens(strings.dictionary))[strings.codes]
+            bad = (np.isnan(parsed) & ~cells.missing_tokens(strings.dictionary))[strings.codes]
             if bad.any():
                 cell = strings.dictionary[strings.codes[bad.argmax()]].as_py()
                 self._reject(bad, quote(cell), expected, report)
@@ -167,7 +183,7 @@ class Input(Section):
     def _read_entries(self, array: pa.Array, report: ValueCounts) -> Ragged:
         if self.kind == "list":
             lengths, items = _flatten(array)
-            entries = Ragged(offsets(lengths), positions(lengths), parsing.to_doubles(items))
+            entries = Ragged(offsets(lengths), positions(lengths), cells.to_doubles(items))
         else:
             if not is_sparse(array.type):
                 raise TypeError
@@ -177,7 +193,7 @@ class Input(Section):
             entries = Ragged(
                 offsets(lengths),
                 indices.cast(pa.int64(), safe=False).to_numpy(),
-                parsing.to_doubles(values),
+                cells.to_doubles(values),
             )
         if (huge := np.abs(entries.values) > FLOAT32_MAX).any():
             problem = f"contains {entries.values[huge.argmax()]}, not a finite float32"
@@ -242,13 +258,7 @@ def read_strings(array: pa.Array) -> Strings:
     elif pa.types.is_floating(array.type):
         array = array.cast(pa.float64())
     encoded = pc.dictionary_encode(array, null_encoding="encode")
-    distinct = encoded.dictionary
-    if pa.types.is_floating(distinct.type):
-        distinct = cells.null_where(pc.is_nan(distinct), distinct)
-        whole = pc.and_(pc.equal(pc.floor(distinct), distinct), pc.less(pc.abs(distinct), 2.0**63))
-        integers = pc.if_else(whole, distinct, None).cast(pa.int64(), safe=False)
-        distinct = pc.coalesce(integers.cast(pa.string()), distinct.cast(pa.string()))
-    texts = cells.normalize_text(distinct.cast(pa.string()))
+    texts = cells.to_text(encoded.dictionary)
     booleans = cells.parse_booleans(texts).cast(pa.string())
     return Strings(encoded.indices.to_numpy(), pc.coalesce(booleans, texts))
 

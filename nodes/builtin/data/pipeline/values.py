@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nodes.builtin.data.encoded import offsets
+from nodes.builtin.data.encoded import Mask, offsets
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.images.format import ImageFormat
 from nodes.errors import DataError
@@ -35,7 +35,6 @@ ids                 `Ragged`, whose indices are int64 ids
 FEATURE_KINDS: tuple[Kind, ...] = ("feature", "dense features", "sparse features", "ids")
 
 Ints = npt.NDArray[np.int64]
-Mask = npt.NDArray[np.bool_]
 
 
 @dataclass(frozen=True, eq=False)

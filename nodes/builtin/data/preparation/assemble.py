@@ -20,8 +20,6 @@ from nodes.builtin.data.transforms.scaling import Transform, chunks
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 
-FLOAT32_MAX = float(np.finfo(np.float32).max)
-
 
 @dataclass(frozen=True, eq=False)
 class Examples:
@@ -34,13 +32,6 @@ class Examples:
 
     x: RawFeatures
     y: Labels
-
-
-def fits_float32(values: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
-    """Return a mask of the values that are finite when cast to float32."""
-    if values.dtype.itemsize <= np.dtype(np.float32).itemsize:
-        return np.asarray(np.isfinite(values))  # float16 cannot hold float32's maximum
-    return np.asarray(np.abs(values) <= FLOAT32_MAX)
 
 
 @dataclass(frozen=True, eq=False)

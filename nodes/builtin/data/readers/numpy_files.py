@@ -7,6 +7,7 @@ size. Large arrays are mapped read-only instead of being read.
 from __future__ import annotations
 
 import contextlib
+import lzma
 import math
 import mmap
 import struct
@@ -72,7 +73,7 @@ def _open_archive(path: Path) -> Iterator[zipfile.ZipFile]:
     except OSError as error:
         raise DataError(f"{path}: cannot be read: {error.strerror or error}") from None
     except (
-        *(zipfile.BadZipFile, zlib.error, struct.error, EOFError, KeyError),
+        *(zipfile.BadZipFile, zlib.error, lzma.LZMAError, struct.error, EOFError, KeyError),
         *(RuntimeError, ValueError, OverflowError),
     ) as error:  # what zipfile raises for corrupt archives
         reason = str(error) or "unexpected end of file"

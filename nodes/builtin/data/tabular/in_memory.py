@@ -42,7 +42,7 @@ def rows_to_columns(rows: Any, known: TabularSchema) -> dict[str, object]:
     Raises:
         DataError: ``rows`` is not a list of rows, or a row has the wrong length.
     """
-    if known.named and hasattr(rows, "iloc") and known.columns[0].name in rows.index:
+    if known.named and hasattr(rows, "iloc") and known.columns[0] in rows.index:
         rows = [dict(rows)]
     if (
         known.named
@@ -54,7 +54,7 @@ def rows_to_columns(rows: Any, known: TabularSchema) -> dict[str, object]:
         return {key: [row.get(key) for row in rows] for key in keys}
     if not isinstance(rows, list | tuple):
         rows = np.asarray(rows)
-    used = [column.name for column in known.columns]
+    used = list(known.columns)
     names = [name for name in known.names if name != known.label]
     expected = pluralize(len(names), "value") + (f": {list_names(names)}" if known.named else "")
     kinds = (list, tuple, np.ndarray)

@@ -10,10 +10,11 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nodes.builtin.data.encoded import Labels
+from nodes.builtin.data.encoded import Labels, fits_float32
 from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
-from nodes.builtin.data.pipeline.values import CellError
-from nodes.builtin.data.readers.tabular.cells import is_missing_token, parse_number
+from nodes.builtin.data.pipeline.inputs import Input
+from nodes.builtin.data.pipeline.values import CellError, ValueCounts
+from nodes.builtin.data.readers.tabular.cells import is_missing_token, missing_tokens, parse_number
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.tabular.selection import describe_column
 from nodes.errors import DataError
@@ -83,6 +84,8 @@ def _first_row(data: TabularData, name: str, text: str) -> int:
 
 def missing_labels(column: pa.Array, encoder: LabelEncoder | None) -> npt.NDArray[np.bool_]:
     """Return a mask [rows] of the labels that are empty, or are "NA" and the like and no class."""
+    if encoder is None and pa.types.is_string(column.type):
+        return missing_tokens(column)
     missing = column.is_null()
     if encoder is not None:
         tokens = [
@@ -125,7 +128,7 @@ def count_targets(data: TabularData, label: str) -> int:
     if pa.types.is_list(kind) and kind.value_type in (pa.int64(), pa.float64()):
         lengths = (pc.max(pc.list_value_length(batch[label])).as_py() for batch in data.batches())
         return next(filter(None, lengths), 1)
-    if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_boolean(kind):
+    if kind in (pa.int64(), pa.float64(), pa.bool_(), pa.string()):
         return 1
     raise DataError(f"{data.name}: label {describe_column(data, label)} is {kind}, not a number")
 
@@ -134,15 +137,18 @@ def targets(name: str, column: pa.Array, outputs: int) -> Labels:
     """Return float32 targets [rows, outputs] for a column of numbers or lists without missing rows.
 
     Raises:
-        CellError: Lists have another length than ``outputs``, or a missing item.
+        CellError: A target is invalid, or lists have another length than ``outputs``.
     """
-    if pa.types.is_list(column.type):
+    if not pa.types.is_list(column.type):
+        numbers = Input(name=name, kind="number").read(column, ValueCounts())
+    else:
         lengths = pc.list_value_length(column).to_numpy()
         if len(bad := np.flatnonzero(lengths != outputs)):
             raise CellError(name, bad, f"has {lengths[bad[0]]} targets, not {outputs}")
-        column = pc.list_flatten(column)
-    values: npt.NDArray[np.float32] = column.to_numpy(zero_copy_only=False).astype(np.float32)
-    values = values.reshape(-1, outputs)
-    if len(bad := np.flatnonzero(np.isnan(values).any(axis=1))):
-        raise CellError(name, bad, "has a missing target")
-    return values
+        numbers = pc.list_flatten(column).to_numpy(zero_copy_only=False)
+    values = np.asarray(numbers, np.float64).reshape(-1, outputs)
+    if len(bad := np.flatnonzero(~fits_float32(values).all(axis=1))):
+        missing = np.isnan(values[bad[0]]).any()
+        problem = "a missing target" if missing else "a target that is not a finite float32"
+        raise CellError(name, bad, f"has {problem}")
+    return values.astype(np.float32)

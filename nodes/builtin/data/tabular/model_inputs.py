@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import lru_cache
 from typing import Self
@@ -14,10 +14,10 @@ from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.label_encoding import LabelEncoder
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
-from nodes.builtin.data.pipeline.inputs import Input, is_string, plain_array
+from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import CellError, ValueCounts
 from nodes.builtin.data.readers.tabular.source import TabularData
-from nodes.builtin.data.schema import Schema, TabularColumn, TabularSchema
+from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.labels import count_targets
 from nodes.builtin.data.tabular.rows import Encode, RowReader, Target
@@ -33,35 +33,9 @@ def load_pipeline(data: TabularSchema) -> FittedPipeline:
         DataError: It is invalid, or does not read the schema's columns.
     """
     pipeline = FittedPipeline.from_json(data.pipeline)
-    if [source.name for source in pipeline.inputs] != [column.name for column in data.columns]:
+    if [source.name for source in pipeline.inputs] != list(data.columns):
         raise DataError("invalid pipeline: it does not read the table's columns")
     return pipeline
-
-
-def select_as_trained(
-    data: TabularData,
-    names: Sequence[str],
-    columns: dict[str, TabularColumn],
-    label: str | None,
-    *,
-    classes: bool,
-) -> TabularData:
-    """Select columns with the types that they had in training, however few rows there are to infer.
-
-    Args:
-        data: The table.
-        names: Its feature columns.
-        columns: The training column for some of ``names``; the types of the others are inferred.
-        label: Its label column, if that is to be read.
-        classes: The labels are classes, which keep their exact text.
-    """
-    text = {name for name, column in columns.items() if column.type == "text"}
-    numbers = {name for name, column in columns.items() if column.type == "number"}
-    dates = {name: column.date_format for name, column in columns.items() if column.type == "date"}
-    if label is not None:
-        names = [*names, label]
-        (text if classes else numbers).add(label)
-    return data.select(names, text=text, numbers=numbers, dates=dates)
 
 
 def pipeline_encoder(
@@ -114,16 +88,22 @@ class ModelInputs:
         known = schema.tabular or _unnamed_numbers(schema.features)
         self._names, found = match_columns(data, known, label)
         # Only a pipeline needs the training names; without one, errors show the table's own.
-        self._known = [column.name for column in known.columns] if schema.tabular else self._names
+        self._known = list(known.columns) if schema.tabular else self._names
         if labeled and found is None:
             name = f" {known.label!r}" if known.named and label is None else ""
             raise DataError(f"{data.name}: has no label column{name}, which evaluation requires")
         found = found if labeled else None
         classes = schema.task == "classification"
-        columns = dict(zip(self._names, known.columns, strict=True))
+        inputs = [Input(name=name, kind="number") for name in self._names]
         if schema.tabular is not None:
-            columns |= _stored_numbers(data, self._names, load_pipeline(schema.tabular))
-        self._data = select_as_trained(data, self._names, columns, found, classes=classes)
+            trained = zip(self._names, load_pipeline(schema.tabular).inputs, strict=True)
+            inputs = [source.model_copy(update={"name": name}) for name, source in trained]
+        labels = [] if found is None else [found]
+        self._data = data.select(
+            [*self._names, *labels],
+            text=[*(one.name for one in inputs if one.path != "{}"), *(labels if classes else ())],
+            exact=[one.name for one in inputs if not one.is_plain_number],
+        )
         self.rows = self._data.rows
         self._target = None
         if found is not None:
@@ -131,7 +111,7 @@ class ModelInputs:
                 raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
             encoder = LabelEncoder(schema.labels, accept_indices=True) if classes else None
             self._target = Target(found, encoder, schema.outputs)
-        self._reader = RowReader(self._data, self._names, self._target, config)
+        self._reader = RowReader(self._data, self._names, inputs, self._target, config)
         if schema.tabular is None:
             self._width, self._encode = schema.features, _array_encoder(schema)
         else:
@@ -157,24 +137,10 @@ class ModelInputs:
         self._reader.finish()
 
 
-def _stored_numbers(
-    data: TabularData, names: Sequence[str], pipeline: FittedPipeline
-) -> dict[str, TabularColumn]:
-    """Return the numeric columns that were text such as "1.200,50 €", where 1.234 would be 1234."""
-    return {
-        name: TabularColumn(source.name, "number")
-        for name, source in zip(names, pipeline.inputs, strict=True)
-        if source.decimal == ","
-        and (stored := data.first_values(name)) is not None
-        and not is_string(plain_array(stored).type)
-    }
-
-
 def _unnamed_numbers(features: int) -> TabularSchema:
     """Describe the table that has the rows of an array, followed by their labels."""
     names = tuple(map(str, range(features + 1)))
-    columns = tuple(TabularColumn(name, "number") for name in names[:-1])
-    return TabularSchema("", columns, names, names[-1], named=False)
+    return TabularSchema("", names[:-1], names, names[-1], named=False)
 
 
 def _array_encoder(schema: Schema) -> Encode:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -12,9 +13,10 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.encoded import Encoded, Labels
+from nodes.builtin.data.encoded import Encoded, Labels, Mask
 from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder
+from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import CellError, UnusableImages, ValueCounts
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
 from nodes.builtin.data.readers.tabular.source import TabularData
@@ -29,7 +31,6 @@ CHUNK_VALUES = 1 << 22
 """The most dense features that are computed at a time."""
 
 T = TypeVar("T")
-Mask = npt.NDArray[np.bool_]
 Encode = Callable[[pa.RecordBatch, ValueCounts], Encoded]
 """Turns rows into features, and counts unusual values. Raises `CellError` for invalid ones."""
 
@@ -81,14 +82,26 @@ class RowReader:
     Args:
         data: The table.
         features: The feature columns, to which `data.missing` applies.
+        inputs: How those columns are read, as far as that is known. Among numbers and dates, "NA"
+            and the like are missing values too.
         target: The label column. Without one, every row needs a result, so none is left out.
         config: The policies.
     """
 
     def __init__(
-        self, data: TabularData, features: Sequence[str], target: Target | None, config: DataConfig
+        self,
+        data: TabularData,
+        features: Sequence[str],
+        inputs: Iterable[Input],
+        target: Target | None,
+        config: DataConfig,
     ) -> None:
         self._data, self._features, self._target = data, features, target
+        self._parsers = {
+            one.name: Input(name=one.name, kind="number") if one.numeric else one
+            for one in inputs
+            if (one.numeric or one.kind in ("number", "date")) and one.invalid == "error"
+        }
         self._missing = config.missing if target is not None else "impute"
         self._skip = config.on_error == "skip" and target is not None
         self._report = ValueCounts()
@@ -167,9 +180,12 @@ class RowReader:
             if mask.any() and not (self._skip or self._missing == "drop"):
                 raise self._error(chunk, mask, f"{problem}: fill it in, or {SKIP_ADVICE}")
             chunk = self._leave_out(chunk, mask, "without a label", problem)
-        for name in self._features if self._missing != "impute" else ():
-            if chunk.batch[name].null_count:
-                mask = chunk.batch[name].is_null().to_numpy(zero_copy_only=False)
+        # Rows are left out before they are assigned to a split, and before the pipeline is fitted.
+        for name in self._features if self._skip or self._missing != "impute" else ():
+            mask = chunk.batch[name].is_null().to_numpy(zero_copy_only=False)
+            if name in self._parsers:
+                chunk, mask = self._valid(chunk, partial(_find_missing, self._parsers[name]))
+            if self._missing != "impute" and mask.any():
                 problem = f"missing value in {describe_column(self._data, name)}"
                 if self._missing == "error" and not self._skip:
                     advice = 'fill it in, or train with data.missing = "impute" or "drop"'
@@ -207,3 +223,8 @@ class RowReader:
 
     def _error(self, chunk: Chunk, mask: Mask, problem: str) -> DataError:
         return DataError(f"{self._data.locate(int(chunk.positions[mask.argmax()]))}: {problem}")
+
+
+def _find_missing(source: Input, batch: pa.RecordBatch) -> Mask:
+    """Return a mask of the missing numbers or dates in a column; raise `CellError` for invalid ones."""
+    return np.asarray(np.isnan(np.asarray(source.read(batch[source.name], ValueCounts()))))

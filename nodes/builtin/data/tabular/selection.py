@@ -94,7 +94,7 @@ def match_columns(
     Raises:
         DataError: A column is missing, or a file without a header has the wrong number of columns.
     """
-    expected = [column.name for column in known.columns]
+    expected = list(known.columns)
     if not (data.named and known.named):
         return _match_positions(data, known, label)
     present = set(data.names)
@@ -131,7 +131,7 @@ def _suggest_renaming(missing: Sequence[str], names: Sequence[str]) -> str:
 def _match_positions(
     data: TabularData, known: TabularSchema, label: str | int | None
 ) -> tuple[list[str], str | None]:
-    expected = [column.name for column in known.columns]
+    expected = list(known.columns)
     layout = [name for name in known.names if name != known.label]
     if len(data.names) == len(expected) < len(layout):
         layout = expected

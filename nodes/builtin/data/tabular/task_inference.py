@@ -10,10 +10,15 @@ import pyarrow.compute as pc
 
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.pipeline.inference import FEW_VALUES, infer_column
+from nodes.builtin.data.pipeline.inputs import Input
+from nodes.builtin.data.pipeline.values import CellError, ValueCounts
+from nodes.builtin.data.readers.tabular import cells
+from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.selection import describe_column, find_column
-from nodes.builtin.data.tabular.training import open_split
 from nodes.errors import DataError
+from paramserver.base.arrays import Doubles
 
 
 @dataclass(frozen=True)
@@ -47,35 +52,46 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
     source = open_split(config, config.path, ReadOptions(config))
     label = find_column(source, config.label, "data.label")
     key, description = label if source.named else int(label), describe_column(source, label)
-    head = source.head()
-    with head.select([label], lossless=True) as data:
-        column = pa.chunked_array([batch[label] for batch in data.batches()])
-    if pa.types.is_list(column.type):
-        column = pc.list_flatten(column)
-    if pa.types.is_string(column.type) and infer_column("y", column).input.kind == "number":
-        texts = pc.unique(column).drop_null().to_pylist()
-        if strict and len(texts) > FEW_VALUES:
+    with source.select([label], any_type=True, head=True) as head:
+        column = pa.concat_arrays([batch[label] for batch in head.batches()])
+        numbers = _to_numbers(column)
+        if numbers is None and strict and _is_nearly_numbers(column):
             try:
-                with head.select([label], numbers=[label]) as data:
-                    column = pa.chunked_array([batch[label] for batch in data.batches()])
-            except DataError as error:
+                report = ValueCounts(strict=config.on_error == "error")
+                numbers = _to_numbers(
+                    pa.array(Input(name=label, kind="number").read(column, report))
+                )
+            except CellError as error:
                 raise DataError(
-                    f"{error}; to predict classes, --set data.task=classification"
+                    f"{head.locate(int(error.rows[0]))}: {error}: fix it, or {SKIP_ADVICE}; to "
+                    "predict classes, --set data.task=classification"
                 ) from None
-    if _is_numeric(column) and _is_sorted_classes(column):
-        with source.select([label], lossless=True) as data:
-            column = pa.chunked_array([_some_distinct(batch[label]) for batch in data.batches()])
-    numbers = pc.unique(column).drop_null().to_pylist() if _is_numeric(column) else None
-    return LabelSummary(key, description, numbers)
+    if numbers is not None and _is_sorted_classes(numbers):
+        with source.select([label], any_type=True) as data:
+            numbers = _to_numbers(
+                pa.concat_arrays([_some_distinct(b[label]) for b in data.batches()])
+            )
+    return LabelSummary(key, description, None if numbers is None else np.unique(numbers).tolist())
 
 
-def _is_numeric(column: pa.ChunkedArray) -> bool:
-    return bool(pa.types.is_integer(column.type) or pa.types.is_floating(column.type))
+def _to_numbers(column: pa.Array) -> Doubles | None:
+    """Return the labels that are present if all of them are numbers, and otherwise None."""
+    values = pc.list_flatten(column) if pa.types.is_list(column.type) else column
+    values = cells.to_native(values) if pa.types.is_string(values.type) else values
+    if values is None or values.type not in (pa.int64(), pa.float64(), pa.null()):
+        return None
+    numbers = cells.to_doubles(values)
+    return numbers[~np.isnan(numbers)]
 
 
-def _is_sorted_classes(column: pa.ChunkedArray) -> bool:
+def _is_nearly_numbers(column: pa.Array) -> bool:
+    """Return True for many distinct strings that the pipeline would read as numbers."""
+    many = pa.types.is_string(column.type) and pc.count_distinct(column).as_py() > FEW_VALUES
+    return bool(many and infer_column("y", column).input.kind == "number")
+
+
+def _is_sorted_classes(values: Doubles) -> bool:
     """Return True if a column has few values, each in one run of consecutive rows."""
-    values = column.drop_null().to_numpy()
     runs = np.count_nonzero(values[1:] != values[:-1]) + 1
     return bool(runs <= FEW_VALUES and runs == len(np.unique(values)))
 

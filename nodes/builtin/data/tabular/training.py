@@ -1,17 +1,18 @@
 """Prepares a table for training, in memory that does not grow with its rows.
 
-The table is parsed once, and its batches are read three times: to count the classes, to sample the
-training rows on which the pipeline is fitted, and to encode every row.
+The table is parsed once, and its batches are read several times: to infer the column types, to count
+the classes, to sample the training rows on which the pipeline is fitted, and to encode every row.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import duckdb
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
@@ -26,15 +27,15 @@ from nodes.builtin.data.label_encoding import LabelEncoder, label_key
 from nodes.builtin.data.paths import find_files
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
+from nodes.builtin.data.pipeline.inference import InferredType, infer_formats
 from nodes.builtin.data.pipeline.inputs import is_string, plain_array
 from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers.tabular.cells import is_missing_token
-from nodes.builtin.data.readers.tabular.opening import open_files
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from nodes.builtin.data.readers.tabular.source import TabularData
-from nodes.builtin.data.schema import ColumnType, Schema, TabularColumn, TabularSchema
+from nodes.builtin.data.readers.tabular.source import TabularData, sample_size
+from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.fine_tuning import inherit_pipeline
 from nodes.builtin.data.tabular.image_paths import ImagePaths, first_step
@@ -42,8 +43,8 @@ from nodes.builtin.data.tabular.model_inputs import (
     ModelInputs,
     load_pipeline,
     pipeline_encoder,
-    select_as_trained,
 )
+from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
 from nodes.builtin.data.tabular.selection import choose_features, find_column
 from nodes.builtin.data.transforms.scaling import Transform
@@ -53,22 +54,15 @@ from nodes.run.sampling import FIT_SAMPLE_STREAM, random_words
 from paramserver.base.wording import echo
 
 SAMPLE_ROWS = 200_000
-SAMPLE_BYTES = 32 << 20
-"""Limits on the training rows to which the pipeline is fitted."""
-MIN_SAMPLE_ROWS = 1000
-
-
-def open_split(config: DataConfig, path: Path, options: ReadOptions) -> TabularData:
-    """Open `data.path`, or a held-out split's file, which may be in another format."""
-    kind = config.kind if path == config.path else None
-    return open_files(path, options, kind=kind, sql=config.sql)
+"""The most rows from which types are inferred, and to which the pipeline is fitted."""
 
 
 def identify_tabular(config: DataConfig) -> object:
     """Return the identity of all that `prepare_tabular` reads, without parsing a table."""
     paths = [path for path in (config.path, config.test_path, config.validation_path) if path]
     return [
-        [open_split(config, path, ReadOptions(config)).identity for path in paths],
+        [f.identity for path in paths for f in open_split(config, path, ReadOptions(config)).files],
+        duckdb.__version__,
         identify_files(path for path in paths if path.is_file()),  # by content, if they are small
     ]
 
@@ -98,8 +92,12 @@ def prepare_tabular(
             source = open_split(config, config.path, options)
             label = find_column(source, config.label, "data.label")
             features = choose_features(source, label, config)
-            data = stack.enter_context(_select(source, features, label, config, base))
-            rows = _TrainingRows.count(name, data, features, label, config, base)
+            verbatim = verbatim_columns(config, features, base)
+            text = text_columns(config.pipeline, features)
+            text += [label] if config.task == "classification" else []
+            data = stack.enter_context(source.select([*features, label], text=text, exact=verbatim))
+            formats = infer_formats(data.sample(SAMPLE_ROWS), {*verbatim, label})
+            rows = _TrainingRows.count(name, data, features, formats, label, config, base)
         paths = ImagePaths(config.path, directories)
         pipeline = rows.fit(base, paths, None if choose_sparse else config.sparse)
         schema = rows.describe(source, pipeline, base)
@@ -122,6 +120,24 @@ def prepare_tabular(
         return writer.finish()
 
 
+def verbatim_columns(
+    config: DataConfig, features: list[str], base: Schema | None = None
+) -> list[str]:
+    """Return the columns whose strings are not taken for plain numbers, even if they look so.
+
+    These are the strings of a query's result, the columns that a step casts, and those that the model
+    to fine-tune, ``base``, reads as text.
+    """
+    if config.sql is not None:
+        return features
+    inherited = load_pipeline(base.tabular).inputs if base and base.tabular else ()
+    texts = [
+        one.name for one in inherited if one.kind not in ("number", "date") and not one.numeric
+    ]
+    formatted = [one.name for one in inherited if one.decimal is not None]
+    return [*text_columns(config.pipeline, features), *texts, *formatted]
+
+
 def _check_held_out_files(config: DataConfig, path: Path) -> None:
     """Raise `DataError` if the folder or pattern ``path`` also covers a held-out split's file."""
     for key in ("test_path", "validation_path"):
@@ -138,19 +154,6 @@ def _check_held_out_files(config: DataConfig, path: Path) -> None:
             )
 
 
-def _select(
-    source: TabularData, features: list[str], label: str, config: DataConfig, base: Schema | None
-) -> TabularData:
-    """Select the training columns. Those that a step casts, or that were text before, stay text."""
-    inherited = base.tabular.columns if base is not None and base.tabular is not None else ()
-    columns = {c.name: c for c in inherited if c.name in features and c.type != "number"}
-    columns |= {
-        name: TabularColumn(name, "text") for name in text_columns(config.pipeline, features)
-    }
-    classes = config.task == "classification"
-    return select_as_trained(source, features, columns, label, classes=classes)
-
-
 @dataclass(frozen=True)
 class _TrainingRows:
     """A parsed table with its classes, and the number of usable rows of each."""
@@ -158,6 +161,7 @@ class _TrainingRows:
     name: str
     data: TabularData
     features: Sequence[str]
+    formats: Mapping[str, InferredType]
     target: Target
     counts: npt.NDArray[np.int64]
     config: DataConfig
@@ -168,6 +172,7 @@ class _TrainingRows:
         name: str,
         data: TabularData,
         features: Sequence[str],
+        formats: Mapping[str, InferredType],
         label: str,
         config: DataConfig,
         base: Schema | None,
@@ -177,14 +182,14 @@ class _TrainingRows:
             target = Target(label, encoder, len(encoder.names))
         else:
             target = Target(label, None, labels.count_targets(data, label))
-        reader = RowReader(data, features, target, config)
+        reader = RowReader(data, features, (one.input for one in formats.values()), target, config)
         counts = np.zeros(target.outputs if target.encoder is not None else 1, np.int64)
         for chunk in reader.chunks():
             _, y = reader.labels(chunk)
             counts += len(y) if target.encoder is None else np.bincount(y, minlength=len(counts))
         if not counts.any():
             reader.finish()  # raises
-        return cls(name, data, features, target, counts, config)
+        return cls(name, data, features, formats, target, counts, config)
 
     def fit(self, base: Schema | None, paths: ImagePaths, sparse: bool | None) -> FittedPipeline:
         """Fit the pipeline to training rows, and print what the user should know about it."""
@@ -198,7 +203,7 @@ class _TrainingRows:
                 sample,
                 rows=rows,
                 scaling=scaling,
-                date_formats=self.data.date_formats,
+                formats=self.formats,
                 sparse=sparse,
             )
         except DataError as error:
@@ -218,14 +223,10 @@ class _TrainingRows:
         self, source: TabularData, pipeline: FittedPipeline, base: Schema | None
     ) -> Schema:
         """Return the schema of the encoded rows; ``source`` is the table with all its columns."""
-        config, target, types = self.config, self.target, self.data.schema
-        formats = self.data.date_formats
+        config, target = self.config, self.target
         tabular = TabularSchema(
             pipeline=pipeline.to_json(),
-            columns=tuple(
-                TabularColumn(one.name, _type(types.field(one.name).type), formats.get(one.name))
-                for one in pipeline.inputs
-            ),
+            columns=tuple(one.name for one in pipeline.inputs),
             names=source.names,
             label=target.name,
             named=source.named,
@@ -268,8 +269,10 @@ class _TrainingRows:
     def _sample(self, rows: int) -> pa.Table:
         """Return all of the ``rows`` training rows if they are few, and else a uniform sample."""
         first = next(self.data.batches())
-        fitting = SAMPLE_BYTES * len(first) // max(first.nbytes, 1)
-        size = max(min(SAMPLE_ROWS, fitting), MIN_SAMPLE_ROWS)
+        # Numbers and dates count as 8 bytes, so that the sample is the same in every file format.
+        parsed = {name for name, one in self.formats.items() if one.input.kind != "category"}
+        sizes = (8 * len(first) if n in parsed else first[n].nbytes for n in first.schema.names)
+        size = sample_size(len(first), sum(sizes), SAMPLE_ROWS)
         chosen = np.arange(min(rows, size))
         if rows > size:  # one random row of each of `size` equal ranges
             bounds = np.arange(size + 1) * rows // size
@@ -296,7 +299,8 @@ class _TrainingRows:
                 yield chunk, y, splitter.assign(classes)
 
     def _reader(self) -> RowReader:
-        return RowReader(self.data, self.features, self.target, self.config)
+        inputs = (one.input for one in self.formats.values())
+        return RowReader(self.data, self.features, inputs, self.target, self.config)
 
     def _splitter(self) -> Splitter:
         config = self.config
@@ -331,11 +335,3 @@ def _find_classes(
             labels.find_classes(data, label, [*base.labels, *new], None)  # validates them
             return LabelEncoder([*base.labels, *new])
     return labels.find_classes(data, label, found, config.classes)
-
-
-def _type(kind: pa.DataType) -> ColumnType:
-    if pa.types.is_integer(kind) or pa.types.is_floating(kind):
-        return "number"
-    if pa.types.is_timestamp(kind):
-        return "date"
-    return "text" if pa.types.is_string(kind) else "other"

@@ -57,14 +57,15 @@ class Predictor:
         self._plain_types: dict[str, tuple[type, ...]] = {}
         if self._tabular is None or self._pipeline is None:
             return
-        for column, source in zip(self._tabular.columns, self._pipeline.inputs, strict=True):
+        for source in self._pipeline.inputs:
             if source.kind == "image":
                 raise ModelError(
                     f"{trained.path}: column {source.name!r} names image files, which would let "
                     "clients read this machine's files: it cannot be served"
                 )
             numbers = {"number": _NUMBERS, "id": _INTEGERS}.get(source.kind, ())
-            self._plain_types[source.name] = _TEXT if column.type == "text" else numbers
+            is_text = source.kind in ("category", "id", "text") and not source.numeric
+            self._plain_types[source.name] = _TEXT if is_text else numbers
 
     def describe(self) -> dict[str, Any]:
         """Return what a request's rows must contain, and what the predictions mean."""

@@ -16,7 +16,6 @@ from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig, Width
 from nodes.builtin.data.pipeline.hashing import hash_strings
 from nodes.builtin.data.pipeline.inputs import quote, read_strings
 from nodes.builtin.data.pipeline.operations.interface import Operation
-from nodes.builtin.data.pipeline.parsing import to_mask
 from nodes.builtin.data.pipeline.values import (
     Ints,
     Ragged,
@@ -25,6 +24,7 @@ from nodes.builtin.data.pipeline.values import (
     Value,
     ValueCounts,
 )
+from nodes.builtin.data.readers.tabular.cells import to_mask
 from paramserver.base.arrays import Doubles
 
 Vocabulary = Annotated[tuple[str, ...], Field(max_length=MAX_FEATURES)]

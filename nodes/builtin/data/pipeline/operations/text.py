@@ -18,7 +18,6 @@ from nodes.builtin.data.pipeline.operations.categories import (
     fit_vocabulary,
 )
 from nodes.builtin.data.pipeline.operations.interface import Operation
-from nodes.builtin.data.pipeline.parsing import to_mask
 from nodes.builtin.data.pipeline.values import (
     Ints,
     Ragged,
@@ -28,6 +27,7 @@ from nodes.builtin.data.pipeline.values import (
     ValueCounts,
     positions,
 )
+from nodes.builtin.data.readers.tabular.cells import to_mask
 from paramserver.base.arrays import Doubles
 from paramserver.config.sections import PositiveInt, Text
 

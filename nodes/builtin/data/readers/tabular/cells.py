@@ -1,15 +1,23 @@
-"""Recognizes numbers, booleans, dates and missing values in cells of text."""
+"""Parses numbers, booleans, dates and missing values in cells of text.
+
+This module defines how values are spelled. Which of them a column holds is decided by
+`pipeline.inference`.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import re
 from collections.abc import Sequence
+from typing import Literal
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nodes.builtin.data.encoded import Mask
 from nodes.builtin.data.readers.tabular import database
+from paramserver.base.arrays import Doubles
 
 MISSING_TOKENS = frozenset(
     {"", "na", "n/a", "#n/a", "<na>", "nan", "-nan", "null", "none", "nil", "?", "-", "--", "."}
@@ -20,7 +28,21 @@ MAX_EXACT_INTEGER = 1 << 53
 TIMESTAMP = pa.timestamp("us")
 ISO = "%Y-%m-%d"
 
-_NUMBER = r"(?i)^[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|inf|infinity)$"
+PROBED_CELLS = 100
+"""Arrow is slow to reject many cells, so a cast is tried on this many first."""
+
+_NUMBER = re.compile(r"(?i)^[+-]?((\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?|inf|infinity|nan)$", re.ASCII)
+Decimal = Literal[".", ","]
+
+_SYMBOLS = r"[\p{Sc}%\s\p{Zs}'’]"
+
+_SEPARATE_NUMBERS = r"\d[\s\p{Zs}'’]+(\d\d?|\d{4,})(\D|$)"
+"""Matches 5'11 and "3 14", but not the groups of 1'200 and "1 200"."""
+
+_GROUPED = {
+    ".": r"^[+-]?[1-9]\d{0,2}(,\d{2,3})*,\d{3}(\.\d*)?$",
+    ",": r"^[+-]?[1-9]\d{0,2}(\.\d{3})+(,\d*)?$",
+}
 _CODE = r"^[+-]?0\d|^\d+[eE]\d+$|^\d{19,}$"
 _MAYBE_DATE = re.compile(r"\d[-/.:T]\d|[a-z]{3}.{1,8}\d\d", re.IGNORECASE)
 _DAYS = (
@@ -35,13 +57,8 @@ _TIMES = ("%H:%M", "%H:%M:%S", "%H:%M:%S.%f", "%I:%M %p", "%I:%M:%S %p")
 
 
 def parse_number(text: str) -> float | None:
-    """Parse a float, which may be infinite or NaN; return None if ``text`` is not a number."""
-    if not text.isascii() or "_" in text:  # float() would parse 1_1 as 11
-        return None
-    try:
-        return float(text)
-    except ValueError:
-        return None
+    """Parse one cell as a float, which may be infinite or NaN; return None if it is not a number."""
+    return float(text) if text.isascii() and _NUMBER.match(text := text.strip()) else None
 
 
 def is_missing_token(text: str) -> bool:
@@ -62,12 +79,30 @@ def without_missing(cells: pa.Array) -> pa.Array:
     return null_where(pc.is_in(pc.ascii_lower(cells), pa.array(sorted(MISSING_TOKENS))), cells)
 
 
-def normalize_text(cells: pa.Array) -> pa.Array:
-    """Strip strings, and replace "" with null and "3.0" with "3", as pandas writes integers."""
+def strip(cells: pa.Array) -> pa.Array:
+    """Strip strings, and replace "" with null."""
     cells = pc.utf8_trim_whitespace(cells)
+    return null_where(pc.equal(pc.binary_length(cells), 0), cells)
+
+
+def to_text(values: pa.Array) -> pa.Array:
+    """Return scalars of any type as stripped strings that do not depend on the file format.
+
+    An empty string becomes null, and both 3.0 and "3.0" become "3", as pandas writes integers.
+    """
+    if pa.types.is_boolean(values.type):
+        return pc.if_else(values, "True", "False")
+    if pa.types.is_timestamp(values.type):
+        return pc.replace_substring_regex(values.cast(pa.string()), r"( 00:00:00)?\.0+$", "")
+    if pa.types.is_floating(values.type):
+        values = null_where(pc.is_nan(values), values).cast(pa.float64())
+        exact = pc.less(pc.abs(values), float(MAX_EXACT_INTEGER))  # else it could pass for an id
+        integers = pc.if_else(pc.and_(pc.equal(values, pc.floor(values)), exact), values, None)
+        return pc.coalesce(integers.cast(pa.int64()).cast(pa.string()), values.cast(pa.string()))
+    cells = strip(values.cast(pa.string()))
     if contains(cells, "."):
-        cells = pc.replace_substring_regex(cells, r"^(-?(?:0|[1-9]\d*))\.0*$", r"\1")
-    return null_where(pc.equal(cells, ""), cells)
+        return pc.replace_substring_regex(cells, r"^(-?(?:0|[1-9]\d*))\.0*$", r"\1")
+    return cells
 
 
 def contains(cells: pa.Array, character: str) -> bool:
@@ -81,34 +116,45 @@ def any_match(cells: pa.Array, pattern: str) -> bool:
     return bool(pc.any(pc.match_substring_regex(cells, pattern)).as_py())
 
 
-def has_codes(cells: pa.Array) -> bool:
-    """Return True if some string, such as 007 or 1E2, would lose its identity as a number."""
-    return any_match(cells, _CODE)
-
-
-def loses_digits(cells: pa.Array, numbers: pa.Array) -> bool:
-    """Return True if parsing strings as ``numbers`` may have rounded an integer, such as an id."""
-    if not pa.types.is_floating(numbers.type):
-        return False
-    large = pc.greater_equal(pc.abs(numbers), float(MAX_EXACT_INTEGER))
-    return any_match(cells.filter(large), r"^\s*-?\d{16,20}\s*$")
-
-
 def cast_numbers(cells: pa.Array, *, integers: bool) -> pa.Array | None:
-    """Parse strings as int64, if ``integers`` and possible, or float64; None if one is no number."""
-    if integers and not any(contains(cells, character) for character in ".xX"):  # 0x1F is a code
-        with contextlib.suppress(pa.ArrowInvalid):
-            return cells.cast(pa.int64())
-    try:
-        return cells.cast(pa.float64())
-    except pa.ArrowInvalid:
+    """Parse plain numbers quickly; return None if a string is neither one nor a missing value.
+
+    The result is int64 if ``integers`` is true and that is possible, and float64 otherwise.
+    """
+    if len(cells) > PROBED_CELLS and cast_numbers(cells[:PROBED_CELLS], integers=False) is None:
         return None
+    integers = integers and not any(contains(cells, one) for one in ".xX")  # 0x1F is a code
+    for cleaned in (False, True):
+        cells = without_missing(cells) if cleaned else cells
+        for kind in (pa.int64(), pa.float64()) if integers else (pa.float64(),):
+            with contextlib.suppress(pa.ArrowInvalid):
+                return cells.cast(kind)
+    return None
 
 
-def parse_numbers(cells: pa.Array, *, integers: bool = True) -> pa.Array:
-    """Parse stripped strings as int64 or float64, with nulls for those that are not numbers."""
-    numbers = null_where(pc.invert(pc.match_substring_regex(cells, _NUMBER)), cells)
-    return cast_numbers(numbers, integers=integers)
+def exact_numbers(cells: pa.Array) -> pa.Array | None:
+    """Parse strings like `cast_numbers`, but return None if that would round a long integer."""
+    numbers = cast_numbers(cells, integers=True)
+    if numbers is None or pa.types.is_integer(numbers.type):
+        return numbers
+    large = cells.filter(pc.greater_equal(pc.abs(numbers), float(MAX_EXACT_INTEGER)))
+    return None if any_match(large, r"^\s*-?\d{16,20}\s*$") else numbers
+
+
+def to_native(cells: pa.Array, day: str | None = None) -> pa.Array | None:
+    """Convert strings to numbers or booleans, or to dates if their format ``day`` is given.
+
+    Returns:
+        The values, or None if one would be lost. A code such as 007 or 1E2 would lose its identity.
+    """
+    present = without_missing(cells)
+    if present.null_count == len(present):
+        return pa.nulls(len(present))
+    if day is not None:
+        values = parse_dates(present, day)
+    elif any_match(present, _CODE) or (values := exact_numbers(present)) is None:
+        values = parse_booleans(present)
+    return values if values.null_count == present.null_count else None
 
 
 def parse_booleans(cells: pa.Array) -> pa.Array:
@@ -124,7 +170,7 @@ def parse_dates(cells: pa.Array, day: str) -> pa.Array:
         day: The `strptime` format of the date. ISO 8601 is always accepted too.
     """
     with contextlib.suppress(pa.ArrowInvalid):
-        return cells.cast(TIMESTAMP)
+        return without_missing(cells).cast(TIMESTAMP)
     return _parse_dates(cells, [day])[0]
 
 
@@ -168,3 +214,62 @@ def _parse_dates(cells: pa.Array, days: Sequence[str]) -> list[pa.Array]:
         connection.register("cells", pa.table({"s": cells}))
         result = connection.sql(f"SELECT {', '.join(columns)} FROM cells").to_arrow_table()
     return [column.combine_chunks() for column in result.columns]
+
+
+def matches(strings: pa.Array, pattern: str) -> Mask:
+    """Return a mask of the strings that contain a match of an RE2 pattern."""
+    return to_mask(pc.match_substring_regex(strings, pattern))
+
+
+def to_mask(booleans: pa.Array) -> Mask:
+    """Convert an Arrow boolean array to NumPy, with False for null."""
+    mask: Mask = booleans.fill_null(False).to_numpy(zero_copy_only=False)
+    return mask
+
+
+def to_doubles(numbers: pa.Array) -> Doubles:
+    """Convert an Arrow array of numbers to float64, with NaN for null. It may be read-only."""
+    values: Doubles = numbers.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
+    return values
+
+
+def missing_tokens(strings: pa.Array) -> Mask:
+    """Return a mask of the trimmed strings that denote a missing number or date."""
+    return to_mask(without_missing(strings).is_null())
+
+
+def parse_numbers(strings: pa.Array, decimal: Decimal | None = None, unit: str = "") -> Doubles:
+    """Parse trimmed strings as float64, with NaN for those that are not numbers.
+
+    Args:
+        strings: The cells. "true" and "false" are 1 and 0.
+        decimal: The decimal separator of formatted numbers, which may have currency and percent
+            signs, thousands separators, and parentheses if negative. None accepts only plain numbers.
+        unit: A suffix to ignore, such as "kg".
+    """
+    if unit:
+        strings = pc.utf8_rtrim_whitespace(
+            pc.replace_substring_regex(strings, f"{re.escape(unit)}$", "")
+        )
+    if decimal is not None:
+        strings = null_where(pc.match_substring_regex(strings, _SEPARATE_NUMBERS), strings)
+        strings = pc.replace_substring_regex(strings, _SYMBOLS, "")
+        strings = pc.replace_substring_regex(strings, r"^\((.*)\)$|^−(.*)$", r"-\1\2")
+        ungrouped = pc.replace_substring(strings, "," if decimal == "." else ".", "")
+        strings = pc.if_else(matches(strings, _GROUPED[decimal]), ungrouped, strings)
+        if decimal == ",":
+            strings = pc.if_else(matches(strings, r"\."), None, strings)
+            strings = pc.replace_substring(strings, ",", ".")
+    numbers = pc.if_else(matches(strings, _NUMBER.pattern), strings, None).cast(pa.float64())
+    return to_doubles(pc.coalesce(numbers, parse_booleans(strings).cast(pa.float64())))
+
+
+def to_seconds(moments: pa.Array) -> Doubles:
+    """Convert Arrow timestamps, dates or times to seconds since 1970 in UTC, or since midnight."""
+    if pa.types.is_date(moments.type):
+        moments = moments.cast(pa.timestamp("s"))
+    per_second = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}[moments.type.unit]
+    ticks = moments.view(pa.int32() if moments.type.bit_width == 32 else pa.int64())
+    # Whole seconds, so that a value does not depend on the resolution of its source.
+    seconds = ticks.fill_null(0).to_numpy() // per_second
+    return np.where(to_mask(ticks.is_null()), np.nan, seconds)

@@ -49,9 +49,6 @@ class Files:
         DataError: There is no such file.
     """
 
-    has_types = False
-    skipped = 0
-
     def __init__(self, path: Path, options: ReadOptions, kind: str | None) -> None:
         self.name = str(path)
         self._path = path
@@ -61,6 +58,11 @@ class Files:
         if not self._versions:
             problem = "no file matches" if is_pattern(path) else "cannot be read: it has no files"
             raise DataError(f"{path}: {problem}")
+
+    @property
+    def files(self) -> Sequence[Files]:
+        """These files themselves."""
+        return [self]
 
     @cached_property
     def identity(self) -> str:
@@ -91,7 +93,7 @@ class Files:
             except DataError as error:
                 parts.append(error)
         if first is None:
-            raise DataError(join_problems([str(error) for error in parts], len(parts)))
+            raise DataError(join_problems([str(error) for error in parts]))
         return parts
 
     def check_unchanged(self) -> None:

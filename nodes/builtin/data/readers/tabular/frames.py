@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -34,8 +32,7 @@ class Frame:
     """
 
     named = True
-    has_types = False
-    skipped = 0
+    files = ()
 
     def __init__(self, data: Any, name: str, *, flatten: bool = False) -> None:
         self.name = name
@@ -73,35 +70,18 @@ class Frame:
         """The frame itself."""
         return [self]
 
-    @cached_property
-    def identity(self) -> str:
-        """A digest of the contents."""
-        digest = hashlib.sha256()
-        for batch in self._batches(self.arrow.replace_schema_metadata()):
-            sink = pa.BufferOutputStream()
-            with pa.ipc.new_stream(sink, batch.schema) as writer:
-                writer.write_batch(batch)
-            digest.update(sink.getvalue())
-        return digest.hexdigest()
-
-    def check_unchanged(self) -> None:
-        """Do nothing: the caller owns the frame, and is waiting for it to be read."""
-
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
         """Yield the rows; see `PartReader.scan`."""
-        return self._batches(self.arrow.select(columns))
+        frame = self.arrow.select(columns)
+        rows = max(1, len(frame) * BATCH_BYTES // max(frame.get_total_buffer_size(), BATCH_BYTES))
+        for start in range(0, len(frame), rows):
+            yield pa.concat_batches(frame.slice(start, rows).to_batches())
 
     def locate(self, row: int) -> str:
         """Return the row's zero-based position."""
         return f"row {row}"
-
-    @staticmethod
-    def _batches(frame: pa.Table) -> Iterator[pa.RecordBatch]:
-        rows = max(1, len(frame) * BATCH_BYTES // max(frame.get_total_buffer_size(), BATCH_BYTES))
-        for start in range(0, len(frame), rows):
-            yield pa.concat_batches(frame.slice(start, rows).to_batches())
 
 
 def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str, Any]]:

@@ -58,7 +58,7 @@ def test_standardized_features_have_mean_0_and_variance_1(tmp_path: Path) -> Non
 
 def test_constant_feature_is_left_out(tmp_path: Path) -> None:
     data = load(tmp_path, "7,1,0\n7,2,1\n7,3,0\n7,4,1\n", test=0.0)
-    assert [column.name for column in data.schema.tabular.columns] == ["1"]
+    assert list(data.schema.tabular.columns) == ["1"]
 
 
 def test_classes_are_sorted(tmp_path: Path) -> None:
@@ -109,11 +109,11 @@ def test_separate_test_file(tmp_path: Path) -> None:
             {},
             "line 32: expected 3 columns, found 4: check its delimiters and quotes",
         ),
-        (PLAIN + "1,x,0\n", {}, "line 31: column 1 is 'x', not a number"),
+        (PLAIN + "1,x,0\n", {}, "line 31: column '1' is 'x', not a number"),
         (PLAIN + "1,,0\n", {}, f"line 31: missing value in column 1: {ADVICE}"),
         (PLAIN + "nan,1,0\n", {}, f"line 31: missing value in column 0: {ADVICE}"),
-        (PLAIN + "1,inf,0\n", {}, "line 31: column 1 is inf, not a finite float32"),
-        (PLAIN + "1,1e39,0\n", {}, "line 31: column 1 is 1e+39, not a finite float32"),
+        (PLAIN + "1,inf,0\n", {}, "line 31: column '1' is inf, not a finite float32"),
+        (PLAIN + "1,1e39,0\n", {}, "line 31: column '1' is 1e+39, not a finite float32"),
         (NAMED + "a,1,nan\n", {"label": 0}, f"line 22: missing value in column 'height': {ADVICE}"),
         (NAMED + "a,?,1\n", {"label": 0}, f"line 22: missing value in column 'width': {ADVICE}"),
         (NAMED, {"label": "knd"}, "no column named 'knd' (did you mean 'kind'?)"),

@@ -163,9 +163,7 @@ def test_large_table_is_parsed_once_and_fitted_on_a_uniform_sample(
     ],
 )
 def test_column_selection(tmp_path: Path, keys: dict[str, object], names: list[str]) -> None:
-    assert [
-        column.name for column in load(tmp_path, PEOPLE, **keys).schema.tabular.columns
-    ] == names
+    assert [*load(tmp_path, PEOPLE, **keys).schema.tabular.columns] == names
 
 
 def test_numeric_column_names(tmp_path: Path) -> None:

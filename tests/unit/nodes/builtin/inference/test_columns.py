@@ -12,7 +12,7 @@ import pytest
 from safetensors import safe_open
 
 import nodes
-from nodes.builtin.data.readers.tabular import sql
+from nodes.builtin.data.tabular import sql
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.cli import model as commands
 from nodes.cli.summary import summary
@@ -53,7 +53,7 @@ def test_columns_are_matched_by_name_in_any_order(
     more = {"id": range(ROWS), **reordered, "colour": TABLE["colour"], "note": ["x"] * ROWS}
     np.testing.assert_array_equal(predict(model, tmp_path, text(more)), expected)
     assert "ignoring columns not used in training: 'id', 'note'" in capsys.readouterr().err
-    columns = [column.name for column in model.schema.tabular.columns]
+    columns = list(model.schema.tabular.columns)
     assert (columns, model.schema.tabular.label) == (["a", "b", "size", "new"], "colour")
 
 

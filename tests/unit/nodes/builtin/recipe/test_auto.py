@@ -42,7 +42,7 @@ def test_data_keys_are_inferred_from_a_table(
         "classification of column 'survived' (the last column; --label selects another)" in lines[0]
     )
     assert "--set data.task=regression predicts numbers" in lines[0]
-    assert [column.name for column in load_dataset(data).schema.tabular.columns] == [
+    assert list(load_dataset(data).schema.tabular.columns) == [
         "sex",
         "age",
         "fare",

@@ -6,10 +6,12 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+from nodes.builtin.data import load_dataset
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.readers.tabular.opening import open_files
+from nodes.builtin.data.pipeline.inference import infer_formats, with_numbers
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.tabular.opening import open_files
 from nodes.errors import DataError
 
 
@@ -24,8 +26,16 @@ def source(path: Path, **keys: Any) -> TabularData:
     return open_files(path, ReadOptions(config), kind=config.source, sql=config.sql)
 
 
-def columns(table: TabularData) -> dict[str, list[Any]]:
-    return pa.Table.from_batches(table.batches(), table.schema).to_pydict()
+def stored(data: TabularData) -> dict[str, list[Any]]:
+    """Return the columns as the readers yield them."""
+    return pa.Table.from_batches(data.batches(), data.schema).to_pydict()
+
+
+def columns(data: TabularData) -> dict[str, list[Any]]:
+    """Return the columns, with plain numbers parsed as the pipeline parses them."""
+    rows = pa.Table.from_batches(data.batches(), data.schema)
+    formats = infer_formats(rows)
+    return {n: with_numbers(rows[n], formats.get(n)).to_pylist() for n in rows.column_names}
 
 
 def read(path: Path, **keys: Any) -> dict[str, list[Any]]:
@@ -35,5 +45,6 @@ def read(path: Path, **keys: Any) -> dict[str, list[Any]]:
 def error(path: Path, **keys: Any) -> str:
     with pytest.raises(DataError) as caught:
         read(path, **keys)
+        load_dataset(DataConfig.model_validate({"path": path, **keys}))  # this checks the cells
     assert len(str(caught.value).splitlines()) == 1
     return str(caught.value).removeprefix(f"{path}: ")

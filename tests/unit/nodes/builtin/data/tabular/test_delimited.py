@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from nodes.builtin.data.readers.tabular.opening import open_files
+from nodes.builtin.data import DataConfig, load_dataset
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.tabular.opening import open_files
 from tests.unit.nodes.builtin.data.tabular.reading import columns, error, read, source, write
 
 TABLE = {"a": [n / 4 for n in range(30)], "b": list(range(30, 0, -1)), "y": ["red", "grün"] * 15}
@@ -115,12 +116,17 @@ def test_skipped_rows_are_counted_and_the_others_keep_their_lines(
 ) -> None:
     bad = {10: "x,1", 5000: "1", 5001: '"1,2', 5003: "inf,1", 8000: "1,2,3", 8998: "oops,1"}
     lines = [bad.get(n, f"{n},{n % 2}") for n in range(9000)]
-    table = source(write(tmp_path / "t.csv", "a,b\n" + "\n".join(lines)), on_error="skip")
-    kept = [n for n in range(9000) if n not in bad]
-    assert columns(table)["a"] == kept
-    assert (table.rows, table.skipped) == (8994, 6)
-    assert "skipped 6 of 9,000 rows (data.on_error), such as" in capsys.readouterr().err
-    for row in (0, 9, 10, 4999, 5000, 8993):
+    path = write(tmp_path / "t.csv", "a,b\n" + "\n".join(lines))
+    data = load_dataset(DataConfig(path=path, on_error="skip", test=0.0, standardize=False))
+    assert data.train_x[:, 0].tolist() == [n for n in range(9000) if n not in bad]
+    report = capsys.readouterr().err
+    assert "skipped 3 of 9,000 rows (data.on_error), such as" in report
+    assert f"left out 3 of 8,997 rows as invalid (data.on_error), such as {path}: line 12" in report
+    table, kept = (
+        source(path, on_error="skip"),
+        [n for n in range(9000) if n not in (5000, 5001, 8000)],
+    )
+    for row in (0, 9, 10, 4999, 5000, 8996):
         assert table.locate(row).endswith(f"line {kept[row] + 2}")
 
 

@@ -10,8 +10,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.readers.tabular.opening import open_files
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.tabular.opening import open_files
 from nodes.errors import DataError
 from paramserver.errors import NotReady
 from tests.unit.nodes.builtin.data.tabular.reading import columns, error, read, source, write
@@ -58,26 +58,24 @@ def test_all_bad_files_are_listed_or_skipped(
     assert "b.csv: line 3: expected 2 columns" in problems
     assert "c.csv: its columns differ from those of a.csv in 'y', 'z'" in problems
     assert "d.csv: not a text file" in problems
-    assert "e.csv: line 3: column 'x' is 'oops', not a number" in problems
-    assert source(tmp_path, on_error="skip").rows == 52
+    assert source(tmp_path, on_error="skip").rows == 53
     report = capsys.readouterr().err
     assert "unreadable in 2 files" in report
-    assert "skipped 2 of 54 rows" in report
+    assert "skipped 1 of 54 rows" in report
 
 
 def test_identity_changes_with_the_files_and_the_format_keys(tmp_path: Path) -> None:
     path = write(tmp_path / "a.csv", "x,y\n1,2\n")
-    first = source(tmp_path).identity
-    assert source(tmp_path, test=0.5).identity == first
-    seen = {first, source(tmp_path, header=False).identity}
-    seen.add(source(tmp_path, sql="FROM data").identity)
+    first = source(tmp_path).files[0].identity
+    assert source(tmp_path, test=0.5).files[0].identity == first
+    seen = {first, source(tmp_path, header=False).files[0].identity}
     status = path.stat()
     while path.stat().st_ctime_ns == status.st_ctime_ns:
         write(path, "x,y\n1,3\n")
         os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
-    seen.add(source(tmp_path).identity)
+    seen.add(source(tmp_path).files[0].identity)
     write(tmp_path / "b.csv", "x,y\n1,2\n")
-    assert len({*seen, source(tmp_path).identity}) == 5
+    assert len({*seen, source(tmp_path).files[0].identity}) == 4
 
 
 @pytest.mark.parametrize("name", ["a.csv", "b.csv"])

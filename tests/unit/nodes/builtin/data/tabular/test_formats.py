@@ -10,7 +10,14 @@ import pytest
 from sklearn.datasets import dump_svmlight_file, load_svmlight_file
 
 from nodes.builtin.data.readers import decompression
-from tests.unit.nodes.builtin.data.tabular.reading import columns, error, read, source, write
+from tests.unit.nodes.builtin.data.tabular.reading import (
+    columns,
+    error,
+    read,
+    source,
+    stored,
+    write,
+)
 
 
 def test_json_lines_have_the_keys_of_all_objects(tmp_path: Path) -> None:
@@ -41,8 +48,14 @@ def test_json_lines_have_the_keys_of_all_objects(tmp_path: Path) -> None:
         ('{"a": {"c": 1}, "a.c": 1}', "'a.c' names both a column and a field"),
         ('{"a":' + "[" * 200 + "]" * 200 + "}", "lines 1 to 1: "),
         ('{"a":' + "[" * 5000 + "]" * 5000 + "}", "a value is nested too deeply"),
-        ('{"a": 1}\n{"a": 1e39}', "line 2: column 'a' is 1e+39, not a finite float32"),
-        ('{"a": 1}\n{"a": 1e999}', "line 2: column 'a' is inf, not a finite float32"),
+        (
+            '{"a": 1, "y": 0}\n{"a": 1e39, "y": 1}\n{"a": 2, "y": 0}',
+            "line 2: column 'a' is 1e+39, not a finite float32",
+        ),
+        (
+            '{"a": 1, "y": 0}\n{"a": 1e999, "y": 1}\n{"a": 2, "y": 0}',
+            "line 2: column 'a' is inf, not a finite float32",
+        ),
     ],
     ids=lambda value: value[:20],
 )
@@ -53,9 +66,12 @@ def test_json_lines_errors(tmp_path: Path, text: str, message: str) -> None:
 @pytest.mark.parametrize(
     ("name", "text"), [("t.jsonl", '{"a": 1}\n{"a"\n7\n{"a": 2}'), ("t.svm", "1 1:1\nx\n1 2\n2")]
 )
-def test_malformed_lines_can_be_skipped(tmp_path: Path, name: str, text: str) -> None:
+def test_malformed_lines_can_be_skipped(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, text: str
+) -> None:
     table = source(write(tmp_path / name, text), on_error="skip")
-    assert (columns(table)[table.names[-1]], table.skipped) == ([1, 2], 2)
+    assert columns(table)[table.names[-1]] == [1, 2]
+    assert "skipped 2 of 4 rows" in capsys.readouterr().err
     assert table.locate(1).endswith("line 4")
 
 
@@ -63,7 +79,7 @@ def test_parquet_keeps_names_that_differ_in_case(tmp_path: Path) -> None:
     data = {"a": [1], "A": [2.5], "h": np.array([0.5], np.float16), "u": [np.uint64(2**63 + 1)]}
     pq.write_table(pa.table(data), tmp_path / "t.pq")
     table = source(tmp_path / "t.pq").select(text=["u"])
-    assert columns(table) == {"a": [1], "A": [2.5], "h": [0.5], "u": [str(2**63 + 1)]}
+    assert stored(table) == {"a": [1], "A": [2.5], "h": [0.5], "u": [str(2**63 + 1)]}
 
 
 def test_parquet_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,7 +98,7 @@ def test_parquet_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 def test_libsvm_rows_stay_sparse(tmp_path: Path) -> None:
     text = "+1 1:0.5 2000000000:2 # one\n\n# nothing\n-1 qid:7\t2:1\n-1\n+1 3:-4e1 1:+1 \n"
     table = source(write(tmp_path / "t.svm", text)).select(text=["label"])
-    assert columns(table) == {
+    assert stored(table) == {
         "features": [[(1, 0.5), (2_000_000_000, 2)], [(2, 1)], [], [(3, -40), (1, 1)]],
         "label": ["1", "-1", "-1", "1"],
     }

@@ -10,8 +10,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.readers.tabular.opening import open_files, open_frame
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.tabular.opening import open_files, open_frame
 from nodes.builtin.data.tabular.selection import choose_features
 from tests.unit.nodes.builtin.data.tabular.reading import columns
 

@@ -5,9 +5,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nodes.builtin.data.readers.tabular.opening import open_frame
+from nodes.builtin.data import DataConfig
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from tests.unit.nodes.builtin.data.tabular.reading import columns, error, read, source, write
+from nodes.builtin.data.tabular.opening import open_frame
+from nodes.builtin.data.tabular.training import identify_tabular
+from tests.unit.nodes.builtin.data.tabular.reading import (
+    columns,
+    error,
+    source,
+    stored,
+    write,
+)
 
 ORDERS = "customer,day,amount,code\n1,31.01.2024,10,007\n2,01.02.2024,5.5,7\n1,02.02.2024,NA,1E2\n"
 
@@ -25,7 +33,7 @@ def test_join_window_and_filter(orders: Path) -> None:
                city::ENUM('Graz', 'Linz') AS kind
         FROM data JOIN 'customers.csv' ON customer = id WHERE day > '2024-01-01' ORDER BY day;
     """
-    assert read(orders, sql=sql) == {
+    assert stored(source(orders, sql=sql)) == {
         "city": ["Graz", "Linz", "Graz"],
         "month": [1, 2, 2],
         "total": [10, 5.5, 10],
@@ -35,15 +43,18 @@ def test_join_window_and_filter(orders: Path) -> None:
         "decimal": [1.1] * 3,
         "kind": ["Graz", "Linz", "Graz"],
     }
-    before = source(orders, sql=sql).identity
+    before = identify_tabular(DataConfig(path=orders, sql=sql))
     write(orders.with_name("customers.csv"), "id;city\n1;Wien\n")
-    assert source(orders, sql=sql).identity != before
+    assert identify_tabular(DataConfig(path=orders, sql=sql)) != before
 
 
-def test_the_query_can_repair_values_that_training_would_reject(tmp_path: Path) -> None:
+def test_the_query_can_repair_values_that_training_would_reject(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = write(tmp_path / "t.jsonl", '{"a": "x", "u": {"age": 3}}\n{"a": 2}\nbroken\n')
     table = source(path, sql="SELECT try_cast(a AS INT) AS a, u.age FROM data", on_error="skip")
-    assert (columns(table), table.skipped) == ({"a": [None, 2], "age": [3, None]}, 1)
+    assert stored(table) == {"a": [None, 2], "age": [3, None]}
+    assert "skipped 1 of 3 rows" in capsys.readouterr().err
 
 
 def test_results_are_reproducible(rng: np.random.Generator) -> None:
@@ -60,7 +71,10 @@ def test_results_are_reproducible(rng: np.random.Generator) -> None:
         ("SELECT amont FROM data", 'Referenced column "amont" not found'),
         ("SELECT (code || 'x')::INT FROM data", "data.sql: Conversion Error"),
         ("FROM data WHERE false", "(after data.sql): contains no rows"),
-        ("SELECT 1 / 0 AS x", "(after data.sql): row 0: column 'x' is inf"),
+        (
+            "SELECT 1 / range AS x, range % 2 FROM range(9)",
+            "(after data.sql): row 0: column 'x' is inf",
+        ),
         ("FROM data, 'absent.csv'", "absent.csv: no such file"),
         ("FROM data WHERE day < current_date", "current_date differs from run to run"),
         ("FROM data USING SAMPLE 10%", "a sample needs a seed"),

@@ -1,19 +1,32 @@
-"""Column types hold for all rows, and are the same for files and data frames."""
+"""Readers yield text or stored types, which the pipeline reads alike from every source."""
 
 import datetime
 import json
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nodes.builtin.data.readers.tabular.opening import open_frame
+from nodes.builtin.data import DataConfig, load_dataset
+from nodes.builtin.data.pipeline.inference import infer_formats
+from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.tabular.model_inputs import load_pipeline
+from nodes.builtin.data.tabular.opening import open_frame
 from nodes.errors import DataError
-from tests.unit.nodes.builtin.data.tabular.reading import columns, error, read, source, write
+from tests.harness.tables import feature_names, read_inputs
+from tests.unit.nodes.builtin.data.tabular.reading import (
+    columns,
+    error,
+    read,
+    source,
+    stored,
+    write,
+)
 
 pytestmark = pytest.mark.usefixtures("small_batches")
 
@@ -27,7 +40,21 @@ TABLE = {
 
 
 def column(tmp_path: Path, cells: list[Any]) -> Path:
-    return write(tmp_path / "t.csv", "a,b\n" + "".join(f'"{cell}",0\n' for cell in cells))
+    return write(
+        tmp_path / "t.csv", "a,b\n" + "".join(f'"{cell}",{n % 2}\n' for n, cell in enumerate(cells))
+    )
+
+
+def parsed(data: Any, name: str = "a") -> list[Any]:
+    """Return a column as the pipeline reads it: as text, numbers or dates."""
+    rows = data.sample(100_000)
+    inferred = infer_formats(rows).get(name)
+    if inferred is None or inferred.input.kind == "category":
+        return rows[name].to_pylist()
+    values = [None if np.isnan(v) else v for v in inferred.input.read(rows[name], ValueCounts())]
+    if inferred.input.kind == "number":
+        return values
+    return [v and datetime.datetime(1970, 1, 1) + datetime.timedelta(seconds=v) for v in values]
 
 
 def test_all_origins_agree(tmp_path: Path) -> None:
@@ -39,10 +66,11 @@ def test_all_origins_agree(tmp_path: Path) -> None:
     tables = [source(tmp_path / f"t.{suffix}") for suffix in ("csv", "parquet", "jsonl")]
     tables += [open_frame(data, ReadOptions()) for data in (TABLE, frame, pa.table(TABLE))]
     for table in tables:
-        assert table.schema == pa.table(TABLE).schema
-        assert columns(table) == TABLE
+        assert columns(table)["id"] == TABLE["id"]
+        for name in ("width", "color", "round", "when"):
+            assert parsed(table, name) == TABLE[name]
         text = ["width", "id", "round"]
-        assert columns(table.select(text, text=text)) == {
+        assert stored(table.select(text, text=text)) == {
             "width": ["0.5", None, "2"],
             "id": ["1152921504606846976", "1152921504606846977", "3"],
             "round": ["True", "False", "True"],
@@ -52,7 +80,8 @@ def test_all_origins_agree(tmp_path: Path) -> None:
 def test_times_and_durations_agree(tmp_path: Path) -> None:
     table = pa.table({"at": [datetime.time(12, 5)], "took": [datetime.timedelta(minutes=1)]})
     pq.write_table(table, tmp_path / "t.parquet")
-    expected = read(write(tmp_path / "t.csv", "at,took\n12:05:00,60\n"))
+    text = source(write(tmp_path / "t.csv", "at,took\n12:05:00,60\n"))
+    expected = {name: parsed(text, name) for name in text.names}
     assert read(tmp_path / "t.parquet") == columns(open_frame(table, ReadOptions())) == expected
 
 
@@ -64,13 +93,6 @@ def test_polars_frames() -> None:
     assert columns(open_frame(frame, ReadOptions())) == TABLE | {"tags": [["a"], [], None]}
 
 
-def test_frame_identity_follows_its_contents() -> None:
-    def identity(data: object) -> str:
-        return open_frame(data, ReadOptions()).identity
-
-    assert identity(TABLE) == identity(dict(TABLE)) != identity(TABLE | {"id": [1, 2, 3]})
-
-
 def test_frames_with_mixed_objects_and_unequal_columns() -> None:
     assert columns(open_frame({"a": [1, "2.5", None]}, ReadOptions())) == {"a": [1, 2.5, None]}
     assert columns(open_frame({"a": 1, "b": "x"}, ReadOptions())) == {"a": [1], "b": ["x"]}
@@ -80,9 +102,9 @@ def test_frames_with_mixed_objects_and_unequal_columns() -> None:
 
 def test_codes_are_exact_as_text(tmp_path: Path) -> None:
     codes = ["007", "7", "01", "1E2", "100", "NaN", "9007199254740993", "1_1"]
-    assert columns(source(column(tmp_path, codes)).select(text=["a"]))["a"] == codes
+    assert stored(source(column(tmp_path, codes)).select(text=["a"]))["a"] == codes
     versions = ["1.10", "1.1"]
-    assert columns(source(column(tmp_path, versions)).select(text=["a"]))["a"] == versions
+    assert stored(source(column(tmp_path, versions)).select(text=["a"]))["a"] == versions
 
 
 @pytest.mark.parametrize(
@@ -111,9 +133,8 @@ def test_codes_are_exact_as_text(tmp_path: Path) -> None:
 def test_late_values_decide_the_type(
     tmp_path: Path, cells: list[Any], first: object, last: object
 ) -> None:
-    values = read(column(tmp_path, cells))["a"]
+    values = parsed(source(column(tmp_path, cells)))
     assert (len(values), values[0], values[-1]) == (len(cells), first, last)
-    assert type(values[0]) is type(first)
 
 
 def test_a_rare_word_among_numbers_or_dates_is_an_error(tmp_path: Path) -> None:
@@ -129,11 +150,23 @@ def test_a_rare_word_among_numbers_or_dates_is_an_error(tmp_path: Path) -> None:
     )
 
 
-def test_required_types(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="line 3: column 'a' is 'x', not a number"):
-        columns(source(column(tmp_path, ["true", "x"])).select(numbers=["a"]))
-    with pytest.raises(DataError, match="row 1: column 'a' is 'x', not a date"):
-        columns(open_frame({"a": ["", "x"]}, ReadOptions()).select(dates={"a": None}))
+def test_readers_leave_text_to_the_pipeline(tmp_path: Path) -> None:
+    path = write(tmp_path / "t.csv", "n,day,flag\n007,2024-01-31,true\nNA, ,false\n")
+    expected = {"n": ["007", "NA"], "day": ["2024-01-31", None], "flag": ["true", "false"]}
+    assert stored(source(path)) == expected
+
+
+def test_later_data_is_read_with_the_training_types(tmp_path: Path) -> None:
+    rows = "".join(f"{n / 4},2024-01-{n % 28 + 1:02},{n % 30:05},{n % 2}\n" for n in range(300))
+    path = write(tmp_path / "t.csv", f"a,day,zip,y\n{rows}")
+    schema = load_dataset(DataConfig(path=path)).schema
+    row = {"a": "1", "day": "2024-01-05", "zip": "00007"}
+    x = read_inputs(row, schema)[0]
+    assert x[0, feature_names(schema).index("zip=7")] == 1
+    np.testing.assert_array_equal(read_inputs(row | {"zip": 7, "a": "true"}, schema)[0], x)
+    for name, kind in (("a", "number"), ("day", "date"), ("zip", "number")):
+        with pytest.raises(DataError, match=f"row 0: column '{name}' is 'x', not a {kind}"):
+            read_inputs(row | {name: "x"}, schema)
 
 
 @pytest.mark.parametrize(
@@ -152,17 +185,23 @@ def test_required_types(tmp_path: Path) -> None:
     ],
 )
 def test_date_formats(text: str, expected: str) -> None:
-    dates = columns(open_frame({"a": [text]}, ReadOptions()))["a"]
+    dates = parsed(open_frame({"a": [text]}, ReadOptions()))
     assert dates == [datetime.datetime.fromisoformat(expected)]
 
 
-def test_the_training_format_resolves_ambiguous_dates(capsys: pytest.CaptureFixture[str]) -> None:
-    formats = open_frame({"a": ["31/01/2024"]}, ReadOptions()).date_formats
-    later = open_frame({"a": ["01/02/2024"]}, ReadOptions())
-    assert columns(later.select(dates=formats))["a"] == [datetime.datetime(2024, 2, 1)]
-    assert not capsys.readouterr().err
-    assert columns(later)["a"] == [datetime.datetime(2024, 1, 2)]
-    assert "reading the dates in column 'a' as %m/%d/%Y" in capsys.readouterr().err
+def test_the_training_format_resolves_ambiguous_dates(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def train(days: list[str]) -> Any:
+        return load_dataset(DataConfig(path=column(tmp_path, days * 10))).schema
+
+    schema = train(["31/01/2024", "15/03/2024", "01/02/2024"])
+    assert load_pipeline(schema.tabular).inputs[0].format == "%d/%m/%Y"
+    x = read_inputs({"a": ["01/02/2024", "2024-02-01"]}, schema)[0]
+    np.testing.assert_array_equal(x[0], x[1])
+    assert "ambiguous" not in capsys.readouterr().err
+    train(["01/02/2024", "03/04/2024", "05/06/2024"])
+    assert "ambiguous dates such as '01/02/2024', read as %m/%d/%Y" in capsys.readouterr().err
 
 
 def test_lists_and_unsupported_types(tmp_path: Path) -> None:
@@ -171,12 +210,12 @@ def test_lists_and_unsupported_types(tmp_path: Path) -> None:
     pq.write_table(pa.table({"v": vectors, "s": [[{"x": 1}]] * 2, "b": [[[1]]] * 2}), path)
     assert columns(source(path).select(["v"])) == {"v": [[1, 2], [3, 4]]}
     assert error(path).endswith("drop them with --set data.drop=s,b")
-    pq.write_table(pa.table({"v": [[1.0], None, [2.0, float("inf")]]}), path)
-    assert error(path).startswith("row 2: column 'v' has a value that is not a finite float32")
+    pq.write_table(pa.table({"v": [[1.0, 3.0], None, [2.0, float("inf")]], "y": [0, 1, 0]}), path)
+    assert error(path).startswith("row 2: column 'v' contains inf, not a finite float32")
 
 
 def test_version_numbers_are_not_dates(tmp_path: Path) -> None:
     text = "version,day\n1.2.10,1.02.10\n1.2.11,1.02.11\n2.10.12,2.10.12\n"
-    table = read(write(tmp_path / "a.csv", text))
-    assert table["version"] == ["1.2.10", "1.2.11", "2.10.12"]
-    assert [day.month for day in table["day"]] == [2, 2, 10]
+    data = source(write(tmp_path / "a.csv", text))
+    assert parsed(data, "version") == ["1.2.10", "1.2.11", "2.10.12"]
+    assert [day.month for day in parsed(data, "day")] == [2, 2, 10]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cached_property
@@ -11,15 +10,18 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from nodes.builtin.data.readers.tabular import database
-from nodes.builtin.data.readers.tabular.columns import simplify
+from nodes.builtin.data.pipeline.inference import infer_formats
+from nodes.builtin.data.readers.tabular import cells, database
+from nodes.builtin.data.readers.tabular.columns import common_type, simplify
 from nodes.builtin.data.readers.tabular.nested import find_leaves
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
+from paramserver.base.wording import echo
 
 MAIN_TABLE = "data"
+SAMPLE_ROWS = 50_000
 _IRREPRODUCIBLE = frozenset(
     {
         *("now", "today", "current_date", "current_time", "current_timestamp", "ago"),
@@ -49,7 +51,6 @@ class Query:
     """
 
     named = True
-    has_types = True
 
     def __init__(
         self,
@@ -59,16 +60,10 @@ class Query:
         options: ReadOptions,
     ) -> None:
         self.name = f"{main.name} (after data.sql)"
-        self.skipped = 0
         self._sql = sql
         self._scratch = options.scratch
         self._tables = {MAIN_TABLE: main} | {name: open_file(name) for name in _find_files(sql)}
-
-    @cached_property
-    def identity(self) -> str:
-        """A digest of the query, its tables and the version of DuckDB."""
-        key = [self._sql, duckdb.__version__, [table.identity for table in self._tables.values()]]
-        return hashlib.sha256(json.dumps(key).encode()).hexdigest()
+        self.files = [files for source in self._tables.values() for files in source.files]
 
     @property
     def parts(self) -> Sequence[Query]:
@@ -79,9 +74,6 @@ class Query:
     def names(self) -> Sequence[str]:
         """The columns of the result. The first use runs the query."""
         return self._result[0]
-
-    def check_unchanged(self) -> None:
-        """Do nothing: each table was checked when it was parsed."""
 
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
@@ -99,7 +91,7 @@ class Query:
         with database.private_database(self._scratch) as connection:
             try:
                 for name, table in self._tables.items():
-                    self._load(connection, name, table)
+                    _load(connection, name, table)
                 connection.execute("SELECT setseed(0)").fetchall()
                 connection.execute("SET enable_progress_bar = false")
                 connection.execute(
@@ -118,12 +110,43 @@ class Query:
                 raise DataError(f"data.sql: {database.summarize(error)}") from None
         return names, spool
 
-    def _load(self, connection: duckdb.DuckDBPyConnection, name: str, table: TabularData) -> None:
-        """Copy a table into the database, which can then plan joins by size and spill to disk."""
-        with table.select(lossless=True) as rows:
-            batches = pa.RecordBatchReader.from_batches(rows.schema, rows.batches())
-            connection.from_arrow(batches).create(database.identifier(name))
-            self.skipped += rows.skipped
+
+def _load(connection: duckdb.DuckDBPyConnection, name: str, source: TabularData) -> None:
+    """Copy data into the database, which can then plan joins by size and spill to disk.
+
+    A query needs typed columns. Text becomes numbers, booleans or dates if the pipeline takes it for
+    such, and if no cell is lost. Otherwise it stays text, which the query can repair with `try_cast`.
+    """
+    with source.select(any_type=True) as data:
+        texts = [field.name for field in data.schema if pa.types.is_string(field.type)]
+        days = {}
+        for column, inferred in infer_formats(data.sample(SAMPLE_ROWS).select(texts)).items():
+            if inferred.input.kind != "category":
+                days[column] = inferred.input.format if inferred.input.kind == "date" else None
+            if inferred.remark:
+                echo(f"{data.name}: column {column!r} {inferred.remark}")
+        types = dict.fromkeys(days, pa.null())
+        for batch in data.batches():
+            for column in list(types):
+                if (values := cells.to_native(batch[column], days[column])) is None:
+                    del types[column]
+                else:
+                    types[column] = common_type(types[column], values.type)
+        types = {one: pa.float64() if t == pa.null() else t for one, t in types.items()}
+        schema = pa.schema({field.name: types.get(field.name, field.type) for field in data.schema})
+
+        def convert(column: str, values: pa.Array) -> pa.Array:
+            if column in types:
+                native: Any = cells.to_native(values, days[column])
+                return native.cast(types[column], safe=False)
+            return cells.to_text(values) if pa.types.is_string(values.type) else values
+
+        batches = (
+            pa.record_batch(list(map(convert, schema.names, batch.columns)), schema=schema)
+            for batch in data.batches()
+        )
+        reader = pa.RecordBatchReader.from_batches(schema, batches)
+        connection.from_arrow(reader).create(database.identifier(name))
 
 
 def _find_files(sql: str) -> list[str]:
