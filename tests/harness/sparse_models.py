@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 
 from nodes.builtin.data import Dataset, Schema
+from nodes.builtin.data.arrays.assemble import from_arrays
 from nodes.builtin.data.encoded import Encoded, Sparse
-from nodes.builtin.data.preparation.assemble import from_arrays
 from nodes.builtin.data.schema import IdSchema
 
 NOISE = 0.1

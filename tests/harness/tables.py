@@ -11,8 +11,9 @@ import numpy as np
 
 import nodes
 from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
+from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
-from nodes.builtin.inference.inputs import InputOptions, open_inputs
+from nodes.builtin.inference.inputs import open_inputs
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.file import DATA_KEY, write_model
@@ -41,8 +42,10 @@ def read_inputs(
     data: object, schema: Schema, *, labeled: bool = False, label: Any = None, **keys: Any
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the preprocessed features that a model would get, and the labels if ``labeled``."""
-    options = InputOptions(DataConfig.model_validate({"source": "digits", **keys}), label)
-    with open_inputs(data, schema, options, labeled=labeled) as inputs:
+    options = InputOptions(
+        DataConfig.model_validate({"source": "digits", **keys}), label, labeled=labeled
+    )
+    with open_inputs(data, schema, options) as inputs:
         xs, ys, _ = zip(*inputs.batches, strict=True)
     return np.concatenate(xs), np.concatenate(ys) if labeled else np.empty(0)
 

@@ -368,6 +368,11 @@ class DataConfig(Section):
             )
 
     @property
+    def paths(self) -> list[Path]:
+        """Those of `path`, `test_path` and `validation_path` that are set."""
+        return [path for key in SOURCE_KEYS if (path := getattr(self, key)) is not None]
+
+    @property
     def needs_listing(self) -> bool:
         """True if `path` is a prefix in an object store, whose format only its objects can tell."""
         return self.source is None and isinstance(self.path, ObjectUrl) and not self.path.suffix

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from nodes.builtin.data.config import Task
 from nodes.builtin.data.images.format import ImageFormat
+from nodes.builtin.data.label_encoding import LabelEncoder
 from nodes.builtin.data.transforms.scaling import Transform
 from nodes.builtin.data.transforms.target import TargetScale
 
@@ -110,3 +111,8 @@ class Schema:
         if self.task == "regression":
             return ()
         return self.class_names or tuple(str(number) for number in range(self.outputs))
+
+    @property
+    def label_encoder(self) -> LabelEncoder | None:
+        """Maps the labels of later data to the model's classes; None in a regression."""
+        return LabelEncoder(self.labels, accept_indices=True) if self.labels else None

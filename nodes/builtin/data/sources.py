@@ -1,34 +1,99 @@
-"""Loads the dataset that a `DataConfig` describes, including the bundled datasets."""
+"""Opens data of every kind: to train on it, and to apply a trained model to it.
+
+`open_source` is the only place that chooses between the kinds. A new kind implements
+`interface.Source`, and gets a line there.
+"""
 
 from __future__ import annotations
 
-import gzip
-import io
-from collections.abc import Callable, Mapping
+import contextlib
+from collections.abc import Iterator
 from dataclasses import asdict
-from importlib import resources
-from importlib.resources.abc import Traversable
 from pathlib import Path
+from typing import Any
 
-import numpy as np
-
-from nodes.builtin.data.config import SOURCE_KEYS, TABULAR_FORMATS, DataConfig
+from nodes.builtin.data.arrays.source import ArraySource
+from nodes.builtin.data.config import (
+    SOURCE_KEYS,
+    TABULAR_FORMATS,
+    DataConfig,
+    SourceFormat,
+    infer_source,
+)
 from nodes.builtin.data.dataset import Dataset
-from nodes.builtin.data.images.load import load_images
+from nodes.builtin.data.images.folders import list_media
+from nodes.builtin.data.images.source import ImageSource
+from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation, Source
 from nodes.builtin.data.paths import exists, pattern_root
-from nodes.builtin.data.preparation.assemble import Examples, assemble
 from nodes.builtin.data.preparation.caching import identify_files, load_prepared
-from nodes.builtin.data.readers.idx import find_images_file, find_labels_file
-from nodes.builtin.data.readers.mnist import find_mnist, load_mnist
-from nodes.builtin.data.readers.npz import load_npz
-from nodes.builtin.data.remote.mirror import Mirror, local_sources
+from nodes.builtin.data.readers.in_memory import is_frame, is_pair
+from nodes.builtin.data.remote.mirror import Mirror, local_path, local_sources
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.text.reader import load_text
-from nodes.builtin.data.text.shakespeare import find_shakespeare
+from nodes.builtin.data.text.source import TextSource
 from nodes.errors import DataError
 from paramserver.checkpoint.storage.urls import ObjectUrl
+from paramserver.config.sections import expand_path
 
-DIGITS_SCALE = 1.0 / 16.0
+
+def open_source(data: Any, kind: str) -> Source:
+    """Return the source for some data, without reading it yet.
+
+    Args:
+        data: A local path, data in memory, or None for a built-in dataset.
+        kind: Its format, as in `data.source`.
+    """
+    if kind in TABULAR_FORMATS:
+        from nodes.builtin.data.tabular.source import TabularSource  # slow to import
+
+        return TabularSource(data)
+    if kind == "images":
+        return ImageSource(data)
+    return TextSource(data) if kind == "text" else ArraySource(data)
+
+
+@contextlib.contextmanager
+def read_for_model(data: Any, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
+    """Open data for prediction or evaluation. Tabular data and images need bounded memory.
+
+    Args:
+        data: A path or a URL, a data frame or a dict of columns. Without labels also an array or a
+            list of rows; with labels also ``(x, y)``.
+        schema: The model's schema.
+        options: How to read the data.
+
+    Raises:
+        DataError: The data is missing or invalid, or does not match the model.
+    """
+    with contextlib.ExitStack() as stack:
+        if isinstance(data, str | Path):
+            try:
+                data = expand_path(data)
+            except ValueError as error:
+                raise DataError(str(error)) from None
+            data = stack.enter_context(local_path(data))
+        elif options.labeled and not (is_frame(data) or is_pair(data)):
+            raise DataError(
+                f"data: expected a file, a data frame or arrays (x, y), not {type(data).__name__}"
+            )
+        kind = _input_format(data, schema, options)
+        if options.sql is not None and kind not in TABULAR_FORMATS:
+            raise DataError("--sql applies only to tabular data")
+        yield stack.enter_context(open_source(data, kind).read(schema, options))
+
+
+def _input_format(data: Any, schema: Schema, options: InputOptions) -> SourceFormat:
+    """Return a format of the right kind for a model's input, by its suffix and the training data."""
+    if schema.tabular is not None:
+        return "csv"
+    if not isinstance(data, Path):
+        return "csv" if is_frame(data) and (options.labeled or options.sql is not None) else "npz"
+    if schema.positions > 1:
+        return "text"
+    if data.suffix.lower() in (".npz", ".npy"):
+        return "npz"
+    if infer_source(data) in TABULAR_FORMATS:
+        return "csv"
+    return "images" if list_media(data) else "mnist"
 
 
 def load_dataset(
@@ -53,55 +118,29 @@ def load_dataset(
     inherited: object = None
     if base is not None and base.tabular is not None and config.kind in TABULAR_FORMATS:
         inherited = [asdict(base.tabular), base.labels]
-    base, directories = base if inherited else None, set[str]()
+    preparation = Preparation(base if inherited else None, choose_sparse, set())
+
+    def prepare() -> Dataset:
+        with local_sources(config) as local:
+            return open_source(local.path, local.kind).prepare(local, preparation)
+
     return load_prepared(
         config,
         lambda: (files := _identify(config)) and [files, inherited],
-        lambda: _prepare(config, base, directories, choose_sparse),
-        directories,
+        prepare,
+        preparation.directories,
         choose_sparse=choose_sparse,
     )
 
 
-def _prepare(
-    config: DataConfig, base: Schema | None, directories: set[str], choose_sparse: bool
-) -> Dataset:
-    with local_sources(config) as local:
-        if local.kind not in TABULAR_FORMATS:
-            return _LOADERS[local.kind](local)
-        from nodes.builtin.data.tabular.training import prepare_tabular  # slow to import
-
-        return prepare_tabular(local, base, directories, choose_sparse=choose_sparse)
-
-
 def _identify(config: DataConfig) -> object:
-    """Return the identity of the files that a loader reads; see `load_prepared`."""
-    urls = {key: url for key in SOURCE_KEYS if isinstance(url := getattr(config, key), ObjectUrl)}
-    if urls:
-        return _identify_with_urls(config, urls)
-    if config.kind in TABULAR_FORMATS:
-        from nodes.builtin.data.tabular.training import identify_tabular  # slow to import
-
-        return identify_tabular(config)
-    path = config.path
-    if config.kind == "mnist":
-        path = find_mnist(config)
-    elif config.kind == "text" and path is None:
-        path = find_shakespeare(config.root)
-    paths = [path, config.test_path, config.validation_path]
-    if config.kind == "mnist" and config.validation_path is not None:
-        paths.append(find_labels_file(find_images_file(config.validation_path)))
-    return identify_files(path for path in paths if path is not None)
-
-
-def _identify_with_urls(config: DataConfig, urls: Mapping[str, ObjectUrl]) -> object:
-    """Identify objects by their ETags, so that a cached dataset needs no download."""
-    if config.sql is not None:  # it may read further files, which only its table can list
-        with local_sources(config) as local:
-            return _identify(local)
-    paths = (getattr(config, key) for key in SOURCE_KEYS if key not in urls)
-    files = identify_files(path for path in paths if path is not None)
-    return files and [files, *(Mirror(url).identity for url in urls.values())]
+    """Return the identity of the files that training reads; see `load_prepared`."""
+    urls = [path for path in config.paths if isinstance(path, ObjectUrl)]
+    if urls and config.sql is None:  # ETags need no download, but a query may name further files
+        files = identify_files(path for path in config.paths if not isinstance(path, ObjectUrl))
+        return files and [files, *(Mirror(url).identity for url in urls)]
+    with local_sources(config) as local:
+        return open_source(local.path, local.kind).identify(local)
 
 
 def resolve_paths(config: DataConfig) -> DataConfig:
@@ -134,39 +173,3 @@ def _not_found_message(path: Path, root: Path | None) -> str:
     return (
         f"{name}: no such file: set PARAMSERVER_DATA to the directory that contains {name.parent}/"
     )
-
-
-def _bundled(name: str) -> Traversable:
-    """Return a data file that is shipped with the package."""
-    return resources.files("nodes.builtin.data") / "bundled" / name
-
-
-def _load_digits(config: DataConfig) -> Dataset:
-    """Load the 1,797 8x8 images of handwritten digits (UCI; Alpaydin and Kaynak 1998)."""
-    text = gzip.decompress(_bundled("digits.csv.gz").read_bytes()).decode("ascii")
-    values = np.loadtxt(io.StringIO(text), delimiter=",", dtype=np.uint8)
-    rows = Examples(values[:, :-1], values[:, -1].astype(np.int32))
-    pixels = config.rescale_pixels is not False
-    return assemble(
-        "digits", config, rows, outputs=10, shape=(8, 8), pixels=pixels, scale=DIGITS_SCALE
-    )
-
-
-def _load_iris(config: DataConfig) -> Dataset:
-    """Load the Iris dataset (Fisher 1936): 150 examples, 4 features, 3 classes."""
-    with _bundled("iris.csv").open(encoding="ascii") as file:
-        names = tuple(file.readline().strip().split(",")[2:])
-        values = np.loadtxt(file, delimiter=",", dtype=np.float64)
-    rows = Examples(values[:, :-1], values[:, -1].astype(np.int32))
-    pixels = config.rescale_pixels is True
-    return assemble("iris", config, rows, outputs=3, shape=(4,), pixels=pixels, class_names=names)
-
-
-_LOADERS: dict[str, Callable[[DataConfig], Dataset]] = {
-    "digits": _load_digits,
-    "iris": _load_iris,
-    "mnist": load_mnist,
-    "npz": load_npz,
-    "images": load_images,
-    "text": load_text,
-}

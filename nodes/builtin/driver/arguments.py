@@ -7,16 +7,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import cast
 
+from nodes.builtin.data.arrays.saving import write_arrays, write_minibatches
 from nodes.builtin.data.dataset import Dataset
-from nodes.builtin.data.readers.arrays import (
+from nodes.builtin.data.readers.in_memory import (
     InMemoryData,
+    is_batched,
     is_frame,
     is_spark_frame,
     is_sparse_matrix,
     is_stream,
-    write_arrays,
+    peek,
 )
-from nodes.builtin.data.readers.minibatches import is_batched, peek, write_minibatches
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.recipe.config import Recipe, TrainConfig

@@ -9,7 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
 
-from nodes.builtin.data.readers.arrays import (
+from nodes.builtin.data.readers.in_memory import (
     InMemoryData,
 )
 from nodes.builtin.driver.arguments import keyword_flags, open_recipe, sort_sources, source_name

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.data.config import PATH_KEYS
-from nodes.builtin.data.readers.arrays import DataFrame, is_frame
+from nodes.builtin.data.readers.in_memory import DataFrame, is_frame
 from nodes.builtin.inference.baseline import find_warnings
 from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
 from nodes.builtin.inference.metric_state import MetricState, compute_state, merge_states
@@ -73,8 +73,8 @@ def evaluate_model(
     schema = trained.schema
     with contextlib.ExitStack() as stack:
         if data is not None:
-            options = trained.input_options(label, header, sql)
-            inputs = stack.enter_context(open_inputs(data, schema, options, labeled=True))
+            options = replace(trained.input_options(label, header, sql), labeled=True)
+            inputs = stack.enter_context(open_inputs(data, schema, options))
             in_memory = "a data frame" if is_frame(data) else "arrays"
             description = str(data) if isinstance(data, str | Path) else in_memory
         else:

@@ -15,10 +15,11 @@ from pydantic import ValidationError
 
 from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig, infer_source, parse_column
 from nodes.builtin.data.encoded import IdBatch, Labels, fits_float32
+from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.label_encoding import label_key
-from nodes.builtin.data.readers.arrays import DataFrame
+from nodes.builtin.data.readers.in_memory import DataFrame
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.inference.inputs import InputBatches, InputOptions, open_inputs
+from nodes.builtin.inference.inputs import InputBatches, open_inputs
 from nodes.builtin.models.file import MODEL_FILE, SavedModel, map_rows, read_model
 from nodes.builtin.models.forward import Forward, HostForward
 from nodes.builtin.models.model import Model

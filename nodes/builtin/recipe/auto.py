@@ -16,10 +16,10 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data import Dataset, Schema, load_dataset
+from nodes.builtin.data.arrays.npz import read_y
 from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.label_encoding import label_key
-from nodes.builtin.data.readers.npz import read_y
 from nodes.builtin.data.remote.mirror import local_sources
 from nodes.builtin.data.sources import resolve_paths
 from nodes.builtin.models.file import read_model, read_tabular_schema

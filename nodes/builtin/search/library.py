@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from nodes.builtin.data.readers.arrays import InMemoryData
+from nodes.builtin.data.readers.in_memory import InMemoryData
 from nodes.builtin.driver.arguments import (
     RecipeSource,
     keyword_flags,

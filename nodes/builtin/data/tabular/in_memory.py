@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -12,12 +11,14 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nodes.builtin.data.readers.arrays import (
+from nodes.builtin.data.readers.in_memory import (
     SPARSE_COLUMN,
     is_frame,
     is_ray_dataset,
     is_sparse_matrix,
     is_stream,
+    require_absent,
+    writing,
 )
 from nodes.builtin.data.readers.tabular.frames import Frame
 from nodes.builtin.data.readers.tabular.ray_data import stream_dataset
@@ -26,7 +27,6 @@ from nodes.builtin.data.schema import TabularSchema
 from nodes.builtin.data.tabular.selection import list_names
 from nodes.errors import DataError
 from paramserver.base.wording import pluralize
-from paramserver.errors import NotReady, UserError
 
 DEFAULT_LABEL = "label"
 SPARSE_CHUNK_ROWS = 1 << 16
@@ -179,25 +179,14 @@ def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
         keys["data.label"] = label
     for key, frames, path in zip(("data.path", "data.test_path"), files, paths, strict=False):
         keys[key] = str(path)
-        if os.path.lexists(path):  # before a long stream is read
-            raise UserError(f"{path} already exists: use another run directory")
-        _write_parquet(iter(frames), path)
-    return keys
-
-
-def _write_parquet(frames: Iterator[pa.Table], path: Path) -> None:
-    """Write one or more tables with the same schema to a new file."""
-    first = next(frames)  # this reads a whole stream, whose own errors must pass unchanged
-    try:
-        with path.open("xb") as file, pq.ParquetWriter(file, first.schema.remove_metadata()) as out:
-            for frame in chain([first], frames):
-                out.write_table(frame)
-    except BaseException as error:
-        path.unlink(missing_ok=True)
-        if isinstance(error, OSError):
-            raise NotReady(
-                f"cannot write {path}: {error.strerror}: check the free space and permissions"
-            ) from error
-        if isinstance(error, pa.ArrowException):
+        require_absent(path)
+        rest = iter(frames)
+        first = next(rest)  # this reads a whole stream, whose own errors must pass unchanged
+        try:
+            schema = first.schema.remove_metadata()
+            with writing(path), path.open("xb") as file, pq.ParquetWriter(file, schema) as out:
+                for frame in chain([first], rest):
+                    out.write_table(frame)
+        except pa.ArrowException as error:
             raise DataError(f"data: cannot be stored as Parquet: {error}") from None
-        raise
+    return keys

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import lru_cache
-from typing import Self
 
 import numpy as np
 import pyarrow as pa
 
-from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
-from nodes.builtin.data.label_encoding import LabelEncoder
+from nodes.builtin.data.interface import InputOptions, ModelInputs
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import CellError, ValueCounts
@@ -52,89 +51,61 @@ def pipeline_encoder(
     return encode
 
 
-class ModelInputs:
-    """A table's rows as a model's preprocessed inputs. A context manager; iterate over it once.
+@contextlib.contextmanager
+def read_as_trained(
+    source: TabularData, schema: Schema, options: InputOptions, paths: ImagePaths
+) -> Iterator[ModelInputs]:
+    """Parse tabular data, and provide its rows as a model's preprocessed inputs.
 
-    Iteration yields features with their labels, in the table's order and in bounded memory, and
-    ends by printing what was imputed, clipped, not recognized or left out.
+    After the last chunk, it prints what was imputed, clipped, not recognized or left out.
 
     Args:
-        data: The table, not yet parsed.
-        schema: The model's schema. One without a table takes a column of numbers per feature.
-        config: `missing` and `on_error`, which apply only if ``labeled``.
-        labeled: Read the labels too. Otherwise they are None, and no row is ever left out.
-        label: The label column, if it is not where it was in training.
-        paths: Finds the images that the table names; by default in the current directory.
-        known_ids: The model's ids, to count the others.
-
-    Attributes:
-        rows: The number of rows, including any that iteration leaves out.
+        source: The data, not yet parsed.
+        schema: The model's schema. A model of arrays takes a column of numbers per feature.
+        options: How to read the rows. Their `sql` is already part of ``source``.
+        paths: Finds the images that the data names.
 
     Raises:
         DataError: A column is missing, or a value is invalid.
     """
-
-    def __init__(
-        self,
-        data: TabularData,
-        schema: Schema,
-        config: DataConfig,
-        *,
-        labeled: bool,
-        label: str | int | None = None,
-        paths: ImagePaths | None = None,
-        known_ids: KnownIds | None = None,
-    ) -> None:
-        known = schema.tabular or _unnamed_numbers(schema.features)
-        self._names, found = match_columns(data, known, label)
-        # Only a pipeline needs the training names; without one, errors show the table's own.
-        self._known = list(known.columns) if schema.tabular else self._names
-        if labeled and found is None:
-            name = f" {known.label!r}" if known.named and label is None else ""
-            raise DataError(f"{data.name}: has no label column{name}, which evaluation requires")
-        found = found if labeled else None
-        classes = schema.task == "classification"
-        inputs = [Input(name=name, kind="number") for name in self._names]
-        if schema.tabular is not None:
-            trained = zip(self._names, load_pipeline(schema.tabular).inputs, strict=True)
-            inputs = [source.model_copy(update={"name": name}) for name, source in trained]
-        labels = [] if found is None else [found]
-        self._data = data.select(
-            [*self._names, *labels],
-            text=[*(one.name for one in inputs if one.path != "{}"), *(labels if classes else ())],
-            exact=[one.name for one in inputs if not one.is_plain_number],
+    known = schema.tabular or _unnamed_numbers(schema.features)
+    names, label = match_columns(source, known, options.label)
+    if options.labeled and label is None:
+        name = f" {known.label!r}" if known.named and options.label is None else ""
+        raise DataError(f"{source.name}: has no label column{name}, which evaluation requires")
+    labels = [label] if label is not None and options.labeled else []
+    if schema.tabular is None:  # errors then show the names that the data has
+        inputs, trained_names = [Input(name=name, kind="number") for name in names], names
+        width, encode = schema.features, _array_encoder(schema)
+    else:
+        pipeline, trained_names = load_pipeline(known), list(known.columns)
+        pairs = zip(pipeline.inputs, names, strict=True)
+        inputs = [one.model_copy(update={"name": name}) for one, name in pairs]
+        width, encode = (
+            pipeline.dense_width,
+            pipeline_encoder(schema, pipeline, paths, options.known_ids),
         )
-        self.rows = self._data.rows
-        self._target = None
-        if found is not None:
-            if not classes and (count := count_targets(self._data, found)) != schema.outputs:
-                raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
-            encoder = LabelEncoder(schema.labels, accept_indices=True) if classes else None
-            self._target = Target(found, encoder, schema.outputs)
-        self._reader = RowReader(self._data, self._names, inputs, self._target, config)
-        if schema.tabular is None:
-            self._width, self._encode = schema.features, _array_encoder(schema)
-        else:
-            pipeline = load_pipeline(schema.tabular)
-            self._width = pipeline.dense_width
-            self._encode = pipeline_encoder(schema, pipeline, paths or ImagePaths(), known_ids)
+    text = [one.name for one in inputs if one.path != "{}"] + (labels if schema.labels else [])
+    exact = [one.name for one in inputs if not one.is_plain_number]
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._data.close()
-
-    def __iter__(self) -> Iterator[tuple[Encoded, Labels | None]]:
-        for chunk in self._reader.chunks(self._width):
-            y = None
-            if self._target is not None:
-                chunk, y = self._reader.labels(chunk)
+    def chunks(reader: RowReader) -> Iterator[tuple[Encoded, Labels | None]]:
+        for complete in reader.chunks(width):
+            chunk, y = reader.labels(complete) if labels else (complete, None)
             if len(chunk):
-                renamed = chunk.batch.select(self._names).rename_columns(self._known)
-                valid, x = self._reader.encode(replace(chunk, batch=renamed), self._encode)
+                renamed = chunk.batch.select(names).rename_columns(trained_names)
+                valid, x = reader.encode(replace(chunk, batch=renamed), encode)
                 yield x, None if y is None else y[valid]
-        self._reader.finish()
+        reader.finish()
+
+    with source.select([*names, *labels], text=text, exact=exact) as data:
+        target = Target(labels[0], schema.label_encoder, schema.outputs) if labels else None
+        if (
+            target
+            and not schema.labels
+            and (count := count_targets(data, target.name)) != schema.outputs
+        ):
+            raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
+        yield ModelInputs(data.rows, chunks(RowReader(data, names, inputs, target, options.config)))
 
 
 def _unnamed_numbers(features: int) -> TabularSchema:

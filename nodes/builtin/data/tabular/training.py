@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import duckdb
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
@@ -23,13 +22,13 @@ from nodes.builtin.data.config import DataConfig, dataset_name
 from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
 from nodes.builtin.data.encoded import Labels
 from nodes.builtin.data.error_messages import translate_file_errors
+from nodes.builtin.data.interface import InputOptions, Preparation
 from nodes.builtin.data.label_encoding import LabelEncoder, label_key
 from nodes.builtin.data.paths import find_files
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
 from nodes.builtin.data.pipeline.inference import InferredType, infer_formats
 from nodes.builtin.data.pipeline.inputs import is_string, plain_array
-from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers.tabular.cells import is_missing_token
@@ -40,9 +39,9 @@ from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.fine_tuning import inherit_pipeline
 from nodes.builtin.data.tabular.image_paths import ImagePaths, first_step
 from nodes.builtin.data.tabular.model_inputs import (
-    ModelInputs,
     load_pipeline,
     pipeline_encoder,
+    read_as_trained,
 )
 from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
@@ -57,33 +56,15 @@ SAMPLE_ROWS = 200_000
 """The most rows from which types are inferred, and to which the pipeline is fitted."""
 
 
-def identify_tabular(config: DataConfig) -> object:
-    """Return the identity of all that `prepare_tabular` reads, without parsing a table."""
-    paths = [path for path in (config.path, config.test_path, config.validation_path) if path]
-    return [
-        [f.identity for path in paths for f in open_split(config, path, ReadOptions(config)).files],
-        duckdb.__version__,
-        identify_files(path for path in paths if path.is_file()),  # by content, if they are small
-    ]
-
-
-def prepare_tabular(
-    config: DataConfig, base: Schema | None, directories: set[str], *, choose_sparse: bool
-) -> Dataset:
+def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
     """Split and encode the table `data.path`, and any test and validation tables.
-
-    Args:
-        config: A recipe's `data` section.
-        base: The schema of a model to fine-tune, whose preprocessing and classes are kept.
-        directories: Collects the directories of the images that the tables name.
-        choose_sparse: Decide by the data instead of by `data.sparse`.
 
     Raises:
         DataError: A table is missing or invalid. The message names the file, line and column.
         NotReady: The cache cannot be written.
     """
     assert config.path is not None
-    name = dataset_name(config.path)
+    name, (base, choose_sparse, directories) = dataset_name(config.path), preparation
     _check_held_out_files(config, config.path)
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(Cache.default().scratch())
@@ -113,8 +94,10 @@ def prepare_tabular(
             if path is not None:
                 other = open_split(config, path, options)
                 paths = ImagePaths(path, directories)
-                with ModelInputs(other, schema, config, labeled=True, paths=paths) as inputs:
-                    for x, y in inputs:
+                with read_as_trained(
+                    other, schema, InputOptions(config, labeled=True), paths
+                ) as inputs:
+                    for x, y in inputs.chunks:
                         assert y is not None
                         writer.add(split, x, y)
         return writer.finish()

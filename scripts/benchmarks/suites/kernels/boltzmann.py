@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from nodes.builtin.data.preparation.assemble import from_arrays
+from nodes.builtin.data.arrays.assemble import from_arrays
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.models import Model
 from nodes.builtin.models.pretraining.config import PretrainConfig

@@ -14,7 +14,7 @@ from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.lists import Index
 from nodes.builtin.data.pipeline.values import Ragged, Strings, Tokens, Value, ValueCounts
-from nodes.builtin.data.readers.arrays import SPARSE_COLUMN
+from nodes.builtin.data.readers.in_memory import SPARSE_COLUMN
 from paramserver.base.arrays import Doubles
 
 

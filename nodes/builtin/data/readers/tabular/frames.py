@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from nodes.builtin.data.readers.arrays import is_spark_frame
+from nodes.builtin.data.readers.in_memory import is_spark_frame
 from nodes.builtin.data.readers.tabular.database import BATCH_BYTES
 from nodes.builtin.data.readers.tabular.nested import find_leaves
 from nodes.builtin.data.readers.tabular.parts import Reject, unique_names

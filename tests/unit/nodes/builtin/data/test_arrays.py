@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
-from nodes.builtin.data.readers.arrays import write_arrays
-from nodes.builtin.data.readers.rows import read_features
+from nodes.builtin.data.arrays.saving import write_arrays
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.errors import DataError
+from tests.harness.tables import read_inputs
 
 ROWS = 40
 
@@ -177,8 +177,8 @@ def test_channels_last_images_are_converted(path: Path, rng: np.random.Generator
     first = load(path, {"x": images, "y": y}, test=0.0)
     last = load(path, {"x": images.transpose(0, 2, 3, 1), "y": y}, test=0.0)
     assert (first.shape, first.fingerprint()) == (last.shape, last.fingerprint())
-    x = read_features(path, last.schema)
-    np.testing.assert_array_equal(x, last.train_x)
+    x = read_inputs(path, last.schema)[0]
+    np.testing.assert_array_equal(x, last.transform.apply(last.train_x))
 
 
 def test_in_memory_dataset_supports_validation_split(path: Path) -> None:

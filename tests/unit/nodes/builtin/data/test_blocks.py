@@ -13,10 +13,10 @@ import pytest
 from safetensors.numpy import load_file
 
 from nodes.builtin.data import DataConfig, Dataset, IdBatch, IdSchema, Schema, load_dataset
+from nodes.builtin.data.arrays.assemble import from_arrays
 from nodes.builtin.data.blocks import order, store
 from nodes.builtin.data.encoded import Encoded, Sparse, offsets
 from nodes.builtin.data.preparation import caching, writer
-from nodes.builtin.data.preparation.assemble import from_arrays
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers import decompression
 from nodes.builtin.data.transforms import scaling

@@ -11,7 +11,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from nodes.builtin.data.readers.minibatches import is_batched, write_minibatches
+from nodes.builtin.data.arrays.saving import write_minibatches
+from nodes.builtin.data.readers.in_memory import is_batched
 from nodes.builtin.data.readers.numpy_files import read_npz
 from nodes.errors import DataError
 

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import DataConfig, load_dataset
-from nodes.builtin.data.readers import mnist as mnist_module
+from nodes.builtin.data.arrays import mnist as mnist_module
 from nodes.builtin.data.readers.idx import read_idx
 from nodes.errors import DataError
 

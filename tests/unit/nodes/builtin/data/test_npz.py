@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
+from nodes.builtin.data.arrays.saving import write_arrays
 from nodes.builtin.data.readers import decompression
-from nodes.builtin.data.readers.arrays import write_arrays
-from nodes.builtin.data.readers.rows import read_features
 from nodes.errors import DataError
 from paramserver.errors import UserError
+from tests.harness.tables import read_inputs
 
 X = np.arange(60, dtype=np.float64).reshape(20, 3)
 Y = np.arange(20) % 4
@@ -203,7 +203,7 @@ def test_malformed_header_errors(path: Path, data: bytes, message: str) -> None:
     schema = Schema("regression", (1,), 1)
     for read in (
         lambda: load_dataset(DataConfig(path=path)),
-        lambda: read_features(other, schema),
+        lambda: read_inputs(other, schema),
     ):
         with pytest.raises(DataError) as caught:
             read()
@@ -229,7 +229,7 @@ def test_pickled_array_is_not_unpickled(path: Path, tmp_path: Path) -> None:
     with pytest.raises(DataError, match="array 'x' contains objects, expected numbers"):
         load_dataset(DataConfig(path=path))
     with pytest.raises(DataError, match="contains objects, expected numbers"):
-        read_features(tmp_path / "x.npy", Schema("regression", (1,), 1))
+        read_inputs(tmp_path / "x.npy", Schema("regression", (1,), 1))
     assert not (tmp_path / "owned").exists()
     np.load(tmp_path / "x.npy", allow_pickle=True)
     assert (tmp_path / "owned").exists(), "the exploit is real"

@@ -11,9 +11,10 @@ import pytest
 from scipy import sparse
 
 from nodes.builtin.data import DataConfig, IdBatch, Schema, load_dataset
+from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.pipeline.config import Step
 from nodes.builtin.data.tabular import training
-from nodes.builtin.inference.inputs import InputOptions, open_inputs
+from nodes.builtin.inference.inputs import open_inputs
 from nodes.errors import DataError
 from tests.harness.tables import csv_text, load_text
 from tests.unit.nodes.builtin.data.pipeline.test_ids import expected_id
@@ -21,7 +22,7 @@ from tests.unit.nodes.builtin.data.test_blocks import entries
 
 
 def read_entries(data: Any, schema: Schema, *, labeled: bool = False) -> list[Any]:
-    with open_inputs(data, schema, InputOptions(), labeled=labeled) as inputs:
+    with open_inputs(data, schema, InputOptions(labeled=labeled)) as inputs:
         return entries(IdBatch.concatenate([b.ids for b in inputs.batches if b.ids is not None]))
 
 

@@ -8,12 +8,12 @@ import pytest
 from pydantic import ValidationError
 
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
-from nodes.builtin.data.readers.rows import read_features, read_labeled
-from nodes.builtin.data.text.reader import read_text
+from nodes.builtin.data.text.source import read_text
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.errors import DataError
 from nodes.run.sampling import permutation
 from paramserver.config.error_messages import format_first_error
+from tests.harness.tables import read_inputs
 
 TEXT = "The quick brown fox,\nthe lazy dog.\n" * 40
 
@@ -105,14 +105,14 @@ def test_separate_validation_and_test_files(tmp_path: Path) -> None:
 
 def test_evaluation_uses_the_training_vocabulary(tmp_path: Path) -> None:
     data = load(write_text(tmp_path), context_length=8)
-    other, config = write_text(tmp_path, TEXT[50:80], "b.txt"), DataConfig(source="digits")
-    rows = read_labeled(other, data.schema, config)
-    assert as_text(data, np.asarray(rows.x).reshape(-1)) == TEXT[50:74]
-    assert as_text(data, rows.y.reshape(-1)) == TEXT[51:75]
+    other = write_text(tmp_path, TEXT[50:80], "b.txt")
+    x, y = read_inputs(other, data.schema, labeled=True)
+    assert as_text(data, x.astype(int).reshape(-1)) == TEXT[50:74]
+    assert as_text(data, y.reshape(-1)) == TEXT[51:75]
     with pytest.raises(DataError, match="paramserver generate"):
-        read_features(other, data.schema)
+        read_inputs(other, data.schema)
     with pytest.raises(DataError, match=r"b\.txt: has 8 characters, but a context length of 8"):
-        read_labeled(write_text(tmp_path, TEXT[:8], "b.txt"), data.schema, config)
+        read_inputs(write_text(tmp_path, TEXT[:8], "b.txt"), data.schema, labeled=True)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
-from nodes.builtin.data.preparation.assemble import from_arrays
+from nodes.builtin.data.arrays.assemble import from_arrays
 from nodes.builtin.inference.metric_state import deserialize_state
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.worker.compute import ModelCompute

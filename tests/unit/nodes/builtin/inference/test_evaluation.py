@@ -12,7 +12,7 @@ from sklearn.linear_model import LogisticRegression
 
 import nodes
 from nodes.builtin.data import DataConfig, load_dataset
-from nodes.builtin.data.readers.arrays import write_arrays
+from nodes.builtin.data.arrays.saving import write_arrays
 from nodes.builtin.models import Model
 from nodes.builtin.models.file import write_model
 from nodes.builtin.recipe.loading import load_recipe

@@ -15,7 +15,7 @@ from safetensors.numpy import load_file, save_file
 
 import nodes
 from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
-from nodes.builtin.data.readers.arrays import write_arrays
+from nodes.builtin.data.arrays.saving import write_arrays
 from nodes.builtin.inference.evaluation import _load_recipe_dataset
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.file import write_model

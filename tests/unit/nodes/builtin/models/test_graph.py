@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 import nodes
 from nodes.builtin.data import Dataset, Schema
-from nodes.builtin.data.preparation.assemble import from_arrays
+from nodes.builtin.data.arrays.assemble import from_arrays
 from nodes.builtin.data.transforms.scaling import Transform
 from nodes.builtin.data.transforms.target import TargetScale
 from nodes.builtin.models import Model, ModelConfig

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.builtin.data.encoded import FLOAT32_MAX
-from nodes.builtin.data.readers.arrays import SPARSE_COLUMN
+from nodes.builtin.data.readers.in_memory import SPARSE_COLUMN
 from nodes.builtin.data.readers.tabular import cells, database
 from nodes.builtin.data.readers.tabular.formats.lines import LineNumbers, find_line, read_lines
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject

@@ -13,9 +13,10 @@ import pytest
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.data.config import AugmentConfig
 from nodes.builtin.data.images.augmentation import with_augmentation
+from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.pipeline.config import Step
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
-from nodes.builtin.inference.inputs import InputOptions, open_inputs
+from nodes.builtin.inference.inputs import open_inputs
 from nodes.errors import DataError
 
 pillow = pytest.importorskip("PIL.Image", reason="Pillow is not installed")

@@ -11,8 +11,9 @@ import pytest
 
 from nodes.builtin.data import DataConfig, Dataset, Schema, Transform, load_dataset
 from nodes.builtin.data.images.decoding import decode_image
+from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.pipeline.config import Step
-from nodes.builtin.inference.inputs import InputOptions, open_inputs
+from nodes.builtin.inference.inputs import open_inputs
 from nodes.errors import DataError
 from paramserver.errors import NotReady
 from tests.harness.images import touch
@@ -279,8 +280,8 @@ def test_corrupt_image_error_names_the_file(
 
 
 def read_inputs(path: Path, schema: Schema, *, labeled: bool = False, **keys: Any) -> list[Any]:
-    options = InputOptions(DataConfig(source="digits", **keys))
-    with open_inputs(path, schema, options, labeled=labeled) as inputs:
+    options = InputOptions(DataConfig(source="digits", **keys), labeled=labeled)
+    with open_inputs(path, schema, options) as inputs:
         return [(x, y) for x, y, _ in inputs.batches]
 
 

@@ -43,8 +43,11 @@ def read(path: Path, **keys: Any) -> dict[str, list[Any]]:
 
 
 def error(path: Path, **keys: Any) -> str:
-    with pytest.raises(DataError) as caught:
+    def train() -> None:
         read(path, **keys)
         load_dataset(DataConfig.model_validate({"path": path, **keys}))  # this checks the cells
+
+    with pytest.raises(DataError) as caught:
+        train()
     assert len(str(caught.value).splitlines()) == 1
     return str(caught.value).removeprefix(f"{path}: ")

@@ -8,7 +8,7 @@ import pytest
 from nodes.builtin.data import DataConfig
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.tabular.opening import open_frame
-from nodes.builtin.data.tabular.training import identify_tabular
+from nodes.builtin.data.tabular.source import TabularSource
 from tests.unit.nodes.builtin.data.tabular.reading import (
     columns,
     error,
@@ -43,9 +43,9 @@ def test_join_window_and_filter(orders: Path) -> None:
         "decimal": [1.1] * 3,
         "kind": ["Graz", "Linz", "Graz"],
     }
-    before = identify_tabular(DataConfig(path=orders, sql=sql))
+    before = TabularSource(orders).identify(DataConfig(path=orders, sql=sql))
     write(orders.with_name("customers.csv"), "id;city\n1;Wien\n")
-    assert identify_tabular(DataConfig(path=orders, sql=sql)) != before
+    assert TabularSource(orders).identify(DataConfig(path=orders, sql=sql)) != before
 
 
 def test_the_query_can_repair_values_that_training_would_reject(

@@ -1,7 +1,8 @@
-"""Reads text files and encodes their characters as vocabulary indices."""
+"""Text as a source: reads files and encodes their characters as vocabulary indices."""
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -9,11 +10,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from nodes.builtin.data.arrays.source import scaled_chunks
 from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.blocks.manifest import SPLITS
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import Encoded
+from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation, Source
+from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers.text_files import encoding_error, open_text
 from nodes.builtin.data.schema import Schema
@@ -30,6 +34,33 @@ MAX_VOCAB_SIZE = 1 << 16
 
 Codes = npt.NDArray[Any]
 """A text as vocabulary indices [characters], uint8 or uint16."""
+
+
+class TextSource(Source):
+    """A text file, or a directory of them, for a character-level language model."""
+
+    def identify(self, config: DataConfig) -> object:
+        """Identify the files, which are Tiny Shakespeare by default."""
+        return identify_files([config.path or find_shakespeare(config.root), *config.paths])
+
+    def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
+        """Prepare the text; see `load_text`."""
+        return load_text(config)
+
+    @contextlib.contextmanager
+    def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
+        """Cut the text into input and target windows that do not overlap, in the model's vocabulary."""
+        if not options.labeled:
+            raise DataError(
+                f"{self.data}: a language model cannot predict on a file: "
+                "use `paramserver generate` or `paramserver evaluate`"
+            )
+        _, text = read_text(
+            self.data, options.config.encoding or "utf-8", "".join(schema.class_names)
+        )
+        _check_length(text, schema.positions, f"{self.data}:")
+        x, y = disjoint_windows(text, schema.positions)
+        yield ModelInputs(len(x), scaled_chunks(x, y, schema))
 
 
 def load_text(config: DataConfig) -> Dataset:
@@ -79,17 +110,6 @@ def disjoint_windows(text: Codes, context: int) -> tuple[Codes, Codes]:
     windows = max(len(text) - 1, 0) // context
     used = windows * context
     return text[:used].reshape(windows, context), text[1 : used + 1].reshape(windows, context)
-
-
-def read_windows(path: Path, schema: Schema, config: DataConfig) -> tuple[Codes, Codes]:
-    """Return the non-overlapping input and target windows of a text, in a model's vocabulary.
-
-    Raises:
-        DataError: As for `read_text`, or the text is too short for one window.
-    """
-    _, text = read_text(path, config.encoding or "utf-8", "".join(schema.class_names))
-    _check_length(text, schema.positions, f"{path}:")
-    return disjoint_windows(text, schema.positions)
 
 
 def _check_length(text: Codes, context: int, location: str) -> None:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import numpy as np
 
+from nodes.builtin.data.arrays.assemble import Examples, assemble
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
-from nodes.builtin.data.preparation.assemble import Examples, assemble
 from nodes.builtin.data.readers.idx import find_images_file, find_labels_file, read_idx
 from nodes.errors import DataError
 from paramserver_kernels.device.cache import preferred_directory, user_directory

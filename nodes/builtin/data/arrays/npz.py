@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from nodes.builtin.data.arrays.assemble import Examples, RowView, assemble
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import RawFeatures, fits_float32
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder, label_key
-from nodes.builtin.data.preparation.assemble import Examples, RowView, assemble
 from nodes.builtin.data.readers.numpy_files import array_names, array_shape, read_npz
 from nodes.builtin.data.transforms.scaling import chunks
 from nodes.errors import DataError

@@ -1,13 +1,11 @@
-"""Writes an iterable of ``(x, y)`` minibatches to an .npz file, one minibatch at a time."""
+"""Writes arrays or minibatches to an .npz file, from which a run can be resumed and evaluated."""
 
 from __future__ import annotations
 
 import contextlib
-import os
 import tempfile
 import zipfile
-from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from collections.abc import Iterable
 from pathlib import Path
 from typing import IO, Any
 
@@ -15,26 +13,86 @@ import numpy as np
 import numpy.typing as npt
 from numpy.lib import format as npy
 
-from nodes.builtin.data.readers.arrays import is_frame, is_ray_dataset, to_array
+from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
+from nodes.builtin.data.readers.in_memory import (
+    InMemoryData,
+    is_frame,
+    is_pair,
+    require_absent,
+    to_array,
+    writing,
+)
+from nodes.builtin.data.transforms.scaling import Transform
 from nodes.errors import DataError
-from paramserver.errors import NotReady, UserError
+
+ARRAY_NAMES = ("x", "y", "x_test", "y_test")
 
 
-def is_batched(data: object) -> bool:
-    """Return True for an iterable of minibatches or of tables. Does not start to iterate."""
-    if isinstance(data, list | tuple):  # as opposed to (x, y) and (x, y, x_test, y_test)
-        return bool(data) and all(
-            _is_pair(item) and all(getattr(part, "ndim", 0) for part in item) for item in data
+def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:
+    """Write in-memory data to a new .npz file.
+
+    A `Dataset` is written already preprocessed, and the returned keys disable further preprocessing.
+
+    Args:
+        data: The dataset or arrays.
+        path: The file to create.
+
+    Returns:
+        The recipe values that load the file, by dotted key.
+
+    Raises:
+        DataError: ``data`` is a text dataset, or is not arrays of numbers or strings.
+        UserError: The file already exists.
+        NotReady: The disk is full, or the directory is not writable.
+    """
+    keys: dict[str, object] = {"data.source": "npz", "data.path": str(path)}
+    if isinstance(data, Dataset):
+        if data.schema.ids is not None:
+            raise DataError("data: a sparse Dataset cannot be passed in memory: set data.path")
+        if data.schema.positions > 1:
+            raise DataError("data: a text Dataset cannot be passed in memory: set data.path")
+        arrays = _dataset_arrays(data)
+        keys["data.task"], keys["data.standardize"] = data.task, False
+        keys["data.rescale_pixels"] = arrays["x"].dtype == np.uint8
+        keys["data.standardize_target"] = False
+        if data.task == "classification":
+            keys["data.classes"] = data.outputs
+        if not len(data.test):
+            keys["data.test"] = 0.0  # the default would hold out a test split
+    else:
+        arrays = validate_arrays(data)
+    require_absent(path)
+    with writing(path), path.open("xb") as file:
+        np.savez(file, **arrays)  # type: ignore[arg-type]
+    return keys
+
+
+def validate_arrays(data: object) -> dict[str, npt.NDArray[Any]]:
+    """Return ``(x, y)`` or ``(x, y, x_test, y_test)`` as arrays by name, or raise `DataError`."""
+    if not isinstance(data, list | tuple) or len(data) not in (2, 4):
+        raise DataError(
+            "data: expected (x, y), (x, y, x_test, y_test) or a Dataset, "
+            f"not {type(data).__name__}"
+            + (f" of {len(data)}" if isinstance(data, list | tuple) else "")
+            + (": pass a file as data__path=" if isinstance(data, str | Path) else "")
         )
-    whole = isinstance(data, str | bytes) or hasattr(data, "__array__") or is_frame(data)
-    return isinstance(data, Iterable) and not whole and not is_ray_dataset(data)
+    return {name: to_array(given, name) for name, given in zip(ARRAY_NAMES, data, strict=False)}
 
 
-def peek(batches: Iterable[Any]) -> tuple[bool, Iterator[Any]]:
-    """Return whether ``batches`` has minibatches and not tables, and an iterator over all of it."""
-    rest = iter(batches)
-    first = list(islice(rest, 1))
-    return any(isinstance(item, list | tuple) for item in first), chain(first, rest)
+def _dataset_arrays(data: Dataset) -> dict[str, npt.NDArray[Any]]:
+    """Return the preprocessed splits by name. 8-bit pixels stay raw, since loading rescales them."""
+    arrays: dict[str, npt.NDArray[Any]] = {}
+    for suffix, split in {
+        "": data.train,
+        "_test": data.test,
+        "_validation": data.validation,
+    }.items():
+        x = split.features()
+        if x.dtype == np.uint8 and data.transform != Transform(scale=PIXEL_SCALE):
+            x = data.transform.apply(x)
+        if len(x):
+            arrays |= {f"x{suffix}": x.reshape(len(x), *data.shape), f"y{suffix}": split.labels()}
+    return arrays
 
 
 def write_minibatches(batches: Iterable[Any], path: Path) -> dict[str, object]:
@@ -54,10 +112,9 @@ def write_minibatches(batches: Iterable[Any], path: Path) -> dict[str, object]:
         UserError: The file already exists.
         NotReady: The disk is full, or the directory is not writable.
     """
-    if os.path.lexists(path):  # before a long stream is read
-        raise UserError(f"{path} already exists: use another run directory")
+    require_absent(path)
     with contextlib.ExitStack() as stack:
-        with _writing(path):
+        with writing(path):
             x, y = (
                 _Spool(
                     name, stack.enter_context(tempfile.TemporaryFile(dir=path.parent, buffering=0))
@@ -68,23 +125,19 @@ def write_minibatches(batches: Iterable[Any], path: Path) -> dict[str, object]:
             where = f"minibatch {number}"
             features, labels = _to_arrays(batch, where)
             if len(features):
-                with _writing(path):
+                with writing(path):
                     x.append(features, where)
                     y.append(labels, where)
         if not x.rows:
             raise DataError("data: the minibatches have no rows")
-        with _writing(path), zipfile.ZipFile(path, "x") as archive:
+        with writing(path), zipfile.ZipFile(path, "x") as archive:
             x.copy_to(archive)
             y.copy_to(archive)
     return {"data.source": "npz", "data.path": str(path)}
 
 
-def _is_pair(item: object) -> bool:
-    return isinstance(item, list | tuple) and len(item) == 2
-
-
 def _to_arrays(batch: Any, where: str) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
-    if not _is_pair(batch):
+    if not is_pair(batch):
         size = f" of {len(batch)}" if isinstance(batch, list | tuple) else ""
         raise DataError(f"data: {where}: expected (x, y), not {type(batch).__name__}{size}")
     if is_frame(batch[0]):  # its columns would be matched by position, and lose their names
@@ -98,20 +151,6 @@ def _to_arrays(batch: Any, where: str) -> tuple[npt.NDArray[Any], npt.NDArray[An
             "row per example"
         )
     return x, y
-
-
-@contextlib.contextmanager
-def _writing(path: Path) -> Iterator[None]:
-    """Remove the incomplete file after an error, and translate an OSError."""
-    try:
-        yield
-    except BaseException as error:
-        path.unlink(missing_ok=True)
-        if isinstance(error, OSError):
-            raise NotReady(
-                f"cannot write {path}: {error.strerror}: check the free space and permissions"
-            ) from error
-        raise
 
 
 class _Spool:

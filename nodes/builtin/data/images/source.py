@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from nodes.builtin.data.images.fitting import fit_steps
 from nodes.builtin.data.images.folders import LabeledFiles, find_classes, list_media
 from nodes.builtin.data.images.format import ImageFormat, ResizeImage
 from nodes.builtin.data.images.unusable import report_unusable
+from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation, Source
 from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.config import DECODING_STEPS, Step
 from nodes.builtin.data.preparation.splitting import SPLIT_CODES, TRAIN, Splitter
@@ -29,6 +31,34 @@ from paramserver.base.wording import echo, pluralize
 
 Batch = tuple[npt.NDArray[np.intp], npt.NDArray[Any]]
 """The indices [rows] of some files, and their pixels [rows, features]."""
+
+
+class ImageSource(Source):
+    """A directory of images or videos, or a single such file."""
+
+    def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
+        """Prepare the directory; see `load_images`."""
+        return load_images(config)
+
+    @contextlib.contextmanager
+    def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
+        """Decode the files: with labels those of the test split or the only one, and otherwise all."""
+        path, image = self.data, model_format(self.data, schema)
+        video, y, skip = image.frames is not None, None, None
+        if not options.labeled:
+            files = _list_inputs(path, video=video)
+        elif schema.label_encoder is None or not path.is_dir():
+            raise DataError(f"{path}: has no labels: pass a directory of images by class")
+        else:
+            split, skip = find_split(path, "test", video=video), options.config.on_error == "skip"
+            files, y = split.files, encode_labels(split, schema.label_encoder)
+        scale = schema.transform.scale  # arrays of pixels can have a maximum other than 255
+        factor = 1 if scale in (1, PIXEL_SCALE) else PIXEL_SCALE / scale
+        chunks = (
+            (Encoded(schema.transform.apply(x * factor)), None if y is None else y[rows])
+            for rows, x in _read(path, files, image, skip=skip)
+        )
+        yield ModelInputs(len(files), chunks, files)
 
 
 def load_images(config: DataConfig) -> Dataset:
@@ -146,47 +176,14 @@ def model_format(path: Path, schema: Schema) -> ImageFormat:
     )
 
 
-def list_labeled(path: Path, schema: Schema) -> tuple[list[str], npt.NDArray[np.int32]]:
-    """Return the files of a directory's test split, or its only one, and a model's class indices.
-
-    Raises:
-        DataError: The files have no classes, or not the model's.
-    """
-    video = model_format(path, schema).frames is not None
-    if schema.task != "classification" or not path.is_dir():
-        raise DataError(f"{path}: has no labels: pass a directory of images by class")
-    split = find_split(path, "test", video=video)
-    return split.files, encode_labels(split, LabelEncoder(schema.labels, accept_indices=True))
-
-
-def list_inputs(path: Path, schema: Schema) -> list[str]:
-    """Return the files under ``path`` that a model can read: images, or else videos.
-
-    Raises:
-        DataError: There are none, or the model was not trained on images.
-    """
-    video, media = model_format(path, schema).frames is not None, list_media(path)
-    noun = "videos" if video else "images"
+def _list_inputs(path: Path, *, video: bool) -> list[str]:
+    """Return the images or the videos under ``path``; raise `DataError` if there are none."""
+    media, noun = list_media(path), "videos" if video else "images"
     if not (files := [file for file in media if is_video(file) == video]):
         raise DataError(f"{path}: the model was trained on {noun}, but there are none")
     if len(files) < len(media):
         echo(f"{path}: skipped {pluralize(len(media) - len(files), 'file')} other than {noun}")
     return files
-
-
-def read_for_model(
-    path: Path, files: Sequence[str], schema: Schema, *, skip: bool | None
-) -> Iterator[Batch]:
-    """Yield batches of the files under ``path`` as a model's raw features.
-
-    Raises:
-        DataError: The model was not trained on images; or, after the last file, some were unusable
-            and ``skip`` is not True.
-    """
-    scale = schema.transform.scale
-    for rows, x in _read(path, files, model_format(path, schema), skip=skip):
-        # Arrays of pixels can have a maximum other than 255.
-        yield rows, x if scale in (1, PIXEL_SCALE) else x * (PIXEL_SCALE / scale)
 
 
 def _read(

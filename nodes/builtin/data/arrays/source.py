@@ -1,0 +1,145 @@
+"""Arrays as a source: for training, and as the inputs of a trained model."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data.arrays import npz
+from nodes.builtin.data.arrays.bundled import load_digits, load_iris
+from nodes.builtin.data.arrays.mnist import find_mnist, load_mnist
+from nodes.builtin.data.arrays.npz import match_channel_order
+from nodes.builtin.data.arrays.saving import validate_arrays
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.dataset import Dataset
+from nodes.builtin.data.encoded import Encoded, Labels, RawFeatures
+from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation, Source
+from nodes.builtin.data.preparation.caching import identify_files
+from nodes.builtin.data.readers import idx
+from nodes.builtin.data.readers.in_memory import infer_objects
+from nodes.builtin.data.readers.numpy_files import read_npy
+from nodes.builtin.data.schema import Schema
+from nodes.errors import DataError
+
+PREFERRED_SPLITS = (npz.TEST, npz.TRAIN)
+"""A file's test split is used if it has one, otherwise its only or training arrays."""
+
+
+CHUNK_ROWS = 1024
+
+
+class ArraySource(Source):
+    """An .npz or .npy file, IDX images, a built-in dataset, or arrays in memory."""
+
+    def identify(self, config: DataConfig) -> object:
+        """Identify the files, including those of MNIST, which the `data` section may not name."""
+        paths = config.paths
+        if config.kind == "mnist":
+            paths.append(find_mnist(config))
+            if config.validation_path is not None:
+                paths.append(idx.find_labels_file(idx.find_images_file(config.validation_path)))
+        return identify_files(paths)
+
+    def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
+        """Prepare the arrays; see `Source.prepare`."""
+        loaders = {"digits": load_digits, "iris": load_iris, "mnist": load_mnist}
+        return loaders.get(config.kind, npz.load_npz)(config)
+
+    @contextlib.contextmanager
+    def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
+        """Scale the arrays. A label is a class name or, if no name is numeric, a class index."""
+        x: RawFeatures
+        y = None
+        if not options.labeled and not isinstance(self.data, Path):
+            x = _to_array(self.data, schema)
+        else:
+            features, labels = read_arrays(self.data, labeled=options.labeled)
+            x = _check_features(*features, schema)
+            if labels is not None:
+                y = npz.attach_labels(x, labels, schema.label_encoder).y
+                if schema.task == "regression" and y.shape[1] != schema.outputs:
+                    raise DataError(
+                        f"{labels.location} has {y.shape[1]} targets, but the model has "
+                        f"{schema.outputs}"
+                    )
+        yield ModelInputs(len(x), scaled_chunks(x, y, schema))
+
+
+def read_arrays(data: Any, *, labeled: bool) -> tuple[npz.NamedArray, npz.NamedArray | None]:
+    """Return the features of a file or of a pair ``(x, y)``, and the labels if ``labeled``."""
+    if not isinstance(data, Path):
+        x, y = (npz.NamedArray(f"data: array {n!r}", a) for n, a in validate_arrays(data).items())
+        return x, y
+    if data.suffix.lower() == ".npz":
+        if labeled:
+            return npz.read_xy(data, PREFERRED_SPLITS)
+        return npz.read_x(data, PREFERRED_SPLITS), None
+    if data.suffix.lower() == ".npy":
+        if labeled:
+            raise DataError(f"{data}: has no labels: pass tabular data, an .npz file or images")
+        return npz.NamedArray(str(data), read_npy(data)), None
+    file = idx.find_images_file(data)
+    x = npz.NamedArray(str(file), idx.read_idx(file, 3))
+    if not labeled:
+        return x, None
+    file = idx.find_labels_file(file)
+    return x, npz.NamedArray(str(file), idx.read_idx(file, 1))
+
+
+def scaled_chunks(
+    x: RawFeatures, y: Labels | None, schema: Schema
+) -> Iterator[tuple[Encoded, Labels | None]]:
+    """Yield raw features [rows, features] as a model's inputs, with their labels.
+
+    Raises:
+        DataError: A value is not a finite float32 after scaling.
+    """
+    for start in range(0, len(x), CHUNK_ROWS):
+        rows = slice(start, start + CHUNK_ROWS)
+        raw = np.asarray(x[rows])
+        with np.errstate(over="ignore", invalid="ignore"):
+            scaled = schema.transform.apply(raw)
+        if not np.isfinite(scaled).all():
+            row, column = (int(i) for i in np.argwhere(~np.isfinite(scaled))[0])
+            raise DataError(
+                f"row {start + row}, feature {column}: {raw[row, column]!s} is not a finite float32"
+            )
+        yield Encoded(scaled), None if y is None else y[rows]
+
+
+def _check_features(location: str, array: npt.NDArray[Any], schema: Schema) -> npt.NDArray[Any]:
+    array = npz.match_channel_order(array, schema.shape)
+    x = npz.flatten_rows(location, array)
+    if x.shape[1] != schema.features:
+        raise DataError(
+            f"{location} has {x.shape[1]} features per row, but the model expects {schema.features}"
+        )
+    if array.ndim - 1 == len(schema.shape):  # such as channels first for a model that has them last
+        npz.check_layout(location, array.shape[1:], schema.shape)
+    return x
+
+
+def _to_array(x: Any, schema: Schema) -> RawFeatures:
+    """Return raw features [rows, features] of an array or of a list of rows."""
+    if isinstance(x, Mapping):
+        raise DataError("the model was trained without column names: pass an array of rows")
+    try:
+        raw = infer_objects(np.asarray(x))
+    except ValueError as error:  # rows of different lengths
+        raise DataError(f"cannot convert the features to an array: {error}") from None
+    if raw.dtype.kind not in "buif":
+        raise DataError(f"the features have dtype {raw.dtype}, expected numbers")
+    features, shape = schema.features, schema.shape
+    raw = raw[:, None] if raw.ndim == features == 1 else match_channel_order(raw, shape)
+    if raw.ndim > 1 and raw.shape[1:] in ((features,), shape):
+        return raw.reshape(len(raw), features)
+    alternative = f" or [rows, {', '.join(map(str, shape))}]" if len(shape) > 1 else ""
+    raise DataError(
+        f"the features have shape {list(raw.shape)}, but the model expects [rows, "
+        f"{features}]{alternative}"
+    )

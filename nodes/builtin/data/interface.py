@@ -1,0 +1,88 @@
+"""The interface of a source of data. `sources.open_source` chooses the implementation."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.dataset import Dataset
+from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
+from nodes.builtin.data.preparation.caching import identify_files
+from nodes.builtin.data.schema import Schema
+
+
+@dataclass(frozen=True)
+class InputOptions:
+    """How to read data for a trained model.
+
+    Attributes:
+        config: The format keys, `missing` and `on_error`. Its `sql` is never used.
+        label: The label column, if it is not where it was in training.
+        sql: A query that the user gave explicitly.
+        known_ids: The ids of a sparse model, to count the others.
+        labeled: Read the labels too: class indices, or targets in their original units. Without
+            labels every row needs a result, so none is left out.
+    """
+
+    config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
+    label: str | int | None = None
+    sql: str | None = None
+    known_ids: KnownIds | None = None
+    labeled: bool = False
+
+
+class ModelInputs(NamedTuple):
+    """The rows of a source as a trained model's preprocessed inputs.
+
+    Attributes:
+        rows: Their number, including any that the options leave out of an evaluation.
+        chunks: The features and any labels, in the order of the source and in bounded memory.
+        files: The file of each row, if they are images or videos.
+    """
+
+    rows: int
+    chunks: Iterator[tuple[Encoded, Labels | None]]
+    files: Sequence[str] = ()
+
+
+@dataclass
+class Source(ABC):
+    """Data of one kind, on which a model can be trained or to which one can be applied.
+
+    The methods raise `DataError` if the data is missing or invalid, or does not match the model.
+
+    Attributes:
+        data: A local path, data in memory, or None for a built-in dataset.
+    """
+
+    data: Any
+
+    def identify(self, config: DataConfig) -> object:
+        """Return a JSON value that changes with any file that `prepare` reads, or None if unsure."""
+        return identify_files(config.paths)
+
+    @abstractmethod
+    def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
+        """Split the data that ``config`` names, fit its preprocessing, and write it to the cache."""
+
+    @abstractmethod
+    def read(self, schema: Schema, options: InputOptions) -> AbstractContextManager[ModelInputs]:
+        """Preprocess the data as the model with this ``schema`` was trained."""
+
+
+class Preparation(NamedTuple):
+    """What the preparation of tabular data depends on, besides the `data` section.
+
+    Attributes:
+        base: The schema of a model to fine-tune, whose preprocessing and classes are kept.
+        choose_sparse: Decide by the data instead of by `data.sparse`.
+        directories: Collects the directories of the images that the data names.
+    """
+
+    base: Schema | None
+    choose_sparse: bool
+    directories: set[str]

@@ -1,0 +1,104 @@
+"""Tabular data as a source: files, data frames, or rows in the order of a model's columns."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import duckdb
+
+from nodes.builtin.data.arrays.source import read_arrays
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.dataset import Dataset
+from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation, Source
+from nodes.builtin.data.preparation.caching import identify_files
+from nodes.builtin.data.readers.in_memory import is_frame, is_sparse_matrix
+from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.schema import Schema, TabularSchema
+from nodes.builtin.data.tabular.image_paths import ImagePaths
+from nodes.builtin.data.tabular.in_memory import (
+    matrix_to_arrow,
+    rows_to_columns,
+    sparse_rows,
+    with_labels,
+)
+from nodes.builtin.data.tabular.model_inputs import load_pipeline, read_as_trained
+from nodes.builtin.data.tabular.opening import open_files, open_frame, open_split
+from nodes.builtin.data.tabular.training import prepare_tabular
+from nodes.errors import DataError
+from paramserver.base.wording import suppress_echo
+
+
+class TabularSource(Source):
+    """CSV, JSON Lines, Parquet or LIBSVM files, a data frame, or a dict of columns.
+
+    A model that was trained on tabular data also reads arrays and lists of rows, by position.
+    """
+
+    def identify(self, config: DataConfig) -> object:
+        """Identify the files, including those that `data.sql` names, without parsing them."""
+        opened = (open_split(config, path, ReadOptions(config)) for path in config.paths)
+        return [
+            [files.identity for data in opened for files in data.files],
+            identify_files(
+                path for path in config.paths if path.is_file()
+            ),  # small ones by content
+            duckdb.__version__,
+        ]
+
+    def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
+        """Prepare the files; see `prepare_tabular`."""
+        return prepare_tabular(config, preparation)
+
+    @contextlib.contextmanager
+    def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
+        """Match the columns with the model's, and apply its pipeline."""
+        data, known, labeled = self.data, schema.tabular, options.labeled
+        keys: dict[str, object] = {} if labeled else {"on_error": "error"}
+        if known is not None and options.config.decimal is None and known.decimal_comma:
+            keys["decimal"] = ","  # a short file may not show it
+        options = replace(options, config=options.config.model_copy(update=keys))
+        expected = known.columns if known and known.named else ()
+        reading = ReadOptions(options.config, expected, inference=True, keep_empty_rows=not labeled)
+        path = data if isinstance(data, Path) else None
+        with contextlib.ExitStack() as stack:
+            # A program that predicts on frames with further columns need not hear of them in each call.
+            with suppress_echo(path is None):
+                if path is not None and path.suffix.lower() not in (".npy", ".npz"):
+                    source = open_files(path, reading, sql=options.sql)
+                else:
+                    if path is not None:
+                        x, y = read_arrays(path, labeled=labeled)
+                        data, path = x.values if y is None else (x.values, y.values), None
+                    if known is not None:
+                        data, options = _to_frame(data, known, options)
+                    name = str(self.data) if isinstance(self.data, Path) else "data"
+                    source = open_frame(data, reading, name=name, sql=options.sql)
+                inputs = stack.enter_context(
+                    read_as_trained(source, schema, options, ImagePaths(path))
+                )
+            yield inputs
+
+
+def _to_frame(data: Any, known: TabularSchema, options: InputOptions) -> tuple[Any, InputOptions]:
+    """Return rows, or a pair ``(x, y)``, as named columns, and options that name any label column."""
+    x, y = data if options.labeled and not is_frame(data) else (data, None)
+    if isinstance(x, Mapping) and not known.named:
+        raise DataError("the model was trained without column names: pass an array of rows")
+    sparse = [source.name for source in load_pipeline(known).inputs if source.kind == "sparse"]
+    if is_sparse_matrix(x):
+        if not len(sparse) == len(known.columns) == 1:
+            raise DataError("the model was not trained on sparse rows: pass its columns")
+        x = matrix_to_arrow(x, sparse[0])
+    elif not is_frame(x):
+        x = rows_to_columns(x, known)
+    for column in sparse if isinstance(x, Mapping) else ():
+        if isinstance(rows := x.get(column), list):
+            x = {**x, column: sparse_rows(column, rows)}
+    if y is None:
+        return x, options
+    frame, label = with_labels(x, y, known.label if known.named else "label")
+    return frame, replace(options, label=label)
