@@ -1,14 +1,15 @@
-"""The commands ``paramserver config check``, ``show`` and ``get``."""
+"""The commands that print or validate settings: ``recipes``, ``config check`` and ``config show``."""
 
 from __future__ import annotations
 
+import tomllib
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from nodes.builtin.recipe.loading import load_recipe
-from paramserver.base.wording import echo, format_columns
+from nodes.builtin.recipe.loading import bundled_recipe_text, bundled_recipes, load_recipe
+from paramserver.base.wording import did_you_mean, echo, format_columns
 from paramserver.cli.console import print_result
 from paramserver.cli.options import ConfigFile, Json, Sets, load_peer
 from paramserver.config.loading import LoadedConfig, list_values
@@ -34,9 +35,8 @@ def show(
 ) -> None:
     """Print every configuration key with its value and source."""
     loaded = _load(recipe, config, set_)
-    print_result(
-        loaded.config.model_dump(mode="json"), format_columns(list_values(loaded)), json_=json_
-    )
+    lines = format_columns(list_values(loaded))
+    print_result(loaded.config.model_dump(mode="json"), lines, json_=json_)
 
 
 def _load(recipe: str | None, config: Path | None, sets: list[str] | None) -> LoadedConfig[Any]:
@@ -46,3 +46,26 @@ def _load(recipe: str | None, config: Path | None, sets: list[str] | None) -> Lo
     if config is not None:
         raise UserError("pass either a RECIPE or --config with a peer configuration, not both")
     return load_recipe(recipe, sets=sets or ())
+
+
+def recipes(
+    name: Annotated[
+        str | None, typer.Argument(metavar="NAME", help="Print this recipe, to use as a template.")
+    ] = None,
+    json_: Json = False,
+) -> None:
+    """List the bundled recipes, or print one.
+
+    Examples:
+        paramserver recipes digits > mine.toml
+    """
+    names = bundled_recipes()
+    if name is None:
+        about = {one: bundled_recipe_text(one).splitlines()[0].removeprefix("# ") for one in names}
+        print_result(about, format_columns([*about.items()]), json_=json_)
+    elif name in names:
+        text = bundled_recipe_text(name)
+        print_result(tomllib.loads(text), text.splitlines(), json_=json_)
+    else:
+        known = ", ".join(names)
+        raise UserError(f"unknown recipe {name!r}{did_you_mean(name, names)}; available: {known}")

@@ -1,7 +1,8 @@
-"""The ``paramserver evaluate`` and ``paramserver predict`` commands."""
+"""The commands that run a trained model: ``evaluate``, ``predict``, ``generate`` and ``serve``."""
 
 from __future__ import annotations
 
+import asyncio
 import csv
 import io
 import json
@@ -19,6 +20,7 @@ import typer
 
 from nodes.builtin.data.remote.mirror import local_path
 from nodes.builtin.inference.evaluation import evaluate_model, open_forward
+from nodes.builtin.inference.generation import generate as generate_text
 from nodes.builtin.inference.inputs import open_inputs
 from nodes.builtin.inference.metrics_text import format_report
 from nodes.builtin.inference.trained import TrainedModel, load
@@ -27,8 +29,12 @@ from nodes.builtin.recipe.loading import SUFFIXES, bundled_recipes, recipe_name
 from nodes.run.locations import parse_path
 from paramserver.base.arrays import Floats
 from paramserver.base.files import open_atomic
+from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, escape_controls, pluralize
 from paramserver.checkpoint.storage.urls import ObjectUrl
+from paramserver.cli.options import Json
+from paramserver.cli.signals import Signals
+from paramserver.config.address import is_loopback, split_address
 from paramserver.errors import UserError
 from paramserver.monitor.events.progress_lines import RowProgress
 from paramserver.training.driver.directory import RUNS
@@ -61,7 +67,7 @@ def evaluate(
             help="Tabular file, .npz file or image directory. Default: the recipe's test set.",
         ),
     ] = None,
-    json_: Annotated[bool, typer.Option("--json", help="Print the metrics as JSON.")] = False,
+    json_: Json = False,
     label: Label = None,
     header: Header = None,
     sql: Sql = None,
@@ -71,7 +77,11 @@ def evaluate(
         typer.Option(envvar="PARAMSERVER_DATA", help="Dataset directory on this machine."),
     ] = None,
 ) -> None:
-    """Evaluate a trained model on labeled data."""
+    """Evaluate a trained model on labeled data.
+
+    Examples:
+        paramserver evaluate runs/NAME new.csv
+    """
     data = parse_path(data) if data is not None else None
     metrics = evaluate_model(
         _load("evaluate", model, data),
@@ -82,10 +92,7 @@ def evaluate(
         device=device,
         data_root=data_root,
     )
-    if json_:
-        print(json.dumps(metrics, allow_nan=False), flush=True)
-    else:
-        print(format_report(metrics), flush=True)
+    print(json.dumps(metrics, allow_nan=False) if json_ else format_report(metrics), flush=True)
 
 
 def predict(
@@ -103,7 +110,11 @@ def predict(
     sql: Sql = None,
     device: HostOrDevice = "numpy",
 ) -> None:
-    """Predict classes with their probabilities, or regression targets."""
+    """Predict classes with their probabilities, or regression targets.
+
+    Examples:
+        paramserver predict runs/NAME new.csv -o predictions.csv
+    """
     if output is not None and output.suffix.lower() not in (".csv", ".npy"):
         raise UserError(f"--output {output}: must end in .csv or .npy")
     if output is not None and not output.absolute().parent.is_dir():
@@ -209,3 +220,75 @@ def _lines(trained: TrainedModel, batches: Iterable[Floats], files: Sequence[str
         yield buffer.getvalue()
         buffer.seek(0)
         buffer.truncate()
+
+
+def generate(
+    model: ModelArgument,
+    prompt: Annotated[str, typer.Option(help="Text to continue.")] = "\n",
+    length: Annotated[int, typer.Option(min=1, help="Number of characters to generate.")] = 500,
+    temperature: Annotated[
+        float, typer.Option(min=0, max=100, help="Sampling temperature; 0 is greedy decoding.")
+    ] = 0.8,
+    seed: Annotated[int, typer.Option(min=0, help="Random seed for sampling.")] = 0,
+    device: Device = "auto",
+    json_: Json = False,
+) -> None:
+    """Generate text with a trained character-level language model.
+
+    Examples:
+        paramserver generate runs/NAME --prompt "To be"
+    """
+    trained = load_run(model)
+    with open_forward(device, trained) as (forward, _):
+        text = generate_text(
+            trained, prompt, length, temperature=temperature, seed=seed, forward=forward
+        )
+        if json_:
+            print(json.dumps({"prompt": prompt, "text": "".join(text)}))
+            return
+        print(prompt, end="")
+        at_terminal = sys.stdout is not None and sys.stdout.isatty()
+        for character in text:
+            print(escape_controls(character) if at_terminal else character, end="")
+            sys.stdout.flush()
+    print()
+
+
+def serve(
+    model: ModelArgument,
+    listen: Annotated[
+        str,
+        typer.Option(metavar="[HOST:]PORT", help="Address to listen on. Default host: loopback."),
+    ] = "8000",
+    device: HostOrDevice = "numpy",
+) -> None:
+    """Serve a model's predictions over HTTP, until Ctrl-C or SIGTERM.
+
+    Examples:
+        paramserver serve runs/NAME
+        paramserver serve runs/NAME --listen 0.0.0.0:8000
+    """
+    from nodes.builtin.inference.serving.predictor import Predictor
+    from nodes.builtin.inference.serving.service import PredictionService  # slow to import
+
+    try:
+        host, port = split_address(f"127.0.0.1:{listen}" if listen.isdecimal() else listen)
+    except ValueError as error:
+        raise UserError(f"--listen {listen}: {error}") from None
+
+    trained = load_run(model)
+
+    async def run(predictor: Predictor) -> Signals:
+        stop = asyncio.Event()
+        signals = Signals(lambda _: stop.set())
+        signals.install()
+        async with PredictionService(predictor).listening(host, port) as address:
+            echo(f"serving {trained!r}: POST JSON rows to http://{address}/predict")
+            if not is_loopback(host):
+                echo("warning: anyone who reaches this port can use the model; there is no TLS")
+            await stop.wait()
+        return signals
+
+    with open_forward(device, trained) as (forward, _):
+        signals = run_loop(run(Predictor(trained, forward)))
+    signals.reraise()

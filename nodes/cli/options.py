@@ -11,7 +11,7 @@ import typer
 from nodes.builtin.data.config import parse_column
 from nodes.run.options import PEER_KEYS, expand_ranges
 from nodes.run.settings import RunSettings
-from paramserver.cli.options import Join, Secret, Sets, ZooKeeper, check_single_cluster
+from paramserver.cli.options import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster
 from paramserver.errors import UserError
 from paramserver.monitor.events.progress_lines import ProgressMode
 from paramserver.peer.launch.managers import MANAGERS
@@ -23,7 +23,6 @@ RecipeArgument = Annotated[
         help="Bundled recipe name, recipe file (TOML or JSON), or data file such as a CSV.",
     ),
 ]
-Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 Epochs = Annotated[int | None, typer.Option(help="Number of epochs.")]
 Data = Annotated[Path | None, typer.Option(help="Training data file or directory.")]
 Label = Annotated[

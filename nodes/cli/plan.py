@@ -21,7 +21,7 @@ from nodes.cli import options
 from nodes.run.options import to_options
 from nodes.run.peers import peer_config
 from paramserver.base.loop import run_loop
-from paramserver.cli.options import Join, Secret, Sets, ZooKeeper, check_single_cluster
+from paramserver.cli.options import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster
 from paramserver.config.secrets import read_secret
 from paramserver.errors import NotReady, UserError
 from paramserver.monitor.planning.timings import Link
@@ -43,7 +43,7 @@ def plan(
     recipe: Annotated[
         str, typer.Argument(metavar="RECIPE|FILE", help="Recipe or data file, as for `train`.")
     ],
-    json_: options.Json = False,
+    json_: Json = False,
     epochs: options.Epochs = None,
     batch_size: Annotated[int | None, typer.Option(help="Examples per step.")] = None,
     device: Annotated[str | None, typer.Option(help="The device to measure.")] = None,
@@ -74,6 +74,11 @@ def plan(
 
     With --join or --zookeeper, count that cluster's peers and measure this machine's links to them:
     run it on a worker's machine. The options of a planned cluster override what is measured.
+
+    Examples:
+        paramserver plan mnist --peers 4 --bandwidth 100Mbit --latency 50ms
+        paramserver plan mine.toml --workers 64 --shards 8 --bandwidth 10Gbit
+        paramserver plan mine.toml --join HOST:PORT
     """
     check_single_cluster(join, zookeeper)
     counted = _counted(peers, workers, shards)

@@ -41,7 +41,14 @@ def run(
     insecure: Insecure = None,
     parent: Lifeline = None,
 ) -> None:
-    """Train with workers that run a PyTorch or JAX script. Options go before the script."""
+    """Train with workers that run a PyTorch or JAX script. Options go before the script.
+
+    Examples:
+        paramserver run --peers 4 train.py --lr 0.01
+        paramserver run --on slurm --peers 2:8 --gpus 1 train.py
+        paramserver run --resume runs/NAME train.py --lr 0.01
+        paramserver run --set mode=diloco --set train.compression=int8 train.py
+    """
     from nodes.frameworks.driver.session import ScriptSession
     from nodes.frameworks.settings import load_script_config
     from paramserver.training.driver.plan import new_run_name

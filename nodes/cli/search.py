@@ -10,7 +10,7 @@ import typer
 from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.cli import options
 from paramserver.base.wording import echo, escape_controls, suppress_echo
-from paramserver.cli.options import Sets
+from paramserver.cli.options import Json, Sets
 from paramserver.cli.signals import exit_by_signal, interruptible
 from paramserver.errors import UserError
 from paramserver.monitor.events.progress_lines import ProgressMode
@@ -39,7 +39,7 @@ def search(
     prune: Annotated[bool | None, _option(PRUNE_HELP)] = None,
     metric: Annotated[str | None, _option(METRIC_HELP)] = None,
     parallel: Annotated[int, _option("Trials at a time, each on its own peers.")] = 1,
-    json_: options.Json = False,
+    json_: Json = False,
     output: Annotated[
         Path | None, typer.Option(help="Output directory. Default: a new one in runs/.")
     ] = None,
@@ -56,7 +56,13 @@ def search(
     progress: options.ShowProgress = ProgressMode.AUTO,
     set_: Sets = None,
 ) -> None:
-    """Train a recipe with different values of some keys, and keep the best model."""
+    """Train a recipe with different values of some keys, and keep the best model.
+
+    Examples:
+        paramserver search digits --over train.learning_rate=0.1,0.01
+        paramserver search mine.csv --over train.l1=1e-6:1e-2:log --trials 40
+        paramserver search --resume runs/NAME
+    """
     from nodes.builtin.search.report import SearchResult
     from nodes.builtin.search.session import SearchSession, record_error
     from nodes.builtin.search.space import parse_options, parse_space

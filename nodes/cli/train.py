@@ -65,7 +65,16 @@ def train(
     data: options.Data = None,
     label: options.Label = None,
 ) -> None:
-    """Train a model on peers that this command starts, or on a running cluster."""
+    """Train a model on peers that this command starts, or on a running cluster.
+
+    Examples:
+        paramserver train digits --epochs 20
+        paramserver train mine.csv --label price
+        paramserver train mine.toml --workers 3
+        paramserver train --resume runs/NAME
+        paramserver train mine.toml --join HOST:PORT --detach
+        paramserver train mine.toml --set mode=diloco --set train.compression=int8
+    """
     from nodes.builtin.driver.resume import recipe_of, without_operators_rate
     from nodes.builtin.driver.session import TrainingSession
     from paramserver.training.driver.plan import new_run_name

@@ -55,7 +55,12 @@ def worker(
     launcher: Lifeline = None,
     directory: Annotated[Path | None, typer.Option(hidden=True)] = None,
 ) -> None:
-    """Start a worker, which computes gradients for a cluster until Ctrl-C or SIGTERM."""
+    """Start a worker, which computes gradients for a cluster until Ctrl-C or SIGTERM.
+
+    Examples:
+        paramserver worker --join 127.0.0.1:7000
+        paramserver worker --run NAME train.py --lr 0.01
+    """
     for pipe in (options.lifeline, launcher):
         if pipe is not None:
             die_with_launcher(pipe)

@@ -11,6 +11,7 @@ import gc
 import importlib
 import inspect
 import re
+import textwrap
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -26,33 +27,35 @@ class Command(NamedTuple):
     """A command that is imported on first use.
 
     Attributes:
-        target: Its function, as ``module:function``. The docstring is the command's help. A
+        target: Its function, as ``module:function``. The docstring is the command's help, and
+            may end with ``Examples:`` of up to 78 characters each, which fit 80 columns. A
             parameter whose type is a dataclass stands for the options that are its fields.
         summary: One line for the list of commands.
-        examples: Command lines for the end of the help, without the executable's name.
         runs_script: True if everything after its first argument belongs to a script.
     """
 
     target: str
     summary: str
-    examples: tuple[str, ...] = ()
     runs_script: bool = False
 
-    def load(self, name: str, prefix: str = "paramserver") -> Any:
-        """Import the command, and return it as a Click command; ``prefix`` starts its examples."""
+    def load(self, name: str) -> Any:
+        """Import the command, and return it as a Click command."""
         module, _, attribute = self.target.partition(":")
         # Imported objects live until exit, so scanning them for garbage would waste time.
         gc.disable()
         function = getattr(importlib.import_module(module), attribute)
         gc.freeze()
         gc.enable()
+        text, heading, examples = inspect.cleandoc(function.__doc__).partition("Examples:\n")
+        if name == "node":
+            examples = examples.replace("paramserver worker", name)
         app = typer.Typer(add_completion=False, rich_markup_mode="rich")
         app.command(
             name,
             cls=_Command,
             # Typer keeps the docstring's line breaks, which do not fit a narrow terminal.
-            help=re.sub(r"(?<=\S)\n(?=\S)", " ", inspect.cleandoc(function.__doc__)),
-            epilog=_format_examples(prefix, self.examples),
+            help=re.sub(r"(?<=\S)\n(?=\S)", " ", text),
+            epilog=heading + textwrap.dedent(examples),
             context_settings={"allow_interspersed_args": not self.runs_script},
         )(_expand_option_groups(function))
         return typer.main.get_command(app)
@@ -62,15 +65,13 @@ class Group(NamedTuple):
     """An executable, or a command that has subcommands.
 
     Attributes:
-        summary: One line for the top of the help, and for the list of commands.
+        summary: The text at the top of the help, and in the list of commands.
         sections: The subcommands, by heading and name.
-        examples: Command lines for the end of the help, without the executable's name.
         default: The subcommand that runs if none is named. Without one, the help is printed.
     """
 
     summary: str
     sections: Mapping[str, Mapping[str, Command | Group]]
-    examples: tuple[str, ...] = ()
     default: str | None = None
 
     @property
@@ -106,7 +107,6 @@ class _Group(TyperGroup):
                 for word, command in section.items()
             ],
             help=group.summary,
-            epilog=_format_examples("paramserver", group.examples),
             no_args_is_help=True,
             rich_markup_mode="rich",
         )
@@ -152,10 +152,6 @@ def add_version_option(command: Any) -> Any:
     app.command()(lambda version=option: None)
     command.params += typer.main.get_command(app).params
     return command
-
-
-def _format_examples(prefix: str, examples: tuple[str, ...]) -> str | None:
-    return "\n".join(["Examples:", *(f"{prefix} {one}" for one in examples)]) if examples else None
 
 
 def _expand_option_groups(function: Callable[..., None]) -> Callable[..., None]:

@@ -135,6 +135,8 @@ def _usage_text(error: BaseException) -> str:
     option = str(getattr(error, "option_name", ""))
     if option in SHARD_OPTIONS and context.info_name == "serve":
         return f"unknown option {option} (to start a shard, use `paramserver start`)"
+    if option == "--listen" and context.info_name == "predict":
+        return "unknown option --listen (to serve predictions, use `paramserver serve`)"
     if kind == "NoSuchOption":
         after = " (options go after the command)" if hasattr(context.command, "commands") else ""
         hint = _key_hint(context, option) or did_you_mean(option, known) or keys or after
@@ -161,7 +163,7 @@ def _key_hint(context: Any, option: str) -> str:
 def _example(context: Any, option: str = "") -> str:
     """Return the command's first example that uses ``option`` as an error suffix, or ""."""
     lines = (context.command.epilog or "").splitlines()[1:]  # the first line is the heading
-    return next((f" (as in `{line.strip()}`)" for line in lines if option in line), "")
+    return next((f" (as in `{line}`)" for line in lines if option in line), "")
 
 
 def _fail(program: str, text: str, code: int) -> None:

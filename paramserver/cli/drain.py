@@ -28,6 +28,9 @@ def drain(
     """Move a peer's slices and work to other peers, and wait until it is empty.
 
     The peer keeps running, and gets no slices or work until it is restarted.
+
+    Examples:
+        paramserver drain NAME --join 127.0.0.1:7000
     """
     from paramserver.client.operator import list_members
 

@@ -35,7 +35,12 @@ def start(
         str, typer.Option(help="shard, or none for a spare that can only become leader.")
     ] = "shard",
 ) -> None:
-    """Start a shard, which stores part of the weights until Ctrl-C or SIGTERM."""
+    """Start a shard, which stores part of the weights until Ctrl-C or SIGTERM.
+
+    Examples:
+        paramserver start --embedded --listen 127.0.0.1:7000
+        paramserver start --join 127.0.0.1:7000
+    """
     if options.lifeline is not None:
         die_with_launcher(options.lifeline)
     if roles not in ("shard", "none"):

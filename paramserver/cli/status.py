@@ -27,7 +27,11 @@ def status(
     ] = False,
     local: LocalRun = None,
 ) -> None:
-    """Show a cluster's health, peers, active runs and queue. Default: the run on this machine."""
+    """Show a cluster's health, peers, active runs and queue. Default: the run on this machine.
+
+    Examples:
+        paramserver status --join 127.0.0.1:7000
+    """
     target = resolve_cluster(cluster, local)
     if token:
         found = read_status_token(cluster.load().status, target.secret)

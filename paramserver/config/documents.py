@@ -7,12 +7,17 @@ import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
+
+import tomli_w
 
 from paramserver.base.files import open_file
 from paramserver.errors import ConfigurationError
 
 MAX_DOCUMENT_BYTES = 4 << 20
 MAX_DEPTH = 64
+BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
+"""Matches the keys that TOML allows without quotes."""
 
 Key = tuple[str | int, ...]
 """The path of a value in a nested document; integers are list indices."""
@@ -63,38 +68,27 @@ def parse_document(data: bytes, name: str, *, json_text: bool = False) -> dict[s
 
 def to_toml(document: Mapping[str, object]) -> str:
     """Serialize a document as TOML that `parse_document` can read; None values are omitted."""
-    return "\n".join(_toml_lines(document, ())).strip() + "\n"
-
-
-def _toml_lines(table: Mapping[str, object], key: Key) -> Iterator[str]:
-    present = {name: value for name, value in table.items() if value is not None}
-    plain = {name: value for name, value in present.items() if not isinstance(value, Mapping)}
-    if plain and key:
-        yield f"\n[{'.'.join(map(_toml_key, key))}]"
-    for name, value in plain.items():
-        yield f"{_toml_key(name)} = {toml_value(value)}"
-    for name, value in present.items():
-        if isinstance(value, Mapping):
-            yield from _toml_lines(value, (*key, name))
-
-
-def _toml_key(name: str | int) -> str:
-    """Quote a key if TOML requires it, as for "spark.executor.cores"."""
-    return str(name) if re.fullmatch(r"[A-Za-z0-9_-]+", str(name)) else toml_value(name)
+    return tomli_w.dumps(_without_none(document))
 
 
 def toml_value(value: object) -> str:
-    """Format a JSON value as an inline TOML value."""
+    """Format a JSON value as TOML on one line, as ``--set`` needs it and tomli-w cannot."""
     if isinstance(value, Mapping):
-        pairs = (
-            f"{_toml_key(name)} = {toml_value(item)}"
-            for name, item in value.items()
-            if item is not None
-        )
-        return f"{{ {', '.join(pairs)} }}".replace("{  }", "{}")
+        pairs = [
+            f"{name if BARE_KEY.fullmatch(name) else toml_value(name)} = {toml_value(item)}"
+            for name, item in _without_none(value).items()
+        ]
+        return f"{{ {', '.join(pairs)} }}" if pairs else "{}"
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(toml_value, value))}]"
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def _without_none(value: Any) -> Any:
+    """Return a document without the keys whose value is None, because TOML has no null."""
+    if isinstance(value, Mapping):
+        return {str(name): _without_none(item) for name, item in value.items() if item is not None}
+    return [*map(_without_none, value)] if isinstance(value, list | tuple) else value
 
 
 def is_deeper(value: object, max_depth: int) -> bool:

@@ -16,7 +16,7 @@ from nodes.run.locations import RECIPE_FILE, parse_path, sanitize_name
 from paramserver.base.extras import import_optional
 from paramserver.base.files import write_atomic
 from paramserver.base.wording import echo, escape_controls
-from paramserver.config.documents import to_toml, toml_value
+from paramserver.config.documents import to_toml
 from paramserver.errors import NotReady, UserError
 
 
@@ -71,11 +71,7 @@ def import_keras(
     recipe = {"name": sanitize_name(path.stem), **imported.recipe}
     write_model(weights_file, imported.weights, imported.model, imported.schema, json.dumps(recipe))
     section = {"weights": str(weights_file.absolute()), **recipe.pop("model")}
-    layers = "".join(f"  {toml_value(layer)},\n" for layer in section.pop("layers"))
-    text = to_toml(recipe | {"model": section}).replace(
-        "\n[model]\n", f"\n[model]\nlayers = [\n{layers}]\n"
-    )
-    write_atomic(recipe_file, text.encode())
+    write_atomic(recipe_file, to_toml(recipe | {"model": section}).encode())
     for note in imported.notes:
         echo(escape_controls(f"{path}: {note}"))
     return load(weights_file)

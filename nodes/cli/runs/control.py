@@ -30,7 +30,12 @@ Outcome = tuple[Literal["ended", "discarded", "dequeued", "stopping"], str]
 
 
 def checkpoint(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
-    """Save a checkpoint of a run in progress now, and print its directory."""
+    """Save a checkpoint of a run in progress now, and print its directory.
+
+    Examples:
+        paramserver runs checkpoint
+        paramserver runs checkpoint NAME --join 127.0.0.1:7000
+    """
     name, _, target = resolve_run(run, cluster, training=True)
     echo(f"run {name}")
     directory = operate(target, lambda operator: operator.checkpoint(echo))
@@ -45,7 +50,12 @@ def set_value(
     cluster: ClusterOptions,
     json_: Json = False,
 ) -> None:
-    """Change the batch size or learning rate of a run in progress, or disable or enable a worker."""
+    """Change the batch size or learning rate of a run in progress, or disable or enable a worker.
+
+    Examples:
+        paramserver runs set train.batch_size=64
+        paramserver runs set NAME train.learning_rate=0.01
+    """
     *named, assignment = words
     if len(named) > 1 or (named and "=" in named[0] and not Path(named[0]).is_dir()):
         raise UserError("expected [RUN] KEY=VALUE: set one key at a time")
@@ -95,7 +105,11 @@ def _parse_setting(key: str, text: str) -> bool | int | float:
 
 
 def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
-    """Stop a run gracefully, so that its driver saves its model. A paused run is discarded."""
+    """Stop a run gracefully, so that its driver saves its model. A paused run is discarded.
+
+    Examples:
+        paramserver runs stop NAME --join 127.0.0.1:7000
+    """
     name, _, target = resolve_run(run, cluster)
 
     async def request(runs: StoredRuns) -> Outcome:

@@ -57,7 +57,11 @@ def logs(
     run: Run = None,
     follow: Annotated[bool, typer.Option("--follow", help="Continue until the run ends.")] = False,
 ) -> None:
-    """Print what the drivers of a detached run have printed."""
+    """Print what the drivers of a detached run have printed.
+
+    Examples:
+        paramserver runs logs NAME --follow --join 127.0.0.1:7000
+    """
     name, _, target = resolve_run(run, cluster)
 
     async def show(runs: StoredRuns) -> None:
@@ -110,6 +114,9 @@ def download(
 
     A run that has not ended has no model yet, and the weights of its periodic checkpoints stay in
     the cluster's storage.
+
+    Examples:
+        paramserver runs download NAME --join 127.0.0.1:7000
     """
     name, directory, target = resolve_run(run, cluster)
     directory = output or directory
@@ -130,7 +137,11 @@ def upload(
     url: Annotated[Path, typer.Argument(metavar="URL", help="Such as s3://bucket/runs/first.")],
     json_: Json = False,
 ) -> None:
-    """Copy a run's directory to an object store, or finish an upload that failed."""
+    """Copy a run's directory to an object store, or finish an upload that failed.
+
+    Examples:
+        paramserver runs upload NAME s3://bucket/NAME
+    """
     directory = Path(run) if Path(run).is_dir() else parse_run(run)[1]
     uploaded = upload_run(directory, url, CheckpointConfig().upload_timeout)
     print_result({"url": str(uploaded)}, [f"uploaded to {uploaded}"], json_=json_)
@@ -145,6 +156,9 @@ def delete(
     """Delete a run's model, checkpoint and logs from the cluster's storage. It must have ended.
 
     Its directory on this machine is kept.
+
+    Examples:
+        paramserver runs delete NAME --join 127.0.0.1:7000
     """
     name, _, target = resolve_run(run, cluster)
 
@@ -170,6 +184,9 @@ def attach(
 
     Ctrl-C leaves a detached run running. A paused run needs its directory and its prepared data, so
     attach on the machine that submitted it.
+
+    Examples:
+        paramserver runs attach NAME --join 127.0.0.1:7000
     """
     name, directory, target = resolve_run(run, cluster)
     directory = output or directory

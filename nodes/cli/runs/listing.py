@@ -65,6 +65,10 @@ def list_runs(
 
     By default, this lists the runs in ./runs and those that --output wrote to the current directory.
     With --join, --zookeeper or --config, it lists the runs of that cluster.
+
+    Examples:
+        paramserver runs list
+        paramserver runs list --join 127.0.0.1:7000
     """
     if cluster.join or cluster.zookeeper or cluster.config:
         if directory != RUNS:

@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.cli.generate import generate
-from nodes.cli.model import evaluate, predict
+from nodes.cli.model import evaluate, generate, predict
 from nodes.errors import ModelError
 from paramserver.errors import UserError
 

@@ -13,7 +13,7 @@ from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.models import Model
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.recipe.loading import bundled_recipes, load_recipe
-from nodes.cli.recipes import recipes
+from nodes.cli.config import recipes
 
 EXAMPLES = {
     "a9a": ((123,), 2, 1),

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -52,7 +55,23 @@ def test_help_fits_80_columns(name: str) -> None:
     assert code == 0
     assert f"Usage: paramserver {name} " in out
     assert not re.search(r"--[\w-]*…", out), "an option's name is cut off"
-    assert all(f" paramserver {example} " in out for example in ALL[name].examples)
+    examples = out.partition(" Examples:")[2].strip().splitlines()
+    assert all(line.strip().startswith(f"paramserver {name}") for line in examples), "it is wrapped"
+
+
+@pytest.mark.parametrize("name", ALL)
+def test_the_reference_names_every_command(name: str) -> None:
+    text = (Path(__file__).parents[4] / "docs/reference/commands.md").read_text()
+    assert re.search(rf"^\| `paramserver {name}[ `]", text, re.MULTILINE)
+
+
+def test_results_are_printed_as_json() -> None:
+    def result(*words: str) -> Any:
+        return json.loads(run("paramserver", *words, "--json")[1])
+
+    assert "iris" in result("recipes")
+    assert result("recipes", "iris")["data"]["source"] == "iris"
+    assert result("config", "show", "iris", "--set", "train.epochs=7")["train"]["epochs"] == 7
 
 
 def test_node_is_the_worker_command() -> None:
@@ -148,6 +167,7 @@ def test_both_programs_print_the_version() -> None:
             "serve --embedded",
             "unknown option --embedded (to start a shard, use `paramserver start`)",
         ),
+        ("predict m --listen 80", "unknown option --listen (to serve predictions, use "),
         ("runs list nowhere", "nowhere: no such directory"),
         ("attach NAME", "unknown command 'attach' (did you mean runs attach?)"),
         ("runs delete --join a:1", "Missing argument 'RUN'"),

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from paramserver.cli.options import ClusterOptions
 from paramserver.cli.tables import tables
 from paramserver.errors import UserError
 
@@ -49,9 +50,9 @@ def test_table_with_checkpoints_is_dropped_only_if_confirmed(
     async def operator(*_: object) -> AsyncIterator[Cluster]:
         yield Cluster()
 
-    monkeypatch.setattr("paramserver.cli.tables.operator", operator)
+    monkeypatch.setattr("paramserver.cli.operate.connect_operator", operator)
     monkeypatch.setattr(sys, "stdin", stdin)
     monkeypatch.setattr(sys, "stderr", Terminal())
     with pytest.raises(UserError, match=refusal) if refusal else contextlib.nullcontext():
-        tables(["drop", *names], yes=yes)
+        tables(ClusterOptions(join="127.0.0.1:1"), ["drop", *names], yes=yes)
     assert dropped == ([] if refusal else names)

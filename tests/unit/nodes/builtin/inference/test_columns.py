@@ -15,7 +15,7 @@ import nodes
 from nodes.builtin.data.tabular import sql
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.cli import model as commands
-from nodes.cli.summary import summary
+from nodes.cli.describe import summary
 from nodes.errors import DataError, ModelError
 from tests.harness.tables import build_model, feature_names, read_inputs
 from tests.harness.tables import csv_text as text

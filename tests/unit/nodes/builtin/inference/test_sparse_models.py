@@ -15,7 +15,7 @@ from nodes.builtin.models import Model
 from nodes.builtin.models.file import write_model
 from nodes.builtin.models.warm_start import warm_start
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.cli.summary import summary
+from nodes.cli.describe import summary
 from nodes.errors import DataError, ModelError
 from paramserver.checkpoint.rows import add_rows
 from paramserver.config.spec.rows import coalesce

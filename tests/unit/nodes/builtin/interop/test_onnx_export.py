@@ -18,7 +18,7 @@ from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.file import write_model
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.recipe.loading import bundled_recipes, load_recipe
-from nodes.cli.export import export
+from nodes.cli.convert import export
 from nodes.errors import ModelError
 from paramserver.errors import UserError
 from tests.harness.tables import build_model, csv_text

@@ -22,7 +22,7 @@ from nodes.builtin.models.row_buffers import SparseInput
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker.learner import Learner
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
-from nodes.cli.summary import summary
+from nodes.cli.describe import summary
 from nodes.errors import ModelError
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.rows import add_rows

@@ -12,7 +12,7 @@ from nodes.builtin.recipe.config import TrainConfig
 from nodes.builtin.recipe.dense_defaults import DataSize
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.recipe.sparse_defaults import IdSize, sparse_recipe
-from nodes.cli.analyze import analyze
+from nodes.cli.describe import analyze
 from paramserver.config.spec.rows import KEY_BYTES, MAX_PUSH_BYTES
 from tests.harness.tables import csv_text
 from tests.unit.nodes.builtin.recipe.test_auto import infer

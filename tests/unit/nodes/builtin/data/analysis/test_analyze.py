@@ -9,7 +9,7 @@ import pytest
 from rich.cells import cell_len
 
 from nodes.builtin.data.analysis import tabular
-from nodes.cli.analyze import analyze
+from nodes.cli.describe import analyze
 
 ROWS = 400
 

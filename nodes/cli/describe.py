@@ -1,24 +1,33 @@
-"""The command ``paramserver summary``: a model's layers, with shapes and parameters."""
+"""The commands that describe data and models: ``paramserver analyze`` and ``summary``."""
 
 from __future__ import annotations
 
 import json
+import shutil
+import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from nodes.builtin.data import Schema, load_dataset
+from nodes.builtin.data.analysis.dataset import analyze_dataset
+from nodes.builtin.data.analysis.text import ASCII_BLOCKS, BLOCKS, format_analysis
+from nodes.builtin.data.config import TABULAR_FORMATS
+from nodes.builtin.data.remote.mirror import local_sources
+from nodes.builtin.data.sources import resolve_paths
 from nodes.builtin.inference.trained import load
 from nodes.builtin.models import Model
 from nodes.builtin.models.file import MODEL_FILE, read_tabular_schema
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.summary import summarize
-from nodes.builtin.recipe.loading import load_recipe
+from nodes.builtin.recipe.loading import is_data_path, load_recipe
 from nodes.cli import options
+from nodes.run.locations import parse_path
 from paramserver.base.wording import format_columns, pluralize, suppress_echo
 from paramserver.checkpoint.rows import MappedRows
-from paramserver.cli.options import Sets
+from paramserver.cli.options import Json, Sets
 
 HEADER = ("layer", "type", "inputs", "output", "parameters")
 
@@ -30,9 +39,13 @@ def summary(
     data: options.Data = None,
     label: options.Label = None,
     set_: Sets = None,
-    json_: Annotated[bool, typer.Option("--json", help="Print the layers as JSON.")] = False,
+    json_: Json = False,
 ) -> None:
-    """Show a model's layers with their shapes and parameter counts, after any pipeline."""
+    """Show a model's layers with their shapes and parameter counts, after any pipeline.
+
+    Examples:
+        paramserver summary lenet
+    """
     network, schema, tables = _load_model(model, set_, options.data_flags(data, label))
     rows = summarize(network, tables)
     if json_:
@@ -82,3 +95,36 @@ def _load_model(
 
 def _shape(shape: tuple[int, ...]) -> str:
     return "x".join(map(str, shape))
+
+
+def analyze(
+    data: Annotated[
+        str,
+        typer.Argument(metavar="DATA", help="Tabular file, image directory, .npz file or recipe."),
+    ],
+    label: options.Label = None,
+    json_: Json = False,
+    set_: Sets = None,
+) -> None:
+    """Show column types, missing values, distributions, class balance, IDs and label leaks.
+
+    Examples:
+        paramserver analyze mine.csv --label price
+    """
+    flags = options.data_flags(None, label)
+    config = load_recipe(data, sets=set_ or (), flags=flags, data_only=True).config.data
+    if config.kind in TABULAR_FORMATS:
+        from nodes.builtin.data.analysis.tabular import analyze_tabular  # slow to import
+
+        with local_sources(resolve_paths(config)) as local:
+            choose = is_data_path(parse_path(data)) and "sparse" not in config.model_fields_set
+            analysis = analyze_tabular(local, choose_sparse=choose)
+        analysis.data = str(config.path).removeprefix(f"{Path.cwd()}/")
+    else:
+        analysis = analyze_dataset(load_dataset(config))
+    if json_:
+        print(json.dumps(asdict(analysis), allow_nan=False), flush=True)
+        return
+    unicode = (getattr(sys.stdout, "encoding", None) or "").lower().startswith("utf")
+    width = max(shutil.get_terminal_size((120, 24)).columns, 60)
+    print(format_analysis(analysis, width, BLOCKS if unicode else ASCII_BLOCKS), flush=True)
