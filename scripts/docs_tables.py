@@ -36,5 +36,5 @@ def _keys(directive: re.Match[str]) -> str:
 def _metrics(directive: re.Match[str]) -> str:
     lines = ["| Metric | Description |", "|---|---|"]
     for specs in map(resolve_name, directive[1].split()):
-        lines += [f"| `paramserver_{s.name}{'_total' * s.counter}` | {s.help} |" for s in specs]
+        lines += [f"| `paramserver_{spec.name}` | {spec.help} |" for spec in specs]
     return "\n".join(lines)

@@ -209,19 +209,8 @@ class Peer:
             owns_cluster=self._hosts_coordinator and not candidate,
         )
         self.requests.add(self.health.handlers)
-        self._status = StatusBuilder(
-            config.cluster.name,
-            me,
-            self.roles,
-            role,
-            "zookeeper" if join is None and not self._hosts_coordinator else "embedded",
-            self.view,
-            self.store,
-            self.runs,
-            self.health,
-            self._network.traffic,
-            self._replicator.counters if self._replicator is not None else None,
-        )
+        counters = self._replicator.counters if self._replicator is not None else None
+        self._status = StatusBuilder(self, role, self._network.traffic, counters)
         self.address = ""
         self.status_address = ""
         self.status_token: str | None = None
@@ -305,7 +294,6 @@ class Peer:
         if cluster.host in WILDCARDS or self.address == bound:
             await self._listener.announce(self.address)
         self.pool.add(self.address, LoopbackChannel(self._identity, dispatch, budget))
-        self._status.address = self.address
         server = self._open_page(self._status.document, self._status.ready)
         name = self.address.rpartition(":")[0].strip("[]")
         advertised = None if is_loopback(name) else name

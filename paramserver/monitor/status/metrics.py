@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from prometheus_client.core import (
@@ -30,7 +30,7 @@ from paramserver.monitor.status.document import (
 )
 from paramserver.scheduler.run_document import RunDocument, WorkerDocument
 
-T = TypeVar("T")
+T = TypeVar("T", bound=Mapping[str, Any])
 Samples = Mapping[tuple[str, str], float]
 
 STALENESS_BOUNDS = (0, 1, 2, 4, 8, 16, 32, 63, 127)
@@ -44,17 +44,16 @@ class MetricSpec(Generic[T]):
     """A metric, and how to read it from one part of the status document.
 
     Attributes:
-        name: The name after the prefix ``paramserver_``.
+        name: The name after the prefix ``paramserver_``. A counter's ends with ``_total``.
         help: The description.
-        read: Returns the value, or None to omit it. With ``labels``, it returns values by label.
-        counter: True for a counter, whose name gets the suffix ``_total``.
+        read: The key of the value, or a function that computes it. A missing value is omitted. With
+            ``labels``, the value is a mapping from the labels' values to numbers.
         labels: The labels that this metric has beyond those of its group.
     """
 
     name: str
     help: str
-    read: Callable[[T], float | Mapping[str, float] | Samples | None]
-    counter: bool = False
+    read: str | Callable[[T], float | Mapping[str, float] | Samples | None]
     labels: tuple[str, ...] = ()
 
 
@@ -85,37 +84,31 @@ def _worker_seconds(run: RunDocument) -> Samples:
 
 
 PEER: tuple[MetricSpec[PeerDocument], ...] = (
-    MetricSpec("uptime_seconds", "Seconds since this peer started.", lambda peer: peer["uptime"]),
+    MetricSpec("uptime_seconds", "Seconds since this peer started.", "uptime"),
     MetricSpec(
-        "sent_frames",
-        "Frames sent to other peers.",
-        lambda peer: peer["sent"]["frames"],
-        counter=True,
+        "sent_frames_total", "Frames sent to other peers.", lambda peer: peer["sent"]["frames"]
     ),
+    MetricSpec("sent_bytes_total", "Bytes of the frames sent.", lambda peer: peer["sent"]["bytes"]),
+)
+REPLICATION: tuple[MetricSpec[dict[str, int]], ...] = (
     MetricSpec(
-        "sent_bytes", "Bytes of the frames sent.", lambda peer: peer["sent"]["bytes"], counter=True
-    ),
-    MetricSpec(
-        "replication_sent_bytes",
+        "replication_sent_bytes_total",
         "Payload bytes sent to the next replicas of slices.",
-        lambda peer: peer["replication"].get("sent_bytes"),
-        counter=True,
+        "sent_bytes",
     ),
     MetricSpec(
-        "replication_replayed_rounds",
+        "replication_replayed_rounds_total",
         "DiLoCo rounds of a slice that this peer computed as a backup.",
-        lambda peer: peer["replication"].get("replayed_rounds"),
-        counter=True,
+        "replayed_rounds",
     ),
     MetricSpec(
-        "replication_mismatched_rounds",
+        "replication_mismatched_rounds_total",
         "Replayed rounds that differed from the primary's, and were then received in full.",
-        lambda peer: peer["replication"].get("mismatched_rounds"),
-        counter=True,
+        "mismatched_rounds",
     ),
 )
 COORDINATOR: tuple[MetricSpec[CoordinatorDocument], ...] = (
-    MetricSpec("is_leader", "1 if this peer is the leader.", lambda session: session["is_leader"]),
+    MetricSpec("is_leader", "1 if this peer is the leader.", "is_leader"),
     MetricSpec(
         "coordinator_connected",
         "1 if this peer is connected to the coordinator.",
@@ -129,67 +122,48 @@ CLUSTER: tuple[MetricSpec[Status], ...] = (
         lambda status: status["map"]["revision"],
     ),
     MetricSpec("members", "Peers in the cluster.", lambda status: len(status["members"])),
-    MetricSpec("members_by_role", "Peers by `role`.", _roles, labels=("role",)),
+    MetricSpec("members_by_role", "Peers by `role`.", _roles, ("role",)),
 )
 HEALTH: tuple[MetricSpec[Status], ...] = (
     MetricSpec(
         "health_problems",
         "Problems by `kind`, and by the `peer` that is the cause, if any.",
         _problems,
-        labels=("kind", "peer"),
+        ("kind", "peer"),
     ),
     MetricSpec(
         "runs",
         "Runs by `state`: `active` or `queued`.",
         lambda status: {"active": len(status["runs"]), "queued": len(status["queue"])},
-        labels=("state",),
+        ("state",),
     ),
 )
 CHECKPOINTS: tuple[MetricSpec[CheckpointAge], ...] = (
     MetricSpec(
         "run_checkpoint_age_seconds",
         "Seconds since the run's last checkpoint, or since its attempt started if it has none.",
-        lambda checkpoint: checkpoint["age"],
+        "age",
     ),
 )
 TABLES: tuple[MetricSpec[TableDocument], ...] = (
-    MetricSpec(
-        "table_values", "Dense float32 values in the whole table.", lambda table: table["size"]
-    ),
-    MetricSpec("table_slices", "Slices of the whole table.", lambda table: table["slices"]),
-    MetricSpec("table_replicas", "Minimum replicas of any slice.", lambda table: table["replicas"]),
-    MetricSpec(
-        "table_target_replicas",
-        "Configured replicas per slice.",
-        lambda table: table["target_replicas"],
-    ),
-    MetricSpec(
-        "table_local_slices", "Slices served by this peer.", lambda table: table.get("local_slices")
-    ),
+    MetricSpec("table_values", "Dense float32 values in the whole table.", "size"),
+    MetricSpec("table_slices", "Slices of the whole table.", "slices"),
+    MetricSpec("table_replicas", "Minimum replicas of any slice.", "replicas"),
+    MetricSpec("table_target_replicas", "Configured replicas per slice.", "target_replicas"),
+    MetricSpec("table_local_slices", "Slices served by this peer.", "local_slices"),
     MetricSpec(
         "checkpoint_age_seconds",
         "Seconds of pushes that the table would lose with all replicas of a slice.",
-        lambda table: table["checkpoint_age"],
+        "checkpoint_age",
     ),
-    MetricSpec("table_step", "BSP step of this peer's slices.", lambda table: table.get("step")),
+    MetricSpec("table_step", "BSP step of this peer's slices.", "step"),
+    MetricSpec("table_updates_applied_total", "Updates applied on this peer.", "applied"),
     MetricSpec(
-        "table_updates_applied",
-        "Updates applied on this peer.",
-        lambda table: table.get("applied"),
-        counter=True,
-    ),
-    MetricSpec(
-        "table_updates_duplicate",
+        "table_updates_duplicate_total",
         "Duplicate updates, acknowledged but not applied.",
-        lambda table: table.get("duplicate"),
-        counter=True,
+        "duplicate",
     ),
-    MetricSpec(
-        "table_updates_rejected",
-        "Updates rejected.",
-        lambda table: table.get("rejected"),
-        counter=True,
-    ),
+    MetricSpec("table_updates_rejected_total", "Updates rejected.", "rejected"),
     MetricSpec(
         "table_staleness_mean_updates",
         "Mean number of updates between a pull and the push that followed it.",
@@ -202,52 +176,34 @@ TABLES: tuple[MetricSpec[TableDocument], ...] = (
     ),
 )
 SPARSE_TABLES: tuple[MetricSpec[SparseTableDocument], ...] = (
-    MetricSpec("sparse_table_rows", "Rows of the whole sparse table.", lambda table: table["rows"]),
-    MetricSpec(
-        "sparse_table_bytes",
-        "Memory of one replica of the sparse table.",
-        lambda table: table["bytes"],
-    ),
-    MetricSpec(
-        "sparse_table_skew", "Rows of the largest shard over the mean.", lambda table: table["skew"]
-    ),
+    MetricSpec("sparse_table_rows", "Rows of the whole sparse table.", "rows"),
+    MetricSpec("sparse_table_bytes", "Memory of one replica of the sparse table.", "bytes"),
+    MetricSpec("sparse_table_skew", "Rows of the largest shard over the mean.", "skew"),
 )
 LOCAL_ROWS: tuple[MetricSpec[RowCount], ...] = (
-    MetricSpec(
-        "sparse_table_local_rows", "Rows in this peer's primary slices.", lambda part: part["rows"]
-    ),
-    MetricSpec("sparse_table_local_bytes", "Memory of those rows.", lambda part: part["bytes"]),
+    MetricSpec("sparse_table_local_rows", "Rows in this peer's primary slices.", "rows"),
+    MetricSpec("sparse_table_local_bytes", "Memory of those rows.", "bytes"),
 )
 SHARD_MEMORY: tuple[MetricSpec[dict[str, int]], ...] = (
+    MetricSpec("shard_memory_used_bytes", "Memory of all replicas on this shard.", "used"),
     MetricSpec(
-        "shard_memory_used_bytes",
-        "Memory of all replicas on this shard.",
-        lambda memory: memory["used"],
-    ),
-    MetricSpec(
-        "shard_memory_limit_bytes",
-        "Memory beyond which this shard refuses new rows.",
-        lambda memory: memory["limit"],
+        "shard_memory_limit_bytes", "Memory beyond which this shard refuses new rows.", "limit"
     ),
 )
 RUN: tuple[MetricSpec[RunDocument], ...] = (
     MetricSpec(
-        "run_attempt",
-        "Attempt number; incremented by each restart from a checkpoint.",
-        lambda run: run["attempt"],
+        "run_attempt", "Attempt number; incremented by each restart from a checkpoint.", "attempt"
     ),
-    MetricSpec("run_target_epochs", "Epochs to train.", lambda run: run["total_epochs"]),
-    MetricSpec("run_step", "Current BSP step.", lambda run: run["step"]),
-    MetricSpec("run_target_examples", "Examples to train.", lambda run: run["total_examples"]),
+    MetricSpec("run_target_epochs", "Epochs to train.", "total_epochs"),
+    MetricSpec("run_step", "Current BSP step.", "step"),
+    MetricSpec("run_target_examples", "Examples to train.", "total_examples"),
     MetricSpec(
         "run_examples_per_second",
         "Mean training throughput since the run started.",
-        lambda run: run["samples_per_second"],
+        "samples_per_second",
     ),
     MetricSpec(
-        "run_loss",
-        "Training loss of the last complete epoch, or of the examples so far.",
-        lambda run: run["loss"],
+        "run_loss", "Training loss of the last complete epoch, or of the examples so far.", "loss"
     ),
     MetricSpec(
         "run_staleness_mean_versions",
@@ -258,55 +214,38 @@ RUN: tuple[MetricSpec[RunDocument], ...] = (
         "run_metric",
         "Mean of each of the task's metrics, by `split` and `metric`.",
         _means,
-        labels=("split", "metric"),
+        ("split", "metric"),
     ),
     MetricSpec("run_workers", "Active workers.", lambda run: len(run["workers"])),
     MetricSpec("run_workers_straggling", "Straggling workers.", lambda run: len(run["stragglers"])),
     MetricSpec("run_workers_evicted", "Evicted workers.", lambda run: len(run["evicted"])),
 )
 RUN_COUNTERS: tuple[MetricSpec[RunDocument], ...] = (
-    MetricSpec("run_epochs", "Epochs completed.", lambda run: run["epochs"], counter=True),
+    MetricSpec("run_epochs_total", "Epochs completed.", "epochs"),
+    MetricSpec("run_steps_total", "Updates applied to the weights.", "steps"),
+    MetricSpec("run_examples_total", "Examples trained.", "examples"),
     MetricSpec(
-        "run_steps", "Updates applied to the weights.", lambda run: run["steps"], counter=True
-    ),
-    MetricSpec("run_examples", "Examples trained.", lambda run: run["examples"], counter=True),
-    MetricSpec(
-        "run_repeated_examples",
+        "run_repeated_examples_total",
         "Examples retrained after a worker was evicted.",
-        lambda run: run["repeated_examples"],
-        counter=True,
+        "repeated_examples",
     ),
+    MetricSpec("run_training_seconds_total", "Time spent in training.", "seconds"),
+    MetricSpec("run_pushes_total", "Pushes by `outcome`.", "pushes", ("outcome",)),
     MetricSpec(
-        "run_training_seconds", "Time spent in training.", lambda run: run["seconds"], counter=True
-    ),
-    MetricSpec(
-        "run_pushes",
-        "Pushes by `outcome`.",
-        lambda run: run["pushes"],
-        counter=True,
-        labels=("outcome",),
-    ),
-    MetricSpec(
-        "run_worker_seconds",
+        "run_worker_seconds_total",
         "Training time by `worker` and `kind`: `compute`, `network` or `waiting`.",
         _worker_seconds,
-        counter=True,
-        labels=("worker", "kind"),
+        ("worker", "kind"),
     ),
 )
 """Counters labeled by attempt, because a restart from a checkpoint may lower them."""
 WORKERS: tuple[MetricSpec[WorkerDocument], ...] = (
-    MetricSpec("run_worker_step", "Steps completed by the worker.", lambda worker: worker["step"]),
-    MetricSpec(
-        "run_worker_examples",
-        "Examples trained by the worker.",
-        lambda worker: worker["examples"],
-        counter=True,
-    ),
+    MetricSpec("run_worker_step", "Steps completed by the worker.", "step"),
+    MetricSpec("run_worker_examples_total", "Examples trained by the worker.", "examples"),
     MetricSpec(
         "run_worker_last_contact_seconds",
         "Seconds since the worker's last report or heartbeat.",
-        lambda worker: worker["seconds_since_contact"],
+        "seconds_since_contact",
     ),
 )
 
@@ -351,6 +290,7 @@ def _peer(status: Status) -> Iterator[Metric]:
     states = {state: health["state"] == state for state in ("ok", "degraded", "not ready")}
     yield StateSetMetricFamily("paramserver_ready_state", "Readiness of this peer.", states)
     yield from _families(PEER, [], [([], peer)])
+    yield from _families(REPLICATION, [], [([], peer["replication"])])
     yield from _families(CLUSTER + HEALTH, [], [([], status)])
     yield from _families(CHECKPOINTS, ["run"], _by_name(health["checkpoints"]))
     yield from _families(TABLES, ["table"], _by_name(tables))
@@ -400,10 +340,10 @@ def _families(
 ) -> Iterator[Metric]:
     """Yield a family per spec, with the samples of each part under its values of ``labels``."""
     for spec in specs:
-        kind = CounterMetricFamily if spec.counter else GaugeMetricFamily
+        kind = CounterMetricFamily if spec.name.endswith("_total") else GaugeMetricFamily
         family = kind(f"paramserver_{spec.name}", spec.help, labels=[*labels, *spec.labels])
         for common, part in parts:
-            found = spec.read(part)
+            found = part.get(spec.read) if isinstance(spec.read, str) else spec.read(part)
             for own, value in found.items() if isinstance(found, Mapping) else [((), found)]:
                 if value is not None:
                     values = (*common, own) if isinstance(own, str) else (*common, *own)

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import platform
-import sys
 from importlib.metadata import PackageNotFoundError, version
 
 from paramserver import __version__
 from paramserver.monitor.doctor.findings import Findings
 from paramserver_kernels.device.target_cpu import host_isa_level
-
-PYTHON = (3, 11)
-"""Minimum supported Python version."""
 
 REQUIRED = ("numpy", "pyopencl", "aiohttp", "aiozk", "msgpack", "pydantic")
 OPTIONAL = {
@@ -35,7 +31,7 @@ def machine() -> str:
 
 
 def check_versions(findings: Findings) -> None:
-    """Report all versions, and any that are missing or too old."""
+    """Report all versions, and the packages that are missing."""
     rows = [["Python", platform.python_version(), machine()], ["paramserver", __version__, ""]]
     rows += [[name, installed(name) or "-", ""] for name in REQUIRED]
     rows += [
@@ -46,8 +42,3 @@ def check_versions(findings: Findings) -> None:
     missing = [name for name in REQUIRED if installed(name) is None]
     if missing:
         findings.problem(f"not installed: {', '.join(missing)}", f"pip install {' '.join(missing)}")
-    if sys.version_info < PYTHON:
-        expected = ".".join(map(str, PYTHON))
-        findings.problem(
-            f"Python {platform.python_version()} is too old: {expected} or later is required"
-        )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import sys
 import threading
 from collections.abc import Iterator, Sequence
 from importlib.metadata import PackageNotFoundError
@@ -101,13 +100,6 @@ def test_missing_package_is_reported(
     versions.check_versions(findings)
     assert [one.what for one in findings.problems] == ["not installed: aiozk"]
     assert any(line.split()[:2] == ["uvloop", "-"] for line in printed)
-
-
-def test_old_python_is_a_problem(findings: Findings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(versions, "PYTHON", (*sys.version_info[:2], 99))
-    versions.check_versions(findings)
-    (one,) = findings.problems
-    assert "too old" in one.what
 
 
 # System packages

@@ -20,6 +20,7 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.messages import GetHealthReply
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.table import TableSpec
+from paramserver.monitor.status import metrics
 from paramserver.monitor.status.document import describe_cluster
 from paramserver.monitor.status.metrics import StatusCollector
 from paramserver.scheduler.handlers import handle
@@ -246,6 +247,19 @@ def test_label_values_are_escaped() -> None:
     values = samples(document(map={"revision": 1, "tables": tables}))
     assert ("forged", ()) not in values
     assert values["paramserver_table_values", labeled(table='a"} 1\nforged 2\\?')] == 1
+
+
+def test_every_metric_finds_its_value() -> None:
+    """The metrics of sparse tables are tested with their sizes."""
+    status = document(run=run_document())
+    status["run"]["time_breakdown"]["workers"]["a"] = status["run"]["time_breakdown"]["total"]
+    status["health"]["checkpoints"]["mnist"] = {"age": 1.0, "saved": True}
+    status["map"]["tables"]["mnist/model"]["checkpoint_age"] = 2.0
+    names = {name.removeprefix("paramserver_") for name, _ in samples(status)}
+    groups = (
+        "PEER REPLICATION COORDINATOR CLUSTER HEALTH CHECKPOINTS TABLES RUN RUN_COUNTERS WORKERS"
+    )
+    assert names >= {spec.name for group in groups.split() for spec in getattr(metrics, group)}
 
 
 def test_openmetrics_output_parses() -> None:
