@@ -10,7 +10,7 @@ import pytest
 from playwright.async_api import Browser, expect
 
 from tests.harness.process import Hold
-from tests.system.process.test_progress import BOTTLENECK, InTerminal
+from tests.system.process.test_progress import InTerminal
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -51,8 +51,7 @@ async def test_page_follows_the_run_and_lingers(
         await expect(phase).to_have_text("done", timeout=60_000)
         running.wait_until(lambda: "status page open for 600 s" in running.stderr)
         lines = running.stderr.rstrip().splitlines()
-        advice = lines[lines.index("model: out/model.safetensors") + 1 : -1]
-        assert re.fullmatch(BOTTLENECK, "\n".join(advice)), "output ends before the page lingers"
+        assert lines[-2] == "model: out/model.safetensors", "output ends before the page lingers"
         assert json.loads((tmp_path / "out/result.json").read_text())["status"] == "done"
         assert running.children() == {}
         await page.reload()
