@@ -106,16 +106,12 @@ def worker(
 
     kind = "peer" if "shard" in role_set else "worker"
     if selects_all(device_config.select):
-        shared = {
-            "join": join,
-            "zookeeper": options.zookeeper,
-            "roles": roles,
-            "secret-file": options.secret_file,
-            "config": options.config,
-        }
-        common = [f"--{key}={value}" for key, value in shared.items() if value is not None]
-        common += [f"--set={text}" for text in options.set_ or ()]
-        common += ["--insecure"] * bool(options.insecure) + ["--verbose"] * options.verbose
+        from nodes.run.options import to_options  # slow to import
+
+        cluster = {"--join": join, "--zookeeper": options.zookeeper, "--insecure": options.insecure}
+        files = {"--secret-file": options.secret_file, "--config": options.config}
+        others = {"--roles": roles, "--set": options.set_, "--verbose": options.verbose}
+        common = to_options({**cluster, **files, **others})
         found = select_all(device_config.target_cpu, echo)
         _run_workers(worker_commands(found, name or name_on_host(kind), config, common))
     from nodes.builtin.worker.backend import RecipeBackend

@@ -93,7 +93,7 @@ class RecipeBackend:
             with_augmentation(dataset, recipe.data.augment),
             seed=spec.seed,
             max_batch=min(-(-microbatch // spec.local_steps), spec.examples),
-            accumulation_steps=train.gradient_chunks,
+            gradient_chunks=train.gradient_chunks,
             clip=None
             if spec.table.optimizer.clips
             else GradientClip(train.clip_value, train.clip_norm),

@@ -54,7 +54,7 @@ class ModelCompute:
         dataset: Its data.
         seed: The run's seed, which keys shuffling and dropout.
         max_batch: Examples in the largest expected microbatch.
-        accumulation_steps: Split each microbatch into this many passes, to save device memory.
+        gradient_chunks: Split each microbatch into this many passes, to save device memory.
         clip: Gradient clipping.
         local: Settings for local steps, if the run takes them.
         pretraining: The layer-wise pretraining schedule.
@@ -71,7 +71,7 @@ class ModelCompute:
         *,
         seed: int,
         max_batch: int,
-        accumulation_steps: int = 1,
+        gradient_chunks: int = 1,
         clip: GradientClip | None = None,
         local: LocalTraining | None = None,
         pretraining: Pretraining | None = None,
@@ -83,10 +83,10 @@ class ModelCompute:
         self._dataset = dataset
         self._seed = seed
         held = max(len(dataset.test), len(dataset.validation), 1)
-        self._accumulation_steps = accumulation_steps
+        self._gradient_chunks = gradient_chunks
         self._partial: Floats | None = None
         self._rows = max(
-            -(-max_batch // accumulation_steps), model.max_batch_rows(min(EVAL_BATCH_SIZE, held))
+            -(-max_batch // gradient_chunks), model.max_batch_rows(min(EVAL_BATCH_SIZE, held))
         )
         self._learner = Learner(
             engine,
@@ -132,7 +132,7 @@ class ModelCompute:
         if stop <= start:
             return self._empty_result(weights, out)
         # A short minibatch takes fewer passes: batch normalization cannot use a single example.
-        passes = min(self._accumulation_steps, (stop - start) // self._model.min_batch_rows)
+        passes = min(self._gradient_chunks, (stop - start) // self._model.min_batch_rows)
         first, *others = Span(start, stop).split(max(passes, 1))
         result = self._gradient(weights, epoch, first, out, info)
         info = info._replace(examples=0)  # advance persistent Gibbs chains only once

@@ -177,7 +177,7 @@ def test_accumulation_reads_the_announced_rows_once_and_keeps_the_gradient() -> 
     model = Model.for_dataset(ModelConfig.model_validate({"layers": [FM]}), dataset)
     for steps in (1, 3):
         compute = SparseModelCompute(
-            open_engine("numpy"), model, dataset, seed=1, max_batch=50, accumulation_steps=steps
+            open_engine("numpy"), model, dataset, seed=1, max_batch=50, gradient_chunks=steps
         )
         reader, weights, out = InitialRows(model), model.initial_weights(0), np.empty(1, np.float32)
         compute.use_rows(reader)

@@ -47,7 +47,7 @@ def test_a_weighted_gradient_does_not_depend_on_the_split() -> None:
     whole, plain, first, second = (np.empty_like(weights) for _ in range(4))
     loss = compute_of(task, class_weights=task.class_weights).gradient(weights, 0, 0, 64, whole)
     compute_of(task).gradient(weights, 0, 0, 64, plain)
-    split = compute_of(task, class_weights=task.class_weights, accumulation_steps=3)
+    split = compute_of(task, class_weights=task.class_weights, gradient_chunks=3)
     parts = split.gradient(weights, 0, 0, 5, first) + split.gradient(weights, 0, 5, 64, second)
     np.testing.assert_allclose(first + second, whole, atol=1e-4)
     assert parts.sums["loss"] == pytest.approx(loss.sums["loss"], rel=1e-5)
@@ -74,7 +74,7 @@ def test_batch_norm_gets_no_single_example_of_a_short_minibatch(
         return gradient(learner, weights, x, *others, **keys)
 
     monkeypatch.setattr(Learner, "gradient", record)
-    weights, compute = task.model.initial_weights(0), compute_of(task, accumulation_steps=4)
+    weights, compute = task.model.initial_weights(0), compute_of(task, gradient_chunks=4)
     for rows in (10, 5):
         compute.gradient(weights, 0, 0, rows, np.empty_like(weights))
     assert sizes == [2, 3, 2, 3, 2, 3]
