@@ -339,7 +339,7 @@ def _request_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
 
 
 def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
-    """Return the run's checkpoint state, or in BSP the future step at which it will be captured.
+    """Return the run's checkpoint state, or in BSP the future step at which it will be saved.
 
     Raises:
         NotReady: Training has not started.

@@ -71,7 +71,7 @@ class Run:
         needs_scheduling: Whether a task may have become available for an idle worker.
         solver_ended: Whether the solver has converged or used up its passes.
         stop_reason: Why the user stopped the run.
-        snapshot_step: BSP step at whose start `snapshot` is to be captured.
+        snapshot_step: BSP step at whose start `snapshot` is to be taken.
         snapshot: The `progress` saved for the last checkpoint request in BSP.
     """
 

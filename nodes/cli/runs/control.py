@@ -73,7 +73,7 @@ def set_value(
         return None
 
     step = operate(target, change)
-    start = "the next step or lease" if step is None else f"step {step}"
+    start = "the next step or assignment" if step is None else f"step {step}"
     echo(
         f"run {name}: {key} = {text}{'' if isinstance(value, bool) else f' starting with {start}'}"
     )
