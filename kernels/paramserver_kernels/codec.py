@@ -16,18 +16,24 @@ __all__ = ["REFERENCE", "Codec", "CodecName", "CodecRunner"]
 log = logging.getLogger(__name__)
 
 MIN_KERNEL_SIZE = 1 << 15
-"""Values below which NumPy beats a kernel launch; `scripts/bench codecs` measures both."""
+"""The smallest array, in values, for which a kernel is used.
+
+NumPy is faster than a kernel launch for smaller arrays. `scripts/bench codecs` measures both.
+"""
 
 
 class CodecRunner:
-    """Encodes and decodes; see `paramserver_kernels.ops.codecs`. Blocks; thread-safe.
+    """Encodes and decodes host arrays with the codecs of `paramserver_kernels.ops.codecs`.
 
-    Results never depend on the device. The first large call with a codec opens the device, compiles
-    the kernels, and compares them with the reference, which replaces them if they differ or fail.
-    The runner has its own queues, so it does not wait for an engine on the same device.
+    The methods block until the result is ready, and they are thread-safe. The runner has its own
+    command queues, so it does not wait for an engine on the same device.
+
+    Results never depend on the device. The first large call with a codec opens the device, compiles the
+    kernels, and compares their results with those of the NumPy reference. If the kernels fail or give
+    different results, the runner uses the reference from then on.
 
     Args:
-        info: The device; None to always use the reference.
+        info: The device that runs the kernels, or None to always use the NumPy reference.
     """
 
     def __init__(self, info: DeviceInfo | None = None) -> None:
@@ -45,14 +51,14 @@ class CodecRunner:
         base: np.ndarray | None = None,
         residual: np.ndarray | None = None,
     ) -> None:
-        """See `paramserver_kernels.ops.codecs.encode`."""
+        """Encode `values` into `payload`, as `paramserver_kernels.ops.codecs.encode` describes."""
         with self._launcher(codec.name, values.size) as launch:
             encode(launch, codec, values, payload, base=base, residual=residual)
 
     def decode(
         self, codec: Codec, payload: np.ndarray, out: np.ndarray, *, base: np.ndarray | None = None
     ) -> None:
-        """See `paramserver_kernels.ops.codecs.decode`."""
+        """Decode `payload` into `out`, as `paramserver_kernels.ops.codecs.decode` describes."""
         with self._launcher(codec.name, out.size) as launch:
             decode(launch, codec, payload, out, base=base)
 
@@ -82,7 +88,11 @@ class CodecRunner:
 
 
 def _self_test(launch: Launcher | None, name: CodecName) -> list[bytes]:
-    """Return the results for values from denormal to huge."""
+    """Encode and decode fixed test values, and return the bytes of the results.
+
+    The values range from denormal to huge. The caller compares a device's results with those of the
+    NumPy reference, which a `launch` of None selects.
+    """
     codec, size = Codec(name, 0.25), 4096 + 13
     noise = np.random.default_rng(7).standard_normal((2, size))
     values, base = (noise * np.logspace(-42, 36, size)).astype(np.float32)
@@ -96,4 +106,4 @@ def _self_test(launch: Launcher | None, name: CodecName) -> list[bytes]:
 
 
 REFERENCE = CodecRunner()
-"""The runner that needs no device."""
+"""A `CodecRunner` that always uses NumPy, and therefore needs no device."""

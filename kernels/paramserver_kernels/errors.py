@@ -10,23 +10,29 @@ KernelError
 
 
 class KernelError(Exception):
-    """Base class of this package's exceptions; raised directly for invalid shapes and arguments."""
+    """The base class of this package's exceptions.
+
+    It is raised directly for invalid shapes and arguments.
+    """
 
 
 class NotFinite(KernelError):
-    """An optimizer update produced NaN or infinity and was rolled back, or a codec met one."""
+    """NaN or infinity occurred in an optimizer update, or in the values or payload of a codec.
+
+    After a failed update, the optimizer's state has been rolled back.
+    """
 
 
 class MalformedPayload(KernelError):
-    """A compressed payload is not one that an encoder writes."""
+    """A compressed payload is invalid: no encoder could have produced it."""
 
 
 class HostOutOfMemory(KernelError):
-    """The host has no memory to back up the optimizer state; nothing was modified."""
+    """The host has too little memory to back up the optimizer state. Nothing was modified."""
 
 
 class DeviceError(KernelError):
-    """A device cannot be found, selected or used; the message names it and suggests a fix.
+    """A device cannot be found, selected or used. The message names the device and suggests a fix.
 
     Attributes:
         reason: The driver's error message in one line, or "".

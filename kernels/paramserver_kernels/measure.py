@@ -1,4 +1,7 @@
-"""Microbenchmarks of each kernel family for `paramserver doctor`; under 5 s with a warm cache."""
+"""Microbenchmarks of each kernel family, for `paramserver doctor`.
+
+Together they take less than 5 seconds once the kernels are compiled and cached.
+"""
 
 import time
 from collections.abc import Callable, Iterator
@@ -13,7 +16,10 @@ from paramserver_kernels.ops import losses, reductions
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
 CASE_DURATION = 0.06
-"""Seconds spent timing one case, split into three rounds of which the fastest is reported."""
+"""The seconds spent timing one benchmark case.
+
+The time is split into three rounds, and the fastest round is reported.
+"""
 
 MATMUL_SHAPES: tuple[tuple[int, int, int], ...] = (
     (128, 512, 784),

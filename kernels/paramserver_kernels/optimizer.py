@@ -33,27 +33,34 @@ __all__ = [
 _FLOAT32 = np.dtype(np.float32)
 
 REFERENCE_THRESHOLDS = (98304, 40960, 20480)
-"""Sizes below which NumPy beats a kernel launch, for optimizers with 0, 1 and 2 state arrays.
+"""The sizes that decide between NumPy and the kernel, for optimizers with 0, 1 and 2 state arrays.
 
-Each update in a call costs one more launch, so it raises the threshold by the same amount.
+Each update in a call costs one kernel launch, and waiting for the device costs about one more. NumPy is
+therefore used if a call with n updates has fewer than `threshold * (1 + n)` elements in total.
 `scripts/bench optimizers` measures both paths.
 """
 
 MAX_SAFE_FACTOR = 1000.0
-"""Largest scale, learning rate, weight decay and L1 for which a bounded update cannot overflow."""
+"""The largest gradient scale, learning rate, weight decay or L1 penalty that counts as safe.
+
+With safe hyperparameters, an update of bounded values cannot overflow (see `OptimizerRunner.apply`).
+"""
 MIN_SAFE_EPSILON = 1e-10
 MAX_SAFE_BETA1 = 1 - 1e-6
 BOUND_CHECK_INTERVAL = 16
-"""The NumPy path rechecks that results are bounded on the first update and then at this interval."""
+"""The number of steps between two checks that NumPy's results are still below `magnitude.BOUND`.
+
+The result of the first step is checked too.
+"""
 
 
 class OptimizerRunner:
-    """Apply an optimizer to host arrays, with one fused pass per update and one sync per call.
+    """Applies an optimizer to host arrays, with one fused pass per update and one wait per call.
 
     On a CPU device the kernel runs directly on host memory. Small calls use the NumPy reference
     instead, but only if a self-test found it bit-identical to the kernel on this device, so results
     never depend on the size of a call. GPUs and the NumPy engine always use the reference, because
-    copying the weights to a GPU costs more than the update. Not thread-safe.
+    copying the weights to a GPU costs more than the update. This class is not thread-safe.
 
     Args:
         engine: An engine, or the backend returned by `open_optimizer_device`.
@@ -84,7 +91,10 @@ class OptimizerRunner:
             self.reference_matches_kernel = self._self_test(self._kernel)
 
     def uses_reference(self, total: int, count: int = 1) -> bool:
-        """Return True if NumPy rather than the kernel applies `count` updates of `total` elements."""
+        """Return True if a call would use NumPy rather than the kernel.
+
+        The call has `count` updates with `total` elements in all.
+        """
         return self._kernel is None or (
             total < REFERENCE_THRESHOLDS[self._states] * (1 + count)
             and self.reference_matches_kernel
@@ -93,10 +103,12 @@ class OptimizerRunner:
     def apply(self, updates: Sequence[Update]) -> bool:
         """Apply updates atomically (all or none) and block until they are done.
 
-        State is updated in place, so it is backed up first in case a result is not finite. The backup
-        takes a fifth of the time and is skipped when overflow is impossible: bounded values are below
-        2^36, so with safe hyperparameters a gradient with addend, weight decay and L1 is below 2^48,
-        its square below 2^96, and a step below gradient * rate / epsilon / (1 - beta1) = 2^112.
+        The optimizer's state is updated in place, so it is backed up first in case a result is not
+        finite. The backup takes a fifth of the time, and is skipped when overflow is impossible. That
+        is the case if all inputs are bounded (below 2^36) and the hyperparameters are safe. The
+        gradient, including the addend, weight decay and L1 penalty, is then below 2^48, and its square
+        is below 2^96. A step is below gradient * rate / epsilon / (1 - beta1) = 2^112, which float32
+        can represent.
 
         Args:
             updates: The updates; their arrays must not overlap those of another update.
@@ -128,7 +140,8 @@ class OptimizerRunner:
             else:
                 if (spec.name, spec.l1) != (self.spec.name, self.spec.l1):
                     raise KernelError(f"an update cannot change the name or l1 of {self.spec}")
-                # Its step numbers are the caller's, and may never reach the interval.
+                # With its own hyperparameters, an update also has its own step numbers, which may never
+                # be a multiple of the interval. So its results are always checked.
                 safe, check_due = safe and _has_safe_constants(spec), True
             safe = (
                 safe

@@ -1,6 +1,7 @@
 """``python -m paramserver_kernels.device``: probe the devices and print the one a run would use.
 
-Exits with 0 for an OpenCL device, and with 3 if none works (printing why) or NumPy is the fallback.
+The exit code is 0 if an OpenCL device is selected. It is 3 if the selection falls back to NumPy, or if
+no device works, in which case the command prints the reason.
 """
 
 import sys

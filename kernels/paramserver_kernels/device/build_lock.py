@@ -59,7 +59,9 @@ def cache_key(info: DeviceInfo, *sources: str) -> str:
 
 @contextmanager
 def file_lock(path: Path, action: str) -> Iterator[None]:
-    """Hold an exclusive lock on `path`; `action` describes the holder in the timeout message.
+    """Hold an exclusive lock on the file `path`, waiting for any other process that holds it.
+
+    `action` says what the lock's holder does, such as "compiling kernels", for the timeout message.
 
     Raises:
         DeviceError: Another process held the lock for `BUILD_TIMEOUT`.

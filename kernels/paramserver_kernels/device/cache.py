@@ -110,7 +110,11 @@ def writable_directory(preferred: Path | None, fallback: str) -> Path:
 
 
 def write_atomic(path: Path, data: bytes) -> None:
-    """Replace a file atomically, since other processes may access it concurrently; raises OSError."""
+    """Replace a file atomically, so that other processes never read a partly written file.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         try:
             file.write(data)
@@ -122,15 +126,19 @@ def write_atomic(path: Path, data: bytes) -> None:
 
 
 def temp_directory() -> Path:
-    """Return TMPDIR or /tmp; unlike `tempfile`, never fall back to the working directory."""
+    """Return the directory that TMPDIR names, or /tmp if it is unset or relative.
+
+    Unlike `tempfile`, this function never falls back to the working directory.
+    """
     configured = Path(os.environ.get("TMPDIR", ""))
     return configured if configured.is_absolute() else Path("/tmp")
 
 
 def _write_error(directory: Path) -> str:
-    """Create a directory and lock a temporary file in it; return the error message, or "".
+    """Return why a directory cannot be written to and locked, or "" if it can.
 
-    Checking permissions is not enough: root ignores them, and the mount may be read-only.
+    The function creates the directory and locks a temporary file in it. Checking permissions is not
+    enough, because root ignores them and the mount may be read-only.
     """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -142,7 +150,7 @@ def _write_error(directory: Path) -> str:
 
 
 def _make_private(directory: Path) -> None:
-    """Create a directory with mode 0700; safe to call from several processes at once.
+    """Create a directory with mode 0700. Several processes may do so at the same time.
 
     Raises:
         NoWritableDirectory: It cannot be created, or it exists and is not private to this user.
@@ -175,8 +183,8 @@ def _lock_until_exit(directory: Path, _inode: int) -> None:
     """Lock a directory for the life of this process, so that systemd-tmpfiles does not clean it.
 
     systemd-tmpfiles deletes files unused for days, which breaks PoCL's builds, but skips locked
-    directories (tmpfiles.d(5)). `_inode` is part of the cache key, so a recreated one is locked
-    again.
+    directories (tmpfiles.d(5)). `_inode` is part of the key of `functools.cache`, so a directory that
+    was deleted and recreated is locked again.
     """
     with contextlib.suppress(OSError):  # the file system does not support locks
         fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -30,9 +30,10 @@ from paramserver_kernels.errors import DeviceError, KernelError
 THREAD_WAKE_NS = 15e3
 """Nanoseconds of overhead per kernel to wake PoCL's worker threads, which sleep between kernels."""
 MAX_INLINE_NS = 1e7
-"""Maximum nanoseconds of work to run in the calling thread, where it blocks other Python threads.
+"""The most work, in nanoseconds, that may run in the calling thread.
 
-Only a device with one core gets near it; with more, the worker threads are faster much earlier.
+Such work blocks the other Python threads. The limit matters only on a device with one core. With more
+cores, PoCL's worker threads are already the faster choice for much less work.
 """
 COPY_NS_PER_BYTE = 0.1
 """Estimated nanoseconds to copy one byte."""
@@ -71,7 +72,9 @@ class Launch(NamedTuple):
 class DeviceContext:
     """An open device: its OpenCL context, in-order command queues and in-flight copies.
 
-    Only one of the two queues is active at a time, so all work runs in order. Not thread-safe.
+    A PoCL device has two queues. The regular queue runs kernels on PoCL's worker threads, and the
+    inline queue runs them in the calling thread. Only one queue is active at a time, so all work runs
+    in the order in which it was enqueued. This class is not thread-safe.
 
     Args:
         info: The device; its `type` decides whether the CPU or the GPU kernels are used.
@@ -137,7 +140,7 @@ class DeviceContext:
 
     @cached_property
     def width(self) -> int:
-        """SIMD width of the device's compiler, in floats; 1 on non-CPU devices."""
+        """The SIMD width of the device's compiler, in floats. It is 1 on devices other than CPUs."""
         if self.info.type != "cpu":
             return 1
         return self.info.width or self._vector_width()
@@ -214,7 +217,10 @@ class DeviceContext:
             self.recorded = recorded_before
 
     def check_not_recording(self) -> None:
-        """Raise KernelError if a recording is active; for operations that cannot be recorded."""
+        """Raise KernelError if a recording is active.
+
+        Operations that cannot be recorded, such as copies and waits, call this method first.
+        """
         if self.recorded is not None:
             raise KernelError(
                 "copies, waits and optimizers cannot be recorded: call them outside the recording"
@@ -226,7 +232,7 @@ class DeviceContext:
             return self.memory.buffer(nbytes)
 
     def shared_buffer(self, nbytes: int) -> tuple[Any, np.ndarray]:
-        """Allocate a buffer backed by host memory; return it with a NumPy view of its bytes."""
+        """Allocate a buffer in host memory, and return it with a NumPy view of its bytes."""
         with self.translate_errors(f"allocate {nbytes} bytes"):
             buffer, host = self.memory.shared(nbytes)
         self._keep_alive(buffer, host)
@@ -250,9 +256,11 @@ class DeviceContext:
 
     @contextmanager
     def on_each_queue(self) -> Iterator[Iterator[None]]:
-        """Yield an iterator that activates each queue in turn and finishes it after each iteration.
+        """Provide an iterator with which a loop's body runs once on each of the device's queues.
 
-        Used for warm-up: PoCL compiles a kernel separately for each device on its first launch.
+        PoCL compiles a kernel separately for each queue's device when the kernel is first launched
+        there, so warming up a kernel takes one launch per queue. The iterator waits for the device
+        after each iteration.
         """
         inline = self.inline
 
@@ -278,7 +286,12 @@ class DeviceContext:
         )
 
     def queue_for(self, small: bool) -> Any:
-        """Return the queue to use; small work runs inline unless the regular queue is busy."""
+        """Return the command queue for the next command.
+
+        If `small` is True, this is the inline queue, unless the regular queue may still have unfinished
+        work. Before switching back to the regular queue, this method waits for the inline queue, so
+        that commands stay in order.
+        """
         if small and self.inline is not None and (self._inline_active or self.idle):
             self._inline_active = True
             return self.inline
@@ -292,8 +305,8 @@ class DeviceContext:
     def gate(self, queue: Any) -> Any:
         """Return a user event that holds back an idle device's first kernel, or None if not needed.
 
-        PoCL wakes its threads for every kernel, and they compete with the host thread that enqueues
-        the next one. A sequence of small kernels is over 20% faster if all are enqueued first.
+        PoCL wakes its threads for every kernel, and they compete with the host thread that enqueues the
+        next kernel. A sequence of small kernels is over 20% faster if all are enqueued first.
         """
         if not self._gated or queue is self.inline or not self.idle:
             return None
@@ -332,11 +345,14 @@ class DeviceContext:
         self._copies.append((event, None))
 
     def map_for_host(self, buffer: Any, size: int, *, writable: bool = True) -> Any:
-        """Enqueue a map of `size` float32 of a host-backed buffer, readable after the next `finish`.
+        """Enqueue a command that maps a host-backed buffer, so that the host can access it.
 
-        Returns the mapping to pass to `unmap`; with `writable` the host may write to it until then.
-        On
-        PoCL, which computes directly in host memory, this skips the 15 µs map and returns None.
+        The host may read the first `size` float32 values after the next `finish`. If `writable` is
+        True, it may also write to them until it calls `unmap`.
+
+        Returns:
+            The mapping to pass to `unmap`, or None on PoCL. PoCL computes directly in host memory, so
+            the command, which takes 15 µs, is skipped there.
         """
         self.check_not_recording()
         if self.info.platform == POCL:
@@ -351,7 +367,10 @@ class DeviceContext:
         return mapped
 
     def unmap(self, mapped: Any) -> None:
-        """Enqueue an unmap, which returns the buffer to the device; a no-op for None."""
+        """Enqueue a command that hands a mapped buffer back to the device.
+
+        `mapped` is the result of `map_for_host`. If it is None, this method does nothing.
+        """
         self.check_not_recording()
         if mapped is not None:
             with self.translate_errors("unmap host memory"):

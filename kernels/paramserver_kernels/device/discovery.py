@@ -37,7 +37,7 @@ def devices(target: str | None = None) -> list[DeviceInfo]:
 
 
 def enumerate_devices(target: str | None = None) -> list[tuple[DeviceInfo, Any]]:
-    """Return each device of `devices` paired with its pyopencl device."""
+    """List all OpenCL devices as `devices` does, each paired with its pyopencl device object."""
     started = target_cpu.start(target)
     # Set the target CPU on every device, including the hidden inline ones.
     detected = [(device, _apply_target(device, started)) for device in _opencl_devices()]
@@ -104,10 +104,11 @@ def _describe(index: int, device: Any, target: str) -> DeviceInfo:
 
 
 def _apply_target(device: Any, started: PoclState) -> str:
-    """Set the target CPU if the device is from the PoCL wheel; return the CPU it compiles for.
+    """Set the target CPU of a device from the PoCL wheel, and return the CPU that it compiles for.
 
-    If other code loaded PoCL first, the target is overridden only for a CPU unknown to LLVM, to keep
-    kernels for a different CPU out of that code's cache.
+    The result is "" for a device of another platform. If other code in this process loaded PoCL first,
+    PoCL uses that code's kernel cache, which must not receive kernels for a different CPU. In that case
+    the target is overridden only if LLVM does not recognize the host's CPU.
     """
     if device.platform.name != POCL:
         return ""

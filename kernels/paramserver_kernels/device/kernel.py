@@ -1,4 +1,25 @@
-"""Kernel launches, either enqueued immediately or recorded for replay."""
+"""Kernel launches, either enqueued immediately or recorded for replay.
+
+A training step launches the same kernels on the same buffers for every minibatch, and the Python code
+that validates and sets a kernel's arguments often takes longer than the kernel itself. So the step's
+code runs once inside `recording`, which stores each launch with its arguments and runs no kernel. Every
+minibatch then replays the stored launches, like a CUDA graph.
+
+A replay must compute what running the recorded code again would compute. A recording fixes each
+launch's buffers, offsets, grid and scalars, but not the contents of the buffers. Therefore, whatever
+changes between replays must be in a buffer or stay outside the recording. Otherwise every replay would
+silently reuse the first minibatch's value.
+
+For example, a step with dropout is recorded for minibatches of 64 examples:
+
+- The examples and the random state are in buffers, which the caller fills before each replay. If the
+  position in the epoch were a scalar argument, the minibatch at position 64 would get the dropout masks
+  of the minibatch at position 0.
+- The optimizer's learning rate is a scalar that a schedule may change from 0.1 to 0.05. Optimizer steps
+  therefore raise KernelError inside a recording, and so do copies and waits.
+- The number of examples is part of the grids and scalars, so a last minibatch of 40 examples needs its
+  own recording. `nodes.builtin.worker.learner` keeps one recording for each such case.
+"""
 
 import ctypes
 import math
@@ -14,7 +35,7 @@ from paramserver_kernels.errors import KernelError
 
 
 class Kernel:
-    """A compiled kernel with fixed argument types. Not thread-safe.
+    """A compiled kernel with fixed argument types. This class is not thread-safe.
 
     Args:
         device: The device to launch on.
@@ -49,14 +70,16 @@ class Kernel:
     ) -> None:
         """Enqueue the kernel without blocking, or record the launch during a `recording`.
 
-        A recorded launch sets its arguments only once, which often costs more than the kernel itself.
+        Setting the arguments often takes longer than the kernel itself. A recorded launch sets them
+        only once, however often it is replayed.
 
         Args:
             grid: Global work size.
             group: Work-group size; None lets the driver choose.
             *args: pyopencl buffers (None if unused) and scalars.
-            work: Estimated single-core nanoseconds; see `DeviceContext.should_run_inline`.
-            kernels: How many launches this one counts as in that decision.
+            work: The estimated run time on one core, in nanoseconds. `DeviceContext.should_run_inline`
+                uses it to choose the queue.
+            kernels: The number of launches that this launch counts as when the queue is chosen.
         """
         device = self._device
         if device.recorded is None:
@@ -73,17 +96,19 @@ class Kernel:
         kernel = self._create()
         with device.translate_errors("run a kernel"):
             kernel.set_args(*args)
-        # OpenCL does not keep a kernel's buffers alive; the launch does.
+        # An OpenCL kernel object holds one set of arguments, so each recorded launch has its own
+        # object. That object does not keep its buffers alive, so the launch stores `args` too.
         device.recorded.append(Launch(kernel, grid, group, args, work))
 
 
 def _enqueue_without_gil(
     queue: Any, kernel: Any, grid: tuple[int, ...], group: tuple[int, ...] | None
 ) -> bool:
-    """Enqueue a kernel through ctypes; on failure return False, so pyopencl can raise the error.
+    """Enqueue a kernel through ctypes, and return True if that succeeded.
 
     Some drivers compile a kernel inside its first enqueue, which can take many seconds. pyopencl holds
-    the GIL during that call, which would stop the peer's heartbeats; ctypes releases it.
+    the GIL during that call, which would stop the peer's heartbeats, whereas ctypes releases the GIL.
+    After a failure, the caller repeats the launch through pyopencl, which raises a proper error.
     """
     # Symbols are also looked up in the extension's dependencies, such as the ICD loader.
     function = getattr(ctypes.CDLL(cl._cl.__file__), "clEnqueueNDRangeKernel", None)
@@ -94,7 +119,7 @@ def _enqueue_without_gil(
 
 
 class RecordedLaunches:
-    """A recorded sequence of kernel launches; call it to replay them."""
+    """A recorded sequence of kernel launches. Calling the object replays them."""
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
@@ -127,7 +152,10 @@ class RecordedLaunches:
 
 @contextmanager
 def recording(device: DeviceContext) -> Iterator[RecordedLaunches]:
-    """Record the kernel launches of the block instead of enqueuing them; see `Engine.recording`."""
+    """Record the kernel launches of the `with` block instead of enqueuing them.
+
+    The module docstring explains what a recording captures, and what it must not contain.
+    """
     if device.recorded is not None:
         raise KernelError("a recording is already active")
     replay = RecordedLaunches(device)

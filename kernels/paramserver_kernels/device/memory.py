@@ -29,7 +29,8 @@ class DeviceMemory:
         info: The device.
         context: The OpenCL context to allocate in.
         device: The pyopencl device.
-        limit: Bytes, or a fraction of device memory if at most 1; None for all of it.
+        limit: The most memory to allocate, in bytes, or as a fraction of the device's memory if it is
+            at most 1. None allows all of the device's memory.
 
     Attributes:
         max_buffer_size: Maximum bytes of a single buffer.
@@ -66,7 +67,7 @@ class DeviceMemory:
         return buffer
 
     def shared(self, nbytes: int) -> tuple[Any, np.ndarray]:
-        """Allocate an aligned buffer in host memory; return it with a NumPy view of its bytes."""
+        """Allocate an aligned buffer in host memory, and return it with a NumPy view of its bytes."""
         nbytes = max(nbytes, 4)
         self._check_limits(nbytes)
         raw = allocate_host(self._info, nbytes + ALIGNMENT)
@@ -103,7 +104,7 @@ class DeviceMemory:
 
 
 def allocate_host(info: DeviceInfo, nbytes: int) -> np.ndarray:
-    """Allocate `nbytes` of host memory for transfers; raise DeviceError if that fails."""
+    """Allocate `nbytes` of host memory for transfers, or raise DeviceError if that fails."""
     try:
         return np.empty(nbytes, np.uint8)
     except (MemoryError, ValueError) as error:

@@ -38,10 +38,11 @@ def detected_cpu(device: Any) -> str:
 
 
 def set_target_cpu(device: Any, name: str, *, only_if_unknown: bool = False) -> bool:
-    """Make a device of the PoCL 3.0 wheel compile for CPU `name`; return True on success.
+    """Make a device of the PoCL 3.0 wheel compile for the CPU `name`, and return True on success.
 
-    Idempotent; call it before the first build. Returns False and changes nothing for any other
-    device, or if `only_if_unknown` is set and LLVM recognizes the CPU.
+    Call this function before the first build. Calling it again is harmless. It returns False and
+    changes nothing for any other device, or if `only_if_unknown` is set and LLVM recognizes the host's
+    CPU.
     """
     detected = detected_cpu(device)
     if not detected or "PoCL 3.0" not in device.platform.version:

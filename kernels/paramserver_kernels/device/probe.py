@@ -1,8 +1,9 @@
-"""Probe drivers and devices in a child process, because a faulty driver can crash or hang its host.
+"""Probe drivers and devices in a child process, because a faulty driver can crash or hang a process.
 
-The driver probe only enumerates devices, which already fails if, for example, two drivers bundle
-conflicting LLVMs. The device probe compiles, runs and checks a small kernel; see `self_test`. Results
-are cached on disk: per set of drivers, and per device, driver and target CPU.
+The driver probe only enumerates the devices. Even that can fail, for example if two drivers bundle
+conflicting versions of LLVM. The device probe compiles and runs a small kernel and checks its result
+(see `self_test`). Both results are cached on disk. The driver probe is cached for each set of installed
+drivers, and the device probe for each combination of device, driver and target CPU.
 """
 
 import contextlib
@@ -29,7 +30,10 @@ from paramserver_kernels.errors import DeviceError
 ICD_DIRECTORY = "/etc/OpenCL/vendors"
 """The directory with one ICD file per installed OpenCL driver."""
 PROBE_TIMEOUT = 40.0
-"""Timeout of a probe in seconds; it normally takes one or two, more on a cold disk or under load."""
+"""The timeout of a probe, in seconds.
+
+A probe normally takes one or two seconds, and longer with a cold disk cache or under load.
+"""
 FAILURE_TTL = 600.0
 """Seconds for which a failed probe stays cached, provided that another device works."""
 PROGRESS_DELAY = 2.0
@@ -58,7 +62,7 @@ class ProbeResult:
 
 
 def check_drivers(on_progress: ProgressCallback) -> None:
-    """Check that the system's drivers can enumerate devices; success is cached on disk.
+    """Check that the system's drivers can enumerate devices, and cache a success on disk.
 
     The PoCL wheel is known to work, so nothing is probed if it is the only driver.
 
@@ -105,8 +109,9 @@ def probe_device(
 ) -> ProbeResult:
     """Return a device's cached probe result, or run a new probe.
 
-    A cached failure is used only if it is not older than `since` (Unix time; by default `FAILURE_TTL`
-    ago). Identical devices, and hosts that share a home directory, are cached separately.
+    A cached failure is used only if it was recorded at or after the Unix time `since`, which defaults
+    to `FAILURE_TTL` seconds ago. Each device has its own cache entry, even among identical devices or
+    on hosts that share a home directory.
     """
     since = time.time() - FAILURE_TTL if since is None else since
     key = cache_key(info, "probe", str(info.index), socket.gethostname())

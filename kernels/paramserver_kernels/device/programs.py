@@ -23,7 +23,10 @@ OPTIONS = ["-w"]
 MAX_CACHED_PROGRAMS = 256
 """Maximum number of built programs cached in memory."""
 DIGEST_SIZE = hashlib.sha256().digest_size
-"""Bytes of the SHA-256 prefix of a cached binary; a corrupt binary can crash a driver."""
+"""The size in bytes of the SHA-256 checksum at the start of each cached binary.
+
+The checksum is verified before the binary is loaded, because a corrupt binary can crash a driver.
+"""
 
 
 def build(context: Any, info: DeviceInfo, text: str) -> Any:
@@ -47,7 +50,7 @@ def build(context: Any, info: DeviceInfo, text: str) -> Any:
 
 
 build_cached = lru_cache(MAX_CACHED_PROGRAMS)(build)
-"""`build`, memoized by context and source."""
+"""A version of `build` that caches its programs in memory, by context, device and source."""
 
 
 def _from_source(context: Any, text: str) -> Any:

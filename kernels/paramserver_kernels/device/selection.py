@@ -17,7 +17,7 @@ from paramserver_kernels.engine.interface import ProgressCallback
 from paramserver_kernels.errors import DeviceError
 
 DEVICE_TYPES = ("gpu", "cpu", "accelerator")
-"""Device types in the order of preference of "auto"."""
+"""The device types, in the order in which `device.select = "auto"` prefers them."""
 ALL = "all"
 """The selector that asks for one worker per GPU. A single process treats it like "auto"."""
 
@@ -100,11 +100,12 @@ def selects_all(select: str) -> bool:
 def select_all(
     target: str | None = None, on_progress: ProgressCallback = lambda _: None
 ) -> list[DeviceInfo]:
-    """Return the devices that "all" starts a worker on, in the order of their indices.
+    """Return the devices on which `device.select = "all"` starts workers, ordered by index.
 
-    These are the working GPUs, each through one driver only, and without integrated ones if there
-    is a discrete one. Without a GPU, they are the devices like the one that "auto" selects: normally
-    one. Takes the same arguments as `select_device`, and tells `on_progress` if there is no GPU.
+    These are the working GPUs. A GPU that several drivers expose is listed only once, and integrated
+    GPUs are left out if there is a discrete GPU. If there is no GPU, the function reports that to
+    `on_progress`, and returns the device that "auto" selects along with any identical devices. The
+    arguments are as in `select_device`.
 
     Raises:
         DeviceError: No device works.
@@ -148,7 +149,11 @@ Probed = list[tuple[DeviceInfo, ProbeResult]]
 def _probe_all(
     candidates: Sequence[DeviceInfo], probe: Callable[[DeviceInfo], ProbeResult]
 ) -> tuple[Probed, Probed]:
-    """Probe by type until one has working devices; return those, best first, and the failures."""
+    """Probe the candidates one device type at a time, until a type has a working device.
+
+    Returns:
+        The working devices of that type, best first, and all devices that failed their probe.
+    """
     failed: Probed = []
     for kind in DEVICE_TYPES:
         results = [(info, probe(info)) for info in candidates if info.type == kind]

@@ -1,6 +1,7 @@
 """The child process of a probe: ``python -m paramserver_kernels.device.self_test``.
 
-Without arguments it enumerates the devices; with INDEX NAME TARGET_CPU it tests that device.
+Without arguments, the process only enumerates the devices. With the arguments INDEX NAME TARGET_CPU, it
+tests the device that they identify.
 """
 
 import json
@@ -22,7 +23,7 @@ SIZE = 64
 
 
 def run_self_test(info: DeviceInfo) -> int:
-    """Compile, run and check a small kernel in this process; return the compiler's SIMD width.
+    """Run a small test kernel in this process, and return the SIMD width of the device's compiler.
 
     Raises:
         DeviceError: The device fails or computes a wrong result.

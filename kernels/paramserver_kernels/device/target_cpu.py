@@ -34,12 +34,18 @@ ISA_LEVELS: Mapping[str, frozenset[str]] = {
 """The /proc/cpuinfo flags that each x86-64 microarchitecture level adds to the previous one."""
 
 _BUILTINS = {"x86-64-v2": "sse41", "x86-64-v3": "avx2", "x86-64-v4": "avx512"}
-"""PoCL's built-in function library for each level; Debian's builds derive the target from it."""
+"""The name of PoCL's built-in function library for each x86-64 level.
+
+Debian's builds of PoCL derive their target CPU from this name.
+"""
 
 THREADED_PREFIXES, INLINE_PREFIXES = ("pthread-", "cpu-"), ("basic-", "cpu-minimal-")
 """Name prefixes of PoCL's multithreaded and single-threaded CPU devices, before and since PoCL 4."""
 POCL_DEVICES = "pthread cpu cpu-tbb basic cpu-minimal"
-"""The value of POCL_DEVICES that enables both devices; PoCL ignores unknown names."""
+"""The value of the variable POCL_DEVICES that enables PoCL's multi- and single-threaded devices.
+
+It lists their names in several versions of PoCL, which ignores the names that it does not know.
+"""
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+-]*")
 _lock = threading.Lock()
@@ -103,11 +109,11 @@ def host_isa_level() -> str | None:
 
 
 def start(target: str | None = None) -> PoclState:
-    """Fix PoCL's target CPU for this process; must be called before PoCL is loaded.
+    """Set PoCL's target CPU for this process. Call this function before PoCL is loaded.
 
     Args:
-        target: An LLVM CPU name or `NATIVE_CPU`. None means the target already set, else
-            POCL_LLVM_CPU_NAME, else the host's x86-64 level.
+        target: An LLVM CPU name or `NATIVE_CPU`. None keeps the target of an earlier call. In the first
+            call, None selects POCL_LLVM_CPU_NAME if it is set, and otherwise the host's x86-64 level.
 
     Returns:
         The configuration in effect.

@@ -17,10 +17,11 @@ TASKS = Path("/proc/self/task")
 
 @contextmanager
 def pin_driver_threads(platform: str) -> Iterator[None]:
-    """Pin each thread that PoCL starts inside the block to a core; other threads are unaffected.
+    """Pin each thread that PoCL starts inside the `with` block to its own core.
 
-    Applies only if PoCL starts one thread per available core. With fewer threads the process shares
-    the machine, and the OS scheduler is better placed to find free cores.
+    Other threads are unaffected. The threads are pinned only if PoCL starts one per available core.
+    With fewer threads, the process shares the machine, and the OS scheduler is better at finding free
+    cores.
     """
     if platform != POCL:
         yield
@@ -39,7 +40,7 @@ def pin_driver_threads(platform: str) -> Iterator[None]:
 
 
 def _threads() -> set[int]:
-    """Return the IDs of this process's threads; empty on systems other than Linux."""
+    """Return the IDs of this process's threads, or an empty set on systems other than Linux."""
     try:
         return {int(path.name) for path in TASKS.iterdir()}
     except OSError:

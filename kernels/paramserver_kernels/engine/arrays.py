@@ -53,14 +53,17 @@ class StagingArray(Protocol):
 
     @property
     def host(self) -> np.ndarray:
-        """The host copy; valid from the `wait` after `fetch` until the array is next written."""
+        """The array's values in host memory.
+
+        They are valid from the `wait` that follows a `fetch` until the array is next written.
+        """
 
     @property
     def array(self) -> Array:
         """The device array."""
 
     def put(self, values: np.ndarray) -> None:
-        """Write values[n,...] to the first n rows, visible to operations enqueued from now on.
+        """Copy `values` into the array's first rows, for the operations enqueued from now on.
 
         `values` must not be modified until the next `wait`.
         """

@@ -21,7 +21,7 @@ class CellActivations(NamedTuple):
 
     @property
     def scalars(self) -> tuple[int, float]:
-        """The kernels' arguments."""
+        """The activation's code and the gate slope, as the kernels take them."""
         return get_activation(self.activation).code, self.gate_slope
 
 
@@ -29,21 +29,21 @@ STANDARD_CELL = CellActivations()
 
 
 def activated(x: np.ndarray, code: int) -> np.ndarray:
-    """Return the activation with this code of `x`."""
+    """Return a copy of `x` with an activation applied. `code` is the activation's `Activation.code`."""
     y = x.copy()
     ACTIVATIONS_BY_CODE[code].apply(y)
     return y
 
 
 def activation_gradient(grad_output: np.ndarray, y: np.ndarray, code: int) -> np.ndarray:
-    """Return `grad_output` times the derivative of `activated`, given its output `y`."""
+    """Return `grad_output` times the derivative of an activation, computed from its output `y`."""
     grad = grad_output.copy()
     ACTIVATIONS_BY_CODE[code].backward(grad, y)
     return grad
 
 
 def gate(x: np.ndarray, slope: float) -> np.ndarray:
-    """Return a gate's value; see `CellActivations.gate_slope`."""
+    """Return the sigmoid of `x`, or its hard sigmoid if `slope` is not 0."""
     return np.clip(slope * x + 0.5, 0, 1) if slope else activated(x, ACTIVATIONS["sigmoid"].code)
 
 

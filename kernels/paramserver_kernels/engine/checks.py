@@ -12,7 +12,7 @@ from paramserver_kernels.errors import KernelError
 
 
 def check_view(size: int, offset: int, shape: tuple[int, ...]) -> int:
-    """Return the element count of a view; raise KernelError if it is out of bounds."""
+    """Return the number of elements in a view, or raise KernelError if the view is out of bounds."""
     count = math.prod(shape)
     if offset < 0 or min(shape, default=0) < 0 or offset + count > size:
         raise KernelError(
@@ -73,7 +73,10 @@ def check_shapes(op_name: str, *pairs: tuple[Array, tuple[int, ...]]) -> None:
 
 
 def check_arrays(op_name: str, *pairs: tuple[Array | None, tuple[int, ...]]) -> None:
-    """Raise KernelError unless the array in each (array, shape) pair is None, or float32 [shape]."""
+    """Raise KernelError unless each (array, shape) pair has a float32 array of that shape.
+
+    Pairs whose array is None are skipped.
+    """
     for array, shape in pairs:
         if array is not None:
             check_shapes(op_name, (array, shape))
@@ -81,7 +84,12 @@ def check_arrays(op_name: str, *pairs: tuple[Array | None, tuple[int, ...]]) -> 
 
 
 def check_matrix(op_name: str, x: Array, *others: Array) -> tuple[int, int]:
-    """Return the shape of `x`; raise `KernelError` unless all are float32 matrices of that shape."""
+    """Return the shape of the matrix `x`.
+
+    Raises:
+        KernelError: `x` is not a non-empty float32 matrix, or one of the `others` differs from it in
+            shape or dtype.
+    """
     if len(x.shape) != 2 or 0 in x.shape:
         raise KernelError(f"{op_name}: expected a non-empty matrix, got {list(x.shape)}")
     check_shapes(op_name, *((other, x.shape) for other in others))
@@ -97,7 +105,7 @@ def check_matmul(
     layout: GemmLayout,
     column_sums: Array | None,
 ) -> tuple[int, int, int]:
-    """Return (M, N, K) of a matmul; raise KernelError if the shapes do not match the layout."""
+    """Return a matmul's sizes (M, N, K), or raise KernelError if its arguments are invalid."""
     for name in epilogue.names:
         get_activation(name)
     if layout not in ("nn", "tn", "nt"):
@@ -129,7 +137,10 @@ def check_matmul(
 def check_convolution(
     x: Array, weights: Array, out: Array, window: Window, epilogue: Epilogue[Array]
 ) -> None:
-    """Raise KernelError unless x[B,C,H,W], weights[F,C,h,w], out[B,F,OH,OW] and the epilogue fit."""
+    """Raise KernelError unless the arguments of a convolution have consistent shapes.
+
+    The expected shapes are x[B,C,H,W], weights[F,C,h,w] and out[B,F,OH,OW].
+    """
     for name in epilogue.names:
         get_activation(name)
     if not len(x.shape) == len(weights.shape) == len(out.shape) == 4 or 0 in x.shape:
@@ -156,7 +167,10 @@ def check_convolution(
 
 
 def check_same_size(op_name: str, *arrays: Array) -> int:
-    """Return the common size of float32 arrays; raise KernelError if their sizes differ."""
+    """Return the size that all `arrays` share, or raise KernelError if sizes differ.
+
+    The function also raises KernelError if an array is not float32.
+    """
     for array in arrays:
         check_dtype(op_name, array, np.float32)
         if array.size != arrays[0].size:

@@ -13,7 +13,7 @@ ConvolutionPass = Literal["forward", "backward_data", "backward_filter"]
 
 @dataclass(frozen=True, slots=True)
 class ConvolutionShape:
-    """The dimensions of a convolution; `plane` is the input's (H, W)."""
+    """The dimensions of a convolution. `plane` is the height and width of the input."""
 
     batch: int
     channels: int

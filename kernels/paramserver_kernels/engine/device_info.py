@@ -57,5 +57,5 @@ class DeviceInfo:
 
     @property
     def kind(self) -> str:
-        """A key that is equal for devices that produce bit-identical results."""
+        """A string that identifies a kind of device. Devices of one kind give bit-identical results."""
         return self.software if self.target else self.label

@@ -34,12 +34,16 @@ class Epilogue(NamedTuple, Generic[A_co]):
 
     @property
     def names(self) -> tuple[str, str]:
-        """The names of the applied activation and of the differentiated activation."""
+        """The name of the activation to apply, and of the activation whose derivative is applied."""
         return self.activation, "identity" if self.derivative is None else self.derivative[0]
 
     @property
     def codes(self) -> tuple[int, int]:
-        """The kernel codes of `names`; raises KernelError for an unknown activation."""
+        """The codes by which the kernels identify the two activations in `names`.
+
+        Raises:
+            KernelError: An activation is unknown.
+        """
         activation, derived = self.names
         return get_activation(activation).code, get_activation(derived).code
 
@@ -53,4 +57,4 @@ class Epilogue(NamedTuple, Generic[A_co]):
 
 
 NO_EPILOGUE: Epilogue[Any] = Epilogue()
-"""The identity epilogue."""
+"""The epilogue that leaves a result unchanged."""

@@ -2,6 +2,26 @@
 
 It validates the arguments of matrix multiplications, convolutions and optimizer steps, so that both
 engines accept exactly the same calls, and then passes them to a private method of the subclass.
+
+Every kernel must add its summands in a fixed order. The order may depend on the shapes and on the kind
+of device (`DeviceInfo.kind`), but never on the number of cores, on autotuning or on the timing of
+threads. Floating-point addition is not associative, so a different order gives different bits. BSP
+promises bit-identical weights for any number of workers with one kind of device. So every such worker
+must get the same gradient when it computes a microbatch, or recomputes it after a failure.
+
+For example, take the sum of 1e8, 1, -1e8 and 1 in float32, where 1e8 + 1 rounds to 1e8. One core that
+adds from left to right gets ((1e8 + 1) - 1e8) + 1 = 1. Two cores that each add one half get (1e8 + 1) +
+(-1e8 + 1) = 0. If a kernel split its sums by the number of cores, the trained weights would depend on
+which machine computed which microbatch. Kernels therefore run in parallel in only two ways:
+
+- They divide the output elements among the work-items, and one work-item computes an element's whole
+  sum. Matrix multiplication works this way (see `paramserver_kernels.opencl.tiling`).
+- They cut a sum into parts whose bounds follow from the shapes, and add the partial sums in a fixed
+  order. See `paramserver_kernels.ops.reductions`, and the weight gradients of convolutions.
+
+The same rule applies to the sum over the microbatches of a step, whose order is defined in
+`paramserver.config.spec.reduction`. The NumPy engine leaves the order within a matrix multiplication to
+its BLAS library.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,8 +51,8 @@ class DeviceOptimizer:
 
     Attributes:
         name: The optimizer's name.
-        enqueue: The engine's step. It takes the list of the validated arrays, and then the scale, the
-            rate, the step number and the momentum.
+        enqueue: The engine's function that enqueues one step. It takes the validated arrays as a list,
+            followed by the gradient's scale, the learning rate, the step number and the momentum.
     """
 
     name: str
@@ -89,7 +109,7 @@ class OptimizerBackend(Protocol):
 
 
 class Engine(Protocol):
-    """Runs operations on one device, asynchronously and in order; only `wait` blocks.
+    """Runs operations on one device, asynchronously and in order. Only `wait` blocks.
 
     An engine is not thread-safe: concurrent threads must each open their own. Methods raise
     KernelError for invalid shapes or another engine's arrays, and DeviceError if the device fails.
@@ -107,15 +127,17 @@ class Engine(Protocol):
     def recording(self) -> AbstractContextManager[Replay]:
         """Return a context manager that records operations instead of enqueuing them.
 
-        Calling the resulting `Replay` enqueues them all with much less host overhead. Copies, waits
-        and optimizer steps (whose learning rate changes) cannot be recorded.
+        Calling the resulting `Replay` enqueues them all with much less host overhead. A replay uses the
+        recorded arrays and scalars, but reads the current contents of those arrays. Copies and waits
+        cannot be recorded, and neither can optimizer steps, because their learning rate changes.
+        `paramserver_kernels.device.kernel` has an example.
 
         Raises:
             KernelError: A recording is already active, or an operation cannot be recorded.
         """
 
     def empty(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> Array:
-        """Allocate an uninitialized device array; raises DeviceError if out of memory."""
+        """Allocate an uninitialized device array, or raise DeviceError if memory runs out."""
 
     def map_host(self, host: np.ndarray, *, writable: bool = True) -> MappedArray:
         """Map a host array into the device without copying it.
@@ -129,16 +151,16 @@ class Engine(Protocol):
         """
 
     def staging(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> StagingArray:
-        """Allocate an uninitialized `StagingArray`; raises DeviceError if out of memory.
+        """Allocate an uninitialized `StagingArray`, or raise DeviceError if memory runs out.
 
-        Its `put` and `fetch` cannot be recorded.
+        The array's `put` and `fetch` methods cannot be recorded.
         """
 
     def upload(self, target: Array, host: np.ndarray) -> None:
-        """Enqueue a host-to-device copy; `host` must not be modified until the next `wait`."""
+        """Enqueue a copy from host to device. Do not modify `host` until the next `wait`."""
 
     def download(self, source: Array, host: np.ndarray) -> None:
-        """Enqueue a device-to-host copy; `host` is valid after the next `wait`."""
+        """Enqueue a copy from device to host. `host` holds the result after the next `wait`."""
 
     def wait(self) -> None:
         """Block until all enqueued operations have finished."""
@@ -252,7 +274,7 @@ class Engine(Protocol):
         grain: int = 1,
         work: float | None = None,
     ) -> None:
-        """Enqueue an `Operation`; called by the functions in `paramserver_kernels.ops`.
+        """Enqueue an `Operation`. The functions in `paramserver_kernels.ops` call this method.
 
         Args:
             operation: The operation. Its kernel is compiled on first use, which is slow.
@@ -267,12 +289,15 @@ class Engine(Protocol):
         """Compile an optimizer that updates this engine's arrays."""
 
     def close(self) -> None:
-        """Wait for enqueued operations and release the device; the engine is unusable afterwards."""
+        """Wait for enqueued operations and release the device. The engine is unusable afterward."""
 
     def _convolution(
         self, x: Array, weights: Array, y: Array, window: Window, epilogue: Epilogue[Array]
     ) -> Convolution[Any]:
-        """Validate the arguments of a pass, and return them as the subclass addresses them."""
+        """Validate the arguments of a convolution pass, and bundle them for `_convolve`.
+
+        Each array is converted with `_ref` to the form that the engine's kernels take.
+        """
         check_convolution(x, weights, y, window, epilogue)
         batch, channels, height, width = x.shape
         shape = ConvolutionShape(batch, channels, (height, width), weights.shape[0], window)
@@ -280,10 +305,19 @@ class Engine(Protocol):
         return Convolution(shape, ref(x), ref(weights), ref(y), epilogue.map(ref))
 
     def _ref(self, array: Array) -> Any:
-        """Return how this engine's kernels address an array; raise KernelError for another's array."""
+        """Return an array in the form that this engine's kernels take.
+
+        The OpenCL engine returns a buffer and an offset, and the NumPy engine returns a NumPy array.
+
+        Raises:
+            KernelError: The array belongs to another engine.
+        """
 
     def _matmul(self, sizes: tuple[int, int, int], *arrays: Any, **options: Any) -> None:
-        """Enqueue a valid `matmul` of the sizes (M, N, K), whose arrays are the results of `_ref`."""
+        """Enqueue a matrix multiplication whose arguments `matmul` has validated.
+
+        `sizes` is (M, N, K), and the arrays have been converted with `_ref`.
+        """
 
     def _convolve(self, kind: ConvolutionPass, call: Convolution[Any]) -> None:
-        """Enqueue one pass of a valid convolution."""
+        """Enqueue the forward pass or one backward pass of a convolution with validated arguments."""

@@ -5,17 +5,23 @@ import math
 import numpy as np
 
 BOUND = 2.0**36
-"""Values of smaller magnitude are "bounded": a few arithmetic operations on them cannot overflow."""
+"""The magnitude below which a value is called "bounded".
+
+A few arithmetic operations on bounded values cannot overflow float32.
+"""
 
 
 def float_bits(value: float) -> int:
-    """Return the bit pattern of a non-negative float32; bit patterns sort like the values."""
+    """Return the bit pattern of a non-negative float32 as an integer.
+
+    These integers have the same order as the floats, so magnitudes can be compared as integers.
+    """
     return int(np.float32(value).view(np.uint32))
 
 
 BOUND_BITS = float_bits(BOUND)
 INFINITY_BITS = float_bits(np.inf)
-"""The bit pattern of infinity; those of NaNs are larger."""
+"""The bit pattern of float32 infinity. Every NaN has a larger bit pattern."""
 
 _BOUND_SQUARED = BOUND**2
 _CHUNK = 65536

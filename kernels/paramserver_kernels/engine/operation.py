@@ -40,9 +40,11 @@ class Operation:
 
     @classmethod
     def of(cls, reference: Callable[..., None], source: str, *scalars: Scalar) -> Self:
-        """Return the operation of the kernel ``NAME``, given the function ``NAME_reference``.
+        """Create an operation from its NumPy reference function.
 
-        Every parameter of the function that precedes those of ``scalars`` is an array.
+        A function named ``NAME_reference`` is paired with the kernel ``NAME`` in the file `source`. The
+        function's last parameters are the scalars, whose types are `scalars`, and all parameters before
+        them are arrays.
         """
         arrays = reference.__code__.co_argcount
         if not reference.__code__.co_flags & inspect.CO_VARARGS:  # ``*args`` takes all scalars

@@ -12,14 +12,14 @@ from paramserver_kernels.errors import KernelError
 OptimizerName = Literal["sgd", "momentum", "nesterov", "adagrad", "rmsprop", "adam", "adamw"]
 
 OPTIMIZERS: tuple[OptimizerName, ...] = get_args(OptimizerName)
-"""All optimizer names; the index of a name is its code in the kernels."""
+"""All optimizer names. The kernels identify an optimizer by its index in this tuple."""
 
 _STATE_COUNTS: dict[str, int] = dict(zip(OPTIMIZERS, (0, 1, 1, 1, 1, 2, 2), strict=True))
 
 
 @dataclass(frozen=True)
 class OptimizerSpec:
-    """An optimizer and its hyperparameters; those that do not apply to it are ignored.
+    """An optimizer and its hyperparameters. The optimizer ignores those that it does not use.
 
     Tables and recipes take their defaults from this class.
 
@@ -52,7 +52,7 @@ class OptimizerSpec:
 
 @dataclass(slots=True)
 class Update:
-    """The arguments of one optimizer step; all arrays are contiguous float32 of equal size.
+    """The arguments of one optimizer step. All arrays are contiguous float32 of equal size.
 
     Attributes:
         weights: The current weights.
@@ -165,7 +165,10 @@ class CoefficientCache:
         momentum: float | None,
         spec: OptimizerSpec | None = None,
     ) -> Coefficients:
-        """Return the scalars of one optimizer step; see `coefficients` and `Update.spec`."""
+        """Return the `coefficients` of one optimizer step, recomputing them only if necessary.
+
+        If `spec` is given, it replaces the optimizer's hyperparameters for this step.
+        """
         if (
             rate != self._rate
             or scale != self._scale

@@ -40,7 +40,10 @@ def philox4x32(counter: np.ndarray, key: tuple[int, int]) -> np.ndarray:
 
 
 def counters(first: int, blocks: int) -> np.ndarray:
-    """Return `blocks` consecutive 128-bit counters from `first` as uint32[blocks,4], low word first."""
+    """Return `blocks` consecutive 128-bit counters, starting at `first`.
+
+    The result is uint32[blocks,4], with the least significant word of each counter first.
+    """
     low = np.arange(blocks, dtype=np.uint64) + np.uint64(first & 0xFFFFFFFFFFFFFFFF)
     high = first >> 64 & 0xFFFFFFFFFFFFFFFF
     carried = (low < np.uint64(first & 0xFFFFFFFFFFFFFFFF)).astype(np.uint64)

@@ -9,7 +9,7 @@ Pair = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """A 2-D sliding window; each pair is (vertical, horizontal), in elements.
+    """A 2-D sliding window. Each attribute is a pair (vertical, horizontal), in elements.
 
     Attributes:
         size: Kernel size.
@@ -33,11 +33,13 @@ class Window:
         return self.size[0] * self.size[1]
 
     def same(self, plane: Pair) -> tuple["Window", Pair]:
-        """Pad for an output of `ceil(plane / stride)`, as TensorFlow's "same" padding does.
+        """Return this window with TensorFlow's "same" padding for an input of size `plane`.
+
+        With that padding, the output has the size `ceil(plane / stride)`.
 
         Returns:
-            The padded window, and the rows and columns (0 or 1) to add at the bottom and on the
-            right only.
+            The window with its padding on both sides, and the numbers of extra rows and columns (0 or
+            1) that must be added only at the bottom and on the right.
         """
         rows, columns = (
             max((side - 1) // stride * stride + (size - 1) * dilation + 1 - side, 0)

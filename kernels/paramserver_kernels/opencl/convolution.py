@@ -12,9 +12,10 @@ from paramserver_kernels.opencl.convolution_nhwc import NhwcConvolution, prefers
 
 
 class ConvolutionDispatcher:
-    """Holds a device's families of convolution kernels, none of which builds an im2col matrix.
+    """Enqueues each convolution with the family of kernels that suits the device and the shape.
 
-    Kernels are compiled on first use. Workspaces grow to fit the largest shape and are reused.
+    None of the families builds an im2col matrix. Kernels are compiled on first use. Workspaces grow to
+    fit the largest shape and are reused.
     """
 
     def __init__(self, device: DeviceContext) -> None:
@@ -31,7 +32,10 @@ class ConvolutionDispatcher:
         return NhwcConvolution(self._device)
 
     def enqueue(self, kind: ConvolutionPass, call: Convolution[BufferRef]) -> None:
-        """Enqueue a pass with the family that suits the channels that it reads and writes."""
+        """Enqueue one pass of a convolution.
+
+        The kernels are chosen by the numbers of channels that the pass reads and writes.
+        """
         shape = call.shape
         if kind == "forward":
             self._select(shape.channels, shape.filters, shape.output_size[1]).forward(call)

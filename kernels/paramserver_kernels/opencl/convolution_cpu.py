@@ -21,7 +21,7 @@ GROUP_SIZE = 8
 TILE_ROWS = 6
 """Filters or channels per register tile."""
 POSITIONS_PER_BLOCK = 1200
-"""Output positions that a weight-gradient tile accumulates before its vector lanes are summed."""
+"""The output positions that the weight gradient accumulates before it sums its vector lanes."""
 CACHED_ELEMENTS = 4096
 """Elements of grad_output per block, sized to stay in a core's cache across all filter taps."""
 

@@ -9,7 +9,11 @@ from paramserver_kernels.opencl.convolution_cpu import CpuConvolution
 from paramserver_kernels.opencl.convolution_layout import Workspace
 
 MAX_SPLITS = 16
-"""Maximum number of minibatch splits in the weight gradient; their partial sums are reduced last."""
+"""The maximum number of parts into which the weight gradient splits a minibatch.
+
+The parts are computed in parallel, and a final kernel adds their partial sums in order. Their number
+must not depend on the number of cores, because it determines the order of the sum.
+"""
 CACHED_ELEMENTS = 96 << 10
 """Approximate elements of grad_output per block, sized to stay in L2 cache across all filter taps."""
 
@@ -17,7 +21,10 @@ _BUFFER = (None, np.uint64)
 
 
 class FewChannelsConvolution(CpuConvolution):
-    """Launches the kernels of convolution_few_channels.cl; the input gradient uses convolution.cl."""
+    """Launches the kernels of convolution_few_channels.cl.
+
+    The input gradient is inherited from `CpuConvolution`, and uses the kernels of convolution.cl.
+    """
 
     FORWARD_KERNEL, GROUPS_PER_TILE = "convolve_few_channels", 8
 

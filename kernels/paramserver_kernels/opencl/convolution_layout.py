@@ -1,4 +1,4 @@
-"""What the families of convolution kernels share: an interface, a padded layout, and workspaces."""
+"""The code that all families of convolution kernels share: interface, input layout and workspaces."""
 
 from typing import Any, Protocol
 
@@ -97,7 +97,7 @@ class Workspace:
 
 
 class ConvolutionKernels(Protocol):
-    """The three passes of a convolution."""
+    """The interface of a family of convolution kernels: a forward pass and two backward passes."""
 
     def forward(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the forward pass, fused with the epilogue's bias and activation."""

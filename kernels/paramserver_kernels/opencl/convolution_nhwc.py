@@ -13,25 +13,35 @@ from paramserver_kernels.engine.window import Window
 from paramserver_kernels.opencl.convolution_layout import ConvolutionKernels, Workspace
 
 TILE_ROWS_BY_WIDTH = {8: 12, 16: 12, 24: 12, 32: 12, 40: 8, 48: 8, 56: 6, 64: 6}
-"""Rows of the register tile for each tile width; most combinations use 24 accumulator registers."""
+"""The number of rows in the register tile, for each tile width.
+
+Most of these tiles use 24 vector registers as accumulators.
+"""
 CHUNK = 24
-"""Weights per chunk in the weight gradient; a work-item processes one or more chunks."""
+"""The number of weights per chunk in the weight gradient. A work-item computes whole chunks."""
 MIN_CHANNELS = 8
 """Minimum input channels (filters, for the input gradient) for which these kernels are used."""
 MIN_LANE_UTILIZATION = 0.75
 """Minimum fraction of vector lanes that a shape must fill for these kernels to be used."""
 MAX_INPUT_TO_OUTPUT_RATIO = 1.2
-"""Largest (H * W) / (OH * OW) at which the forward kernel computes the input gradient."""
+"""The largest ratio of input to output area for which `use_forward_kernel` can return True."""
 STRIP_ELEMENTS = 40 << 10
 """Approximate input elements converted to NHWC at a time (one strip of rows), sized for L2 cache."""
 BLOCK_POSITIONS = 64
 """Approximate positions of grad_output per block, sized to stay in L1 cache across all weights."""
 MAX_SPLITS = 16
-"""Maximum number of minibatch splits in the weight gradient; their partial sums are reduced last."""
+"""The maximum number of parts into which the weight gradient splits a minibatch.
+
+The parts are computed in parallel, and a final kernel adds their partial sums in order. Their number
+must not depend on the number of cores, because it determines the order of the sum.
+"""
 MAX_PARTIAL_ELEMENTS = 2 << 20
-"""Approximate cap on the size of the partial sums: large layers use fewer splits, but at least 4."""
+"""The approximate limit on the number of elements in the weight gradient's partial sums.
+
+To stay within it, a large layer splits its minibatch into fewer parts, down to four.
+"""
 WORK_ITEMS_PER_UNIT = 8
-"""Maximum work-items per compute unit; enough for load balancing."""
+"""The maximum number of work-items per compute unit, which is enough to balance the load."""
 
 
 class NhwcConvolution(ConvolutionKernels):
@@ -200,10 +210,11 @@ def _lane_utilization(count: int) -> float:
 
 
 def use_forward_kernel(shape: ConvolutionShape) -> bool:
-    """Return True if the forward kernel should compute the input gradient.
+    """Return True if the input gradient should be computed with the forward convolution kernel.
 
-    Requires stride 1, padding <= dilation * (kernel - 1), and an input not much larger than the
-    output, since the forward kernel applies the whole filter even where it mostly covers padding.
+    With stride 1 and padding of at most dilation * (kernel - 1), the input gradient is itself a
+    convolution with flipped filters. The forward kernel applies the whole filter even where it mostly
+    covers padding, so it is used only if the input is not much larger than the output.
     """
     window, (h, w), (oh, ow) = shape.window, shape.plane, shape.output_size
     sides = zip(window.size, window.dilation, window.padding, strict=True)
@@ -212,7 +223,11 @@ def use_forward_kernel(shape: ConvolutionShape) -> bool:
 
 
 def panel_width(filters: int) -> int:
-    """Return the filters per packed panel: a multiple of 16, at most 64, balanced across panels."""
+    """Return how many filters are packed together into one panel of weights.
+
+    The result is a multiple of 16 and at most 64. It is chosen so that the panels are about equally
+    full.
+    """
     sixteens = -(-filters // 16)
     panels = -(-sixteens // 4)
     return -(-sixteens // panels) * 16

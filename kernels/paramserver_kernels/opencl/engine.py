@@ -63,9 +63,9 @@ class DeviceArray:
 
 
 class OpenCLEngine(Engine):
-    """An `Engine` on one OpenCL device; see `open_engine` for the arguments.
+    """An `Engine` on one OpenCL device. `open_engine` describes the arguments.
 
-    It is not thread-safe, because OpenCL kernel objects store their arguments. In a matrix
+    The engine is not thread-safe, because OpenCL kernel objects store their arguments. In a matrix
     multiplication, a row's result is independent of the batch size and of the tiling.
     """
 
@@ -121,14 +121,14 @@ class OpenCLEngine(Engine):
         return DeviceStagingArray(device, buffer, array, host, unified=unified)
 
     def upload(self, target: Array, host: np.ndarray) -> None:
-        """Enqueue a host-to-device copy; `host` must not be modified until the next `wait`."""
+        """Enqueue a copy from host to device. Do not modify `host` until the next `wait`."""
         check_copy(target, host)
         buffer, offset = self._ref(target)
         if host.size:
             self.device.copy_in(buffer, offset * host.itemsize, host)
 
     def download(self, source: Array, host: np.ndarray) -> None:
-        """Enqueue a device-to-host copy; `host` is valid after the next `wait`."""
+        """Enqueue a copy from device to host. `host` holds the result after the next `wait`."""
         check_copy(source, host)
         buffer, offset = self._ref(source)
         if host.size:

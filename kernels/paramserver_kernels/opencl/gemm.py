@@ -33,18 +33,28 @@ from paramserver_kernels.opencl.tiling import (
 )
 
 PREFETCH_TILES = 2
-"""Tiles per panel over which prefetching the next block of B is spread; fewer would be too bursty."""
+"""The number of tiles in each panel that share the prefetching of the next block of B.
+
+With fewer tiles, the prefetches would be issued in too short a burst.
+"""
 FMAS_PER_NS = 50
 """Approximate multiply-adds per core per nanosecond."""
 
 PREFETCH_PLATFORMS = (POCL, INTEL)
-"""Platforms that support clang's `__builtin_prefetch`; Oclgrind compiles it but cannot run it."""
+"""The OpenCL platforms that support clang's `__builtin_prefetch`.
+
+Oclgrind is not among them, because it compiles the builtin but cannot run it.
+"""
 
 _NULL: tuple[Any, int] = (None, 0)
 
 
 class Gemm:
-    """The GEMM kernels of all three layouts, tiled by autotuned `configs` or by the cost model."""
+    """Compiles and launches the matrix multiplication kernels of all three layouts.
+
+    On a CPU, a shape's tiling comes from the autotuned `configs` if they have an entry for it, and
+    otherwise from the cost model.
+    """
 
     def __init__(self, device: DeviceContext) -> None:
         self.configs: Mapping[ShapeClass, TuningConfig] = {}
@@ -85,7 +95,7 @@ class Gemm:
         k: int,
         column_sums: BufferRef | None = None,
     ) -> None:
-        """Enqueue one GEMM; arguments are as in `Engine.matmul` and already validated."""
+        """Enqueue one GEMM. The arguments are as in `Engine.matmul`, and are already validated."""
         bias = epilogue.bias
         arrays = (a, b, out, bias or column_sums or _NULL, epilogue.y or _NULL)
         scalars = np.zeros(16, np.int64)
@@ -106,7 +116,10 @@ class Gemm:
     def tiling_for(
         self, config: TuningConfig | None, layout: GemmLayout, m: int, n: int, k: int
     ) -> Tiling:
-        """Return the tiling that `config` gives for a shape, or the cost model's if it is None."""
+        """Return the tiling of a shape according to `config`.
+
+        If `config` is None, the cost model chooses the tiling.
+        """
         if config:
             return config.tiling(m, n, self._units, self._tile)
         return best_tiling(layout, m, n, k, self._units, self._tile)
@@ -118,7 +131,10 @@ def register_tile(device: DeviceContext) -> Tile:
 
 
 def gemm_sources(device: DeviceContext) -> dict[GemmLayout, str]:
-    """Return the program source per layout: register tiling on CPUs, local-memory tiling elsewhere."""
+    """Return the source of the GEMM program for each layout.
+
+    CPUs get kernels that tile in registers, and other devices get kernels that tile in local memory.
+    """
     tile = register_tile(device) if device.info.type == "cpu" else None
     prefetch = device.info.platform in PREFETCH_PLATFORMS
     return {layout: _source(layout, tile, prefetch) for layout in LAYOUTS}
@@ -159,6 +175,10 @@ def _tiles(name: str, rows: int, panel: int, *, ahead: bool = False) -> str:
 
 
 def k_block_size(k: int) -> int:
-    """Return the block size along K: a multiple of 16, at most `BLOCK_K`, balanced across blocks."""
+    """Return the size of the blocks into which the inner dimension K is divided.
+
+    The result is a multiple of 16 and at most `BLOCK_K`. It is chosen so that the blocks are about
+    equally full.
+    """
     blocks = max(1, -(-k // BLOCK_K))
     return max(1, -(-k // (blocks * 16))) * 16

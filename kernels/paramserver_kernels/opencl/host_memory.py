@@ -35,10 +35,11 @@ class DeviceMappedArray:
 
 
 class DeviceStagingArray:
-    """The OpenCL engine's `StagingArray`; with `unified`, host and device share one allocation.
+    """The OpenCL engine's `StagingArray`.
 
-    For small arrays the overhead of a copy command dominates. With unified memory the host writes
-    directly while the device is idle, and the next kernel sees the data without any command.
+    If `unified` is True, the host and the device share one allocation. The host then writes directly
+    into it while the device is idle, and the next kernel sees the data without a copy command. For
+    small arrays, that command's overhead would take longer than the copy itself.
     """
 
     def __init__(
@@ -60,7 +61,7 @@ class DeviceStagingArray:
             self._device.copy_in(self._buffer, 0, values)
 
     def fetch(self) -> None:
-        """Make the results so far visible in `host`; see `StagingArray.fetch`."""
+        """Make the results of all enqueued operations visible in `host` after the next `wait`."""
         self._device.check_not_recording()
         if not self._unified:
             self._device.copy_out(self._buffer, 0, self.host)

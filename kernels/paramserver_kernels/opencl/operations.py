@@ -10,10 +10,13 @@ from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.operation import Operation
 
 WORK_ITEMS_PER_UNIT = 4
-"""Work-items per CPU compute unit, if the grain size allows; enough for load balancing."""
+"""The number of work-items per CPU compute unit, which is enough to balance the load.
+
+An operation gets fewer work-items if its grain size requires that.
+"""
 
 GRAIN_NS = 2000.0
-"""Approximate nanoseconds to process one grain of items."""
+"""The approximate nanoseconds that one work-item needs for its minimum number of items (its grain)."""
 
 
 class Operations:
@@ -34,7 +37,7 @@ class Operations:
         grain: int,
         work: float | None,
     ) -> None:
-        """Enqueue an operation; arguments as in `Engine.run`."""
+        """Enqueue an operation's kernel. The arguments are as in `Engine.run`."""
         if items <= 0:
             return
         kernel = self._kernels.get(operation.name) or self._prepare(operation)
@@ -71,7 +74,10 @@ class Operations:
 
 
 class HostOperations:
-    """Runs operations on host arrays, which a CPU device accesses in place. Not thread-safe."""
+    """Runs operations on host arrays, which a CPU device accesses in place.
+
+    This class is not thread-safe.
+    """
 
     def __init__(self, info: DeviceInfo) -> None:
         self._device = DeviceContext(info)

@@ -23,13 +23,19 @@ ELEMENTS_PER_WORK_ITEM = 16384
 NS_PER_BYTE = 0.025
 """Approximate nanoseconds for one core to read or write a byte."""
 WAIT_COST_IN_LAUNCHES = 3
-"""Cost of an update and the synchronization after it, in pipelined kernel launches."""
+"""The overhead of launching an update and waiting for it, as a number of kernel launches.
+
+The unit is a launch that the host does not wait for.
+"""
 
 _NULL: BufferRef = (None, 0)
 
 
 class OptimizerDevice:
-    """An `OptimizerBackend` that opens a device without compiling GEMM. Not thread-safe."""
+    """An `OptimizerBackend` that opens a device without compiling the GEMM kernels.
+
+    This class is not thread-safe.
+    """
 
     def __init__(self, info: DeviceInfo) -> None:
         self.info = info
@@ -84,7 +90,7 @@ class OptimizerProgram:
         max_magnitudes: BufferRef = _NULL,
         addend: object = None,
     ) -> None:
-        """Enqueue one update of `size` elements; `out` may alias `weights`.
+        """Enqueue one update of `size` elements. `out` may alias `weights`.
 
         On a CPU, `max_magnitudes` receives one uint32 per work-item: the bit pattern of the largest
         magnitude it wrote. `addend` is a whole buffer that is added to the gradient.
@@ -123,7 +129,12 @@ class OptimizerKernel:
         self._max_buffer: object = None
 
     def apply(self, updates: Sequence[Update], wait: Callable[[], None]) -> int:
-        """Enqueue all updates, `wait` once, and return the bits of the largest magnitude written."""
+        """Enqueue all updates, and call `wait` once to wait for them.
+
+        Returns:
+            The float32 bit pattern of the largest magnitude that the updates wrote. It tells the caller
+            whether the results are finite.
+        """
         device, mapped = self._device, None
         work_items = [-(-update.weights.size // ELEMENTS_PER_WORK_ITEM) for update in updates]
         total = sum(work_items)
@@ -147,7 +158,11 @@ class OptimizerKernel:
         return max_bits
 
     def _enqueue(self, update: Update, start: int) -> None:
-        """Enqueue one update, which writes its maximum magnitudes from index `start`."""
+        """Enqueue one update.
+
+        Each of its work-items reports the largest magnitude that it wrote in `_max_magnitudes`,
+        beginning at index `start`.
+        """
         size = update.weights.size
         if size == 0:
             return

@@ -1,6 +1,15 @@
 """GEMM tile sizes, the partitioning of a GEMM into work-items on CPUs, and a cost model for it.
 
-All tilings give bit-identical results, because the summation order over K is fixed.
+All tilings must give bit-identical results, because the choice of a tiling depends on the number of
+cores and on timings, which differ between workers. A tiling therefore divides only the rows and columns
+of the output among the work-items. It never divides the inner dimension K, over which each element is
+summed from first to last.
+
+For example, a layer with 784 inputs and 512 units multiplies [128, 784] by [784, 512]. One worker may
+compute the output in 4 parts of 128 columns, and another in 16 parts of 32 columns. On both, a single
+work-item computes element (5, 300) by adding the products for k = 0, 1, ..., 783 in that order. It
+reads K in blocks that fit its cache, but each block continues the running sum of the previous block
+instead of starting a new one.
 """
 
 from dataclasses import dataclass
@@ -15,11 +24,11 @@ FMAS_PER_CYCLE = 16
 PACK_B_CYCLES = 0.3
 """Cycles to pack an element of B."""
 PACK_A_CYCLES = 2.0
-"""Cycles to pack an element of a transposed A; the strided reads stall on memory."""
+"""Cycles to pack an element of a transposed A, which is slow because the reads are strided."""
 ROW_START_CYCLES = 16
 """Cycles to start packing a row of B, which is on a different memory page than the previous row."""
 READ_A_CYCLES = 0.2
-"""Cycles to read an element of A for one panel; wider panels read A fewer times."""
+"""Cycles to read an element of A. A is read once per panel, so wider panels need fewer reads."""
 WORK_ITEM_CYCLES = 500
 """Cycles of overhead for a work-item."""
 THREAD_WAKE_CYCLES = 15000
@@ -37,13 +46,19 @@ class Tile:
 
 
 AVX512_TILE = Tile(8, 48, group=288)
-"""For 32 registers of 16 floats (AVX-512), of which 24 are accumulators."""
+"""The register tile for AVX-512. It uses 24 of the 32 vector registers as accumulators."""
 AVX2_TILE = Tile(6, 16, group=128)
-"""For 16 registers of 8 floats (AVX2), of which 12 are accumulators."""
+"""The register tile for AVX2. It uses 12 of the 16 vector registers as accumulators."""
 BLOCK_M = 72
-"""Rows of A per cache block: at most 76 KiB, reused for every panel of a work-item."""
+"""The number of rows of A in one cache block.
+
+A block takes at most 76 KiB, and a work-item reuses it for each of its panels.
+"""
 BLOCK_K = 272
-"""Maximum rows of B packed at a time: 17 KiB for an AVX2 panel, sized for L1 cache."""
+"""The maximum number of rows of B that are packed at a time.
+
+An AVX2 panel with this many rows takes 17 KiB, so it fits in the L1 cache.
+"""
 GROUP_TILE = 64
 """Rows and columns of a work-group's tile on non-CPU devices."""
 
@@ -107,7 +122,10 @@ class TuningConfig:
     items: int
 
     def tiling(self, m: int, n: int, units: int, tile: Tile) -> Tiling:
-        """Return the tiling for an M x N output; any integer configuration gives a valid one."""
+        """Return the tiling of an M x N output under this configuration.
+
+        Values that are out of range are clamped, so every configuration gives a valid tiling.
+        """
         columns = max(16, min(self.columns, tile.group, -(-n // 16) * 16)) // 16 * 16
         if columns > tile.panel:
             columns = columns // tile.panel * tile.panel
@@ -134,7 +152,10 @@ class ShapeClass:
 
 
 def shape_class(layout: GemmLayout, m: int, n: int, k: int) -> ShapeClass:
-    """Return the shape class whose M, N and K are each nearest by ratio."""
+    """Return the shape class that is closest to a GEMM's shape.
+
+    Each of M, N and K is rounded to the nearest representative value on a logarithmic scale.
+    """
 
     def nearest(extent: int, options: tuple[int, ...]) -> int:
         return min(options, key=lambda other: max(extent, other) / max(1, min(extent, other)))

@@ -25,7 +25,7 @@ from paramserver_kernels.opencl.tiling import SHAPE_CLASSES, ShapeClass, TuningC
 
 FORMAT_VERSION = 1
 QUICK_TIMEOUT, FULL_TIMEOUT = 10.0, 90.0
-"""Time budgets in seconds for autotuning on first use and on request."""
+"""The time limits, in seconds, of the quick search on first use and of the full search."""
 ROUND_DURATION = 0.002
 """Seconds for which one configuration is timed per round."""
 ROUNDS = 3
@@ -58,7 +58,7 @@ class TuningResult:
 
 
 def is_tunable(device: DeviceContext) -> bool:
-    """Return True for CPU devices; the GPU kernels have a fixed tiling."""
+    """Return True if a device's GEMM can be autotuned. Only CPUs have a choice of tilings."""
     return device.info.type == "cpu"
 
 
@@ -68,7 +68,7 @@ def is_pretuned(device: DeviceContext) -> bool:
 
 
 def cache_path(device: DeviceContext) -> Path:
-    """Return the path of a device's autotuning cache; raises NoWritableDirectory."""
+    """Return the path of a device's autotuning cache, or raise NoWritableDirectory."""
     info = device.info
     key = cache_key(
         info, str(info.compute_units), str(FORMAT_VERSION), *gemm_sources(device).values()
@@ -89,7 +89,11 @@ def load(device: DeviceContext) -> dict[ShapeClass, TuningConfig] | None:
 
 
 def save(device: DeviceContext, configs: Mapping[ShapeClass, TuningConfig]) -> Path:
-    """Write a device's configurations to the cache atomically; raises OSError or DeviceError."""
+    """Write a device's configurations to the cache atomically, and return the file's path.
+
+    Raises:
+        OSError, DeviceError: The file cannot be written.
+    """
     path = cache_path(device)
     saved = {str(shape): [config.columns, config.items] for shape, config in configs.items()}
     write_atomic(path, json.dumps(saved).encode())
@@ -99,7 +103,8 @@ def save(device: DeviceContext, configs: Mapping[ShapeClass, TuningConfig]) -> P
 def prepare(device: DeviceContext, gemm: Gemm, *, autotune: bool) -> None:
     """Load the device's cached configurations into `gemm`.
 
-    If there are none, `autotune` is set and the device is not pretuned, run a quick search first.
+    A quick search creates them first if the cache has none, `autotune` is True, and the cost model was
+    not calibrated for the device's platform.
     """
     if not is_tunable(device):
         return
@@ -168,7 +173,7 @@ def _search_class(
     candidates: Sequence[TuningConfig],
     deadline: float,
 ) -> TuningResult | None:
-    """Time the candidates for one shape class; return None if the deadline passes first."""
+    """Time the candidates for one shape class, or return None if the deadline passes first."""
     # Configurations with the same tiling are timed once; None stands for the cost model.
     tilings = {
         gemm.tiling_for(c, shape.layout, shape.m, shape.n, shape.k): c for c in (*candidates, None)

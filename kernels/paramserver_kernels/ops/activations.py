@@ -1,6 +1,8 @@
-"""Standalone activations; `paramserver_kernels.engine.epilogue` fuses them into matmuls instead.
+"""Activation functions that run as kernels of their own.
 
-Except for softmax, they accept arrays of any shape with equal sizes. `out` may alias an input.
+To fuse an activation into a matrix multiplication instead, use `paramserver_kernels.engine.epilogue`.
+Except for softmax, these functions accept arrays of any shape with equal sizes. `out` may alias an
+input.
 """
 
 import math
@@ -45,7 +47,10 @@ def gelu(engine: Engine, x: Array, out: Array) -> None:
 
 
 def gelu_gradient(engine: Engine, grad_output: Array, x: Array, out: Array) -> None:
-    """Compute `out = grad_output * gelu'(x)`; takes the input x because GELU is not invertible."""
+    """Compute `out = grad_output * gelu'(x)`.
+
+    Unlike `activate_gradient`, this function needs the forward input x, because GELU is not invertible.
+    """
     size = check_same_size("gelu_gradient", grad_output, x, out)
     engine.run(GELU_GRADIENT, (grad_output, x, out), items=size, grain=GRAIN)
 
@@ -57,7 +62,7 @@ def softmax(engine: Engine, x: Array, out: Array) -> None:
 
 
 def activate_reference(x: np.ndarray, out: np.ndarray, code: int) -> None:
-    """Apply an activation."""
+    """Write the activation of `x` to `out`. `code` is the activation's `Activation.code`."""
     np.copyto(out.reshape(-1), x.reshape(-1))
     ACTIVATIONS_BY_CODE[code].apply(out)
 
@@ -65,7 +70,7 @@ def activate_reference(x: np.ndarray, out: np.ndarray, code: int) -> None:
 def activate_gradient_reference(
     grad_output: np.ndarray, y: np.ndarray, out: np.ndarray, code: int
 ) -> None:
-    """Multiply by an activation's derivative."""
+    """Multiply `grad_output` by an activation's derivative, computed from its output `y`."""
     grad = grad_output.reshape(-1).copy()
     ACTIVATIONS_BY_CODE[code].backward(grad, y.reshape(-1))
     out.reshape(-1)[...] = grad
@@ -82,13 +87,13 @@ def _normal_cdf(x: np.ndarray) -> np.ndarray:
 
 
 def gelu_reference(x: np.ndarray, out: np.ndarray) -> None:
-    """Compute x * Phi(x)."""
+    """Compute `out = x * Phi(x)`, where Phi is the standard normal CDF."""
     flat = x.reshape(-1)
     np.multiply(flat, _normal_cdf(flat), out=out.reshape(-1))
 
 
 def gelu_gradient_reference(grad_output: np.ndarray, x: np.ndarray, out: np.ndarray) -> None:
-    """Multiply by GELU's derivative, Phi(x) + x * pdf(x)."""
+    """Multiply `grad_output` by GELU's derivative, Phi(x) + x * pdf(x)."""
     flat = x.reshape(-1)
     with np.errstate(over="ignore"):
         density = np.exp(-0.5 * flat * flat) * (0.5 / math.pi) ** 0.5

@@ -17,7 +17,10 @@ from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 
 TILE = 64
-"""The sequence length is padded to a multiple of this when counting items; see attention.cl."""
+"""The multiple to which a sequence's length is rounded up when work is divided among work-items.
+
+It corresponds to the tiles of attention.cl.
+"""
 GRAIN = 1 << 16
 """Minimum multiply-adds per work-item on a CPU."""
 
@@ -87,7 +90,7 @@ def attention_gradient(
 def _check(
     op_name: str, qkv: Array, out: Array, saved: Array, heads: int, causal: bool, mask: Array | None
 ) -> tuple[tuple[float, ...], int, int]:
-    """Validate the shapes; return the kernel's scalars, item count and grain size."""
+    """Validate the shapes, and return the kernel's scalars, item count and grain size."""
     if len(out.shape) != 3 or 0 in out.shape:
         raise KernelError(f"{op_name}: expected shape [B,T,D], got {list(out.shape)}")
     batch, steps, features = out.shape

@@ -82,10 +82,12 @@ def running_stats_update(
     momentum: float = 0.1,
     epsilon: float = EPSILON,
 ) -> None:
-    """Compute a minibatch's update to the running statistics as a pseudo-gradient, (old - new) * B.
+    """Compute how a minibatch changes the running mean and variance.
 
-    The new values move toward the minibatch's mean and unbiased variance by `momentum`. Scaling by B
-    lets the shards average the updates of a step over all its examples, like a gradient.
+    The new statistics move toward the minibatch's mean and unbiased variance by the fraction
+    `momentum`. The result is (old - new) * B, where B is the number of examples. In this form it looks
+    like a gradient that is summed over the examples, so the shards can average the updates of a step
+    just as they average its gradients.
 
     Args:
         engine: The engine to run on.
@@ -195,7 +197,7 @@ def _normalize(
 def _check_planes(
     op_name: str, x: Array, gain: Array, moments: Array, workspace: Array | None
 ) -> tuple[int, int, int]:
-    """Validate the shapes; return (B, C, H * W)."""
+    """Validate the shapes, and return the batch size, the channels, and a feature map's size."""
     if len(x.shape) not in (2, 4) or 0 in x.shape:
         raise KernelError(f"{op_name}: expected shape [B,C] or [B,C,H,W], got {list(x.shape)}")
     batch, channels, *extent = x.shape

@@ -17,7 +17,10 @@ GRAIN = 4096
 
 
 def binarize(engine: Engine, x: Array, out: Array) -> None:
-    """Threshold at 0.5: `out = x > 0.5`, with NaN for non-finite x; `out` may alias x."""
+    """Write 1 to `out` where `x` exceeds 0.5, NaN where `x` is not finite, and 0 elsewhere.
+
+    `out` may alias `x`.
+    """
     size = check_same_size("binarize", x, out)
     engine.run(BINARIZE, (x, out), items=size, grain=GRAIN)
 
@@ -63,7 +66,7 @@ def pseudo_likelihood(
 
 
 def binarize_reference(x: np.ndarray, out: np.ndarray) -> None:
-    """Threshold at 0.5, mapping non-finite values to NaN."""
+    """Write 1 where `x` exceeds 0.5, NaN where it is not finite, and 0 elsewhere."""
     flat = x.reshape(-1)
     with np.errstate(invalid="ignore"):
         out.reshape(-1)[...] = (flat > 0.5) + (flat - flat)
@@ -79,7 +82,7 @@ def pseudo_likelihood_reference(
     inputs: int,
     units: int,
 ) -> None:
-    """Flip one bit of each row, and compare the free energies."""
+    """Estimate each row's negative log-pseudo-likelihood by flipping one of its bits."""
     epoch, position = (int(word) for word in rng_state.view(np.uint32)[2:])
     rows = np.arange(len(x))
     bits = ((position + rows + epoch) & 0xFFFFFFFF) % inputs

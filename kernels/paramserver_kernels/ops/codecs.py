@@ -1,20 +1,26 @@
-"""Lossy encodings of float32 vectors, into a number of 32-bit words that depends only on the length.
+"""Lossy encodings that compress float32 vectors for the network.
 
-- ``bf16``: the upper half of each float32, padded to 16 values.
-- ``int8`` and ``int4``: a bfloat16 scale for each block of 256 or 64 values, padded to a word, and
-  then a signed integer for each value (Dettmers et al. 2022). As in ggml's Q4_0, the scale has a sign
-  and maps the block's largest value to the lowest integer, so that every level is used.
-- ``top_k``: of each block of up to 4,096 values, those of the largest magnitude in bfloat16, ties to
-  the lowest index (Lin et al. 2018). Each is a word with its index in the lower half, by index.
+The encoded form, called the payload, is an array of 32-bit words. For a given codec, its size depends
+only on the vector's length.
 
-All results are bit-identical on every device that rounds to nearest:
+- ``bf16`` stores the upper 16 bits of each float32, and pads the vector to a multiple of 16 values.
+- ``int8`` and ``int4`` quantize blocks of 256 or 64 values (Dettmers et al. 2022). The payload has a
+  bfloat16 scale for each block, padded to a whole word, and then a signed integer for each value. As in
+  ggml's Q4_0, the scale has a sign and maps the block's largest magnitude to the most negative integer,
+  so that every level is used.
+- ``top_k`` keeps the values with the largest magnitudes in each block of up to 4,096 values (Lin et al.
+  2018). Magnitudes are compared in bfloat16, and ties go to the lowest index. Each kept value is one
+  word, with its bfloat16 in the upper half and its index in the lower half. A block's words are sorted
+  by index.
+
+All results are bit-identical on every device that rounds to nearest, for three reasons:
 
 - Nothing is divided in floating point.
 - An integer times a scale is exact, so a fused multiply-add changes nothing.
-- A sum below `TINY` becomes zero. A larger one does not change if a summand is denormal, so it does not
-  matter whether a device flushes denormals.
+- A sum below `TINY` becomes zero, and a denormal summand is too small to change a larger sum. So it
+  does not matter whether a device flushes denormals to zero.
 
-Payloads come from the network and go to it, so unlike other operations these work on host arrays.
+Payloads are sent and received by the host, so unlike other operations these work on host arrays.
 """
 
 import math
@@ -35,9 +41,12 @@ TINY = np.float32(2.0**-100)
 TOP_K_BLOCK = 4096
 """Top-k selects within blocks of at most this length, as SparseLoCo does."""
 PIECE = 1 << 15
-"""Values that the references process at a time, so that their temporaries stay in the cache."""
+"""The number of values that the NumPy references process at a time.
+
+It is small enough for their temporary arrays to stay in the CPU's cache.
+"""
 NS_PER_VALUE = 1.0
-"""Approximate nanoseconds that a kernel takes on one core."""
+"""The approximate nanoseconds that a kernel needs per value on one core."""
 
 _QUANTIZERS = {"int8": (8, 256), "int4": (4, 64)}
 _TINY, _LARGEST = 0x0D80, 0x7F7F  # magnitudes as bfloat16 bits
@@ -45,7 +54,14 @@ _LARGEST_FLOAT = np.uint32(_LARGEST << 16).view(np.float32)
 
 
 class Layout(NamedTuple):
-    """A vector as ``blocks`` of ``block`` values, of which top-k sends ``kept``, in ``words``."""
+    """How a codec divides a vector into blocks, and how large the payload is.
+
+    Attributes:
+        blocks: The number of blocks.
+        block: The number of values per block.
+        kept: The number of values per block that are encoded. Only top-k keeps fewer than all.
+        words: The size of the payload, in 32-bit words.
+    """
 
     blocks: int
     block: int
@@ -55,13 +71,13 @@ class Layout(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """An encoding, and for top-k the fraction of the values that it keeps."""
+    """A lossy encoding. `density` is the fraction of the values that top-k keeps."""
 
     name: CodecName
     density: float = 1.0
 
     def layout(self, length: int) -> Layout:
-        """Return the layout of ``length`` values, at least one."""
+        """Return the layout of a vector of ``length`` values. ``length`` must be positive."""
         if self.name == "top_k":
             blocks = -(-length // TOP_K_BLOCK)
             block = -(-length // blocks)
@@ -74,7 +90,7 @@ class Codec:
 
 
 class Launcher(Protocol):
-    """Runs an operation on host arrays, and waits for it. The outputs follow the inputs."""
+    """A function that runs an operation's kernel on host arrays and waits for the result."""
 
     def __call__(
         self,
@@ -86,7 +102,10 @@ class Launcher(Protocol):
         items: int,
         work: float,
     ) -> None:
-        """See `Engine.run` for the arguments."""
+        """Run an operation, whose array arguments are `inputs` followed by `outputs`.
+
+        The other arguments are as in `Engine.run`.
+        """
 
 
 def encode(
@@ -98,15 +117,16 @@ def encode(
     base: np.ndarray | None = None,
     residual: np.ndarray | None = None,
 ) -> None:
-    """Encode values[N], their difference from base[N], or their sum with residual[N].
+    """Encode `values`, or `values - base`, or `values + residual`, into `payload`.
 
     Args:
         launch: Runs the kernel; None for the reference.
         codec: The encoding.
         values: float32 [N].
         payload: Receives the encoding, uint32 [`Layout.words`].
-        base: Is subtracted from the values.
-        residual: Is added to the values instead, and receives what the encoding loses.
+        base: If given, it is subtracted from the values before they are encoded.
+        residual: If given, it is added to the values before they are encoded, and is then overwritten
+            with the encoding error (error feedback). It cannot be combined with `base`.
 
     Raises:
         NotFinite: There is NaN or infinity to encode; ``residual`` is then undefined.
@@ -131,10 +151,13 @@ def decode(
     *,
     base: np.ndarray | None = None,
 ) -> None:
-    """Decode an untrusted payload into out[N], added to base[N] if given, which must not overlap.
+    """Validate and decode an untrusted payload into `out`.
+
+    If `base` is given, `out` receives `base` plus the decoded values. `base` and `out` must not
+    overlap.
 
     Raises:
-        MalformedPayload, NotFinite: No encoder writes this payload; nothing was written.
+        MalformedPayload, NotFinite: No encoder could have produced this payload. `out` is unchanged.
     """
     layout = _check_shapes("decode", codec, payload, out, base)
     _check_finite(codec, payload, layout)
@@ -165,7 +188,10 @@ def _check_shapes(
 
 
 def _check_finite(codec: Codec, payload: np.ndarray, layout: Layout) -> None:
-    """Raise `NotFinite` unless the payload's values, or all multiples of its scales, are finite."""
+    """Raise `NotFinite` if decoding the payload could produce NaN or infinity.
+
+    For int8 and int4, each block's scale must stay finite when multiplied by the largest integer.
+    """
     halves, largest = payload.view(np.uint16), _LARGEST
     if codec.name == "top_k":
         halves = halves[1::2]
@@ -192,11 +218,15 @@ def _run(
             operation.reference(*inputs, *outputs, *scalars)
 
 
-# The references. Each format packs and unpacks some blocks, which are the rows of a matrix.
+# The NumPy references. Each format packs and unpacks a range of blocks, with one block per matrix row.
 
 
 def _pieces(length: int, block: int) -> Iterator[tuple[slice, slice]]:
-    """Yield the blocks and the values of each piece."""
+    """Split a vector into pieces of at most `PIECE` values, each made of whole blocks.
+
+    Yields:
+        Each piece's range of blocks and its range of values.
+    """
     step = PIECE // block
     for first in range(0, blocks := -(-length // block), step):
         stop = min(first + step, blocks)
@@ -216,7 +246,10 @@ def _from_bfloat16(halves: np.ndarray) -> np.ndarray:
 
 
 def _to_bfloat16(values: np.ndarray) -> np.ndarray:
-    """Round to the nearest bfloat16, ties to even, without overflow; return it as float32 bits."""
+    """Round float32 values to the nearest bfloat16, and return the results as float32 bit patterns.
+
+    Ties round to even. Values that would overflow become the largest finite bfloat16.
+    """
     bits: np.ndarray = values.clip(-_LARGEST_FLOAT, _LARGEST_FLOAT).view(np.uint32)
     bits += (bits >> 16 & 1) + 0x7FFF
     bits &= 0xFFFF0000
@@ -264,7 +297,7 @@ def _quantize(
 def _dequantize(bits: int, payload: np.ndarray, rows: slice, layout: Layout) -> np.ndarray:
     halves, codes = (part[rows] for part in _scales_and_codes(payload, layout.blocks))
     scales = _from_bfloat16(halves)
-    if bits == 4:  # into the upper half of a byte, which gives the sign, and a factor of 16
+    if bits == 4:  # shifting a code into a byte's upper half keeps its sign but scales it by 16
         pairs = codes.astype(np.uint16)
         codes, scales = (pairs << 4 | pairs << 8) & 0xF0F0, scales * np.float32(1 / 16)
     levels: np.ndarray = codes.view(np.int8).astype(np.float32)
@@ -295,7 +328,10 @@ def encode_reference(
     block: int,
     kept: int,
 ) -> None:
-    """Encode with ``pack``, which writes blocks to the payload, and leaves in them what it loses."""
+    """Encode a vector in NumPy, using the format's function ``pack``.
+
+    ``pack`` writes a range of blocks to the payload, and replaces their values with the encoding error.
+    """
     layout = Layout(-(-length // block), block, kept, len(payload))
     for rows, span in _pieces(length, block):
         padded = np.empty((rows.stop - rows.start) * block, np.float32)
@@ -320,7 +356,10 @@ def decode_reference(
     block: int,
     kept: int,
 ) -> None:
-    """Decode a dense format with ``unpack``, which returns blocks of the payload."""
+    """Decode a bf16, int8 or int4 payload in NumPy.
+
+    ``unpack`` is the format's function that returns the decoded values of a range of blocks.
+    """
     layout = Layout(-(-length // block), block, kept, len(payload))
     for rows, span in _pieces(length, block):
         decoded = unpack(payload, rows, layout).reshape(-1)[: span.stop - span.start]
@@ -338,7 +377,10 @@ def decode_top_k_reference(
     block: int,
     kept: int,
 ) -> None:
-    """Scatter the values, except those that pad the last block."""
+    """Decode a top-k payload in NumPy by writing each kept value to its index in `out`.
+
+    Indices past the end of the vector belong to the last block's padding, and are ignored.
+    """
     words = payload.reshape(-1, kept)
     at = (words & 0xFFFF) + np.arange(0, length, block)[:, np.newaxis]
     at, values = at[at < length], (words[at < length] & 0xFFFF0000).view(np.float32)

@@ -1,6 +1,6 @@
 """Embedding lookup (Bengio et al. 2003).
 
-IDs are passed as float32, like all input features; integers up to 2^24 are exact.
+IDs are passed as float32, like all input features. That type represents integers up to 2^24 exactly.
 """
 
 import numpy as np
@@ -47,7 +47,7 @@ def embedding_gradient(engine: Engine, grad_output: Array, ids: Array, grad_tabl
 
 
 def _check(op_name: str, table: Array, ids: Array, embedded: Array) -> tuple[int, int]:
-    """Validate the shapes; return (V, D)."""
+    """Validate the shapes, and return the table's number of rows and columns."""
     if len(table.shape) != 2 or 0 in table.shape or table.shape[0] > MAX_ROWS:
         raise KernelError(
             f"{op_name}: expected a table [V,D] with 1 to {MAX_ROWS} rows, got {list(table.shape)}"
@@ -61,7 +61,7 @@ def _check(op_name: str, table: Array, ids: Array, embedded: Array) -> tuple[int
 def embedding_reference(
     table: np.ndarray, ids: np.ndarray, out: np.ndarray, rows: int, columns: int
 ) -> None:
-    """Gather the table's rows; invalid IDs give NaN."""
+    """Copy the table's row for each ID to `out`. An invalid ID gives a row of NaN."""
     valid = (ids >= 0) & (ids < rows) & (ids == np.floor(ids))
     out[...] = np.where(valid[..., None], table[np.where(valid, ids, 0).astype(np.int64)], np.nan)
 

@@ -53,7 +53,11 @@ def _run(
     window: Window,
     item_axes: tuple[int, ...],
 ) -> None:
-    """Validate `roles`, which are shaped like x, weights and out, and enqueue an operation."""
+    """Validate the shapes of a grouped convolution, and enqueue one of its passes.
+
+    `arrays` are the kernel's arguments. `roles` are the three arrays that have the shapes of the
+    forward pass's input, weights and output, in that order.
+    """
     x, weights, y = roles
     check_float32(operation.name, *roles)
     valid = len(x.shape) == len(weights.shape) == 4 and 0 not in (*x.shape, *weights.shape)
@@ -80,7 +84,11 @@ def _run(
 
 
 def _taps(geometry: tuple[int, ...]) -> Iterator[tuple[Any, Any, Any]]:
-    """Yield, for each tap, the indices of its weights and of the inputs and outputs that it links."""
+    """Yield three NumPy indices for each filter tap (position within the kernel).
+
+    They select the tap's weights, the input elements that the tap reads, and the output elements to
+    which it contributes.
+    """
     planes, outputs, sizes, *rest = zip(geometry[4::2], geometry[5::2], strict=True)
     for tap in np.ndindex(sizes):
         inputs, results = [], []
@@ -102,7 +110,7 @@ def _by_group(array: np.ndarray, groups: int, axis: int) -> np.ndarray:
 def forward_reference(
     x: np.ndarray, weights: np.ndarray, bias: np.ndarray, out: np.ndarray, *geometry: int
 ) -> None:
-    """Accumulate the convolution tap by tap."""
+    """Compute the convolution by adding the contribution of one kernel position at a time."""
     groups = geometry[1]
     out[...] = bias[:, None, None]
     x, weights, out = (
@@ -117,7 +125,7 @@ def forward_reference(
 def backward_data_reference(
     grad_output: np.ndarray, weights: np.ndarray, out: np.ndarray, *geometry: int
 ) -> None:
-    """Accumulate the input's gradient tap by tap."""
+    """Compute the input gradient by adding the contribution of one kernel position at a time."""
     groups = geometry[1]
     out[...] = 0
     grad, weights = _by_group(grad_output, groups, 1), _by_group(weights, groups, 0)
@@ -129,7 +137,7 @@ def backward_data_reference(
 def backward_filter_reference(
     x: np.ndarray, grad_output: np.ndarray, out: np.ndarray, *geometry: int
 ) -> None:
-    """Compute each tap's gradient."""
+    """Compute the weight gradient, one kernel position at a time."""
     groups = geometry[1]
     x, grad, out = (
         _by_group(x, groups, 1),

@@ -85,7 +85,7 @@ def layer_norm_gradient(
 
 
 def _check_rows(op_name: str, x: Array, gain: Array, moments: Array) -> tuple[int, int]:
-    """Validate the shapes; return (B, C)."""
+    """Validate the shapes, and return the number of rows and columns of `x`."""
     rows, columns = check_matrix(op_name, x)
     check_arrays(op_name, (gain, (columns,)), (moments, (2, rows)))
     return rows, columns

@@ -45,7 +45,7 @@ def workspace(engine: Engine, rows: int) -> Array:
 
 @dataclass(frozen=True)
 class Loss:
-    """A loss function; see the module docstring for its arguments.
+    """A loss function. The module docstring describes the arguments with which it is called.
 
     Attributes:
         operation: Computes each example's loss and gradient.

@@ -35,11 +35,18 @@ from paramserver_kernels.ops.merge import transpose
 GRAIN = 512
 """Minimum state elements per work-item on a CPU."""
 ITEM_ROWS = 8
-"""Sequences per item of the kernels for whole sequences; must equal ITEM_ROWS in lstm.cl."""
+"""The number of sequences in one unit of work of the kernels that compute whole sequences.
+
+It must equal ITEM_ROWS in lstm.cl.
+"""
 FMAS_PER_NS = 25
-"""Approximate speed of those kernels on one core."""
+"""The approximate multiply-adds per nanosecond of the whole-sequence kernels on one core."""
 SEQUENCE_UNITS = range(32, 193, 32)
-"""Hidden sizes whose rows are whole register tiles, and whose U fits in a core's L2 cache."""
+"""The hidden sizes for which one kernel launch can compute whole sequences.
+
+At these sizes, a row of the state divides evenly into register tiles, and the hidden-to-hidden weights
+fit in a core's L2 cache.
+"""
 
 
 @dataclass(frozen=True)
@@ -172,9 +179,10 @@ def lstm_gradient(
 
 
 def _runs_whole_sequences(engine: Engine, units: int) -> bool:
-    """Return True if one launch computes all time steps.
+    """Return True if a single kernel launch should compute all time steps.
 
-    On a CPU, two small launches per step cost as much as their arithmetic. The results are the same.
+    The alternative launches two small kernels per time step. On a CPU, the overhead of those launches
+    is as large as their arithmetic. Both ways give the same results.
     """
     return engine.info.type in ("cpu", "numpy") and units in SEQUENCE_UNITS
 
@@ -186,7 +194,7 @@ def _run_sequences(
     shape: tuple[int, int, int],
     options: tuple[float, ...],
 ) -> None:
-    """Enqueue an operation on whole sequences; `shape` is (B, T, H)."""
+    """Enqueue a kernel that computes all time steps. `shape` is (batch, steps, units)."""
     batch, steps, units = shape
     work = batch * steps * 4 * units * units / FMAS_PER_NS
     engine.run(
@@ -203,7 +211,7 @@ def _check(
     workspace: Array,
     mask: Array | None,
 ) -> tuple[int, int, int]:
-    """Validate the shapes; return (B, T, H)."""
+    """Validate the shapes, and return the batch size, the time steps and the hidden units."""
     if len(out.shape) != 3 or 0 in out.shape or len(x.shape) != 3:
         raise KernelError(
             f"{op_name}: expected 3-D arrays, got {list(x.shape)} and {list(out.shape)}"
@@ -303,7 +311,7 @@ def lstm_step_gradient_reference(
 
 
 def lstm_sequence_reference(weight_hh: np.ndarray, *arguments: Any) -> None:
-    """Compute all time steps; the arguments are those of the kernel."""
+    """Compute the forward pass of all time steps. The arguments are the same as the kernel's."""
     gates, recurrent, mask, cells, previous, hidden, out, units, _, steps, *options = arguments
     for step in range(steps):
         if step:
@@ -314,7 +322,10 @@ def lstm_sequence_reference(weight_hh: np.ndarray, *arguments: Any) -> None:
 
 
 def lstm_sequence_gradient_reference(transposed: np.ndarray, *arguments: Any) -> None:
-    """Like `lstm_sequence_reference`, for `lstm_step_gradient_reference`."""
+    """Backpropagate through all time steps, from last to first.
+
+    The arguments are the same as the kernel's.
+    """
     grad_output, gates, mask, cells, grad_hidden, grad_skip, grad_cell, grad_gates = arguments[:8]
     units, _, steps, *options = arguments[8:]
     carried = (grad_hidden, grad_skip, grad_cell, grad_gates)

@@ -125,14 +125,14 @@ def transpose(engine: Engine, x: Array, out: Array) -> None:
 
 
 def l2_normalize(engine: Engine, x: Array, out: Array) -> None:
-    """Divide each row of x[B,F] by its L2 norm; zero rows stay zero. `out` may alias x."""
+    """Divide each row of x[B,F] by its L2 norm. A row of zeros stays zero. `out` may alias x."""
     rows, columns = check_matrix("l2_normalize", x, out)
     grain = max(1, GRAIN // columns)
     engine.run(L2_NORMALIZE, (x, out), (columns,), items=rows, grain=grain)
 
 
 def l2_normalize_gradient(engine: Engine, grad_output: Array, x: Array, out: Array) -> None:
-    """Compute the gradient of `l2_normalize` with respect to x[B,F]; it is 0 for a zero row.
+    """Compute the gradient of `l2_normalize` with respect to x[B,F]. It is 0 for a row of zeros.
 
     `out` may alias `grad_output`.
     """
@@ -190,12 +190,12 @@ def copy_columns_reference(
     out_width: int,
     offset: int,
 ) -> None:
-    """Copy columns."""
+    """Copy `columns` columns from `source`, starting at `first`, to `out`, starting at `offset`."""
     out[:, offset : offset + columns] = source[:, first : first + columns]
 
 
 def transpose_reference(x: np.ndarray, out: np.ndarray, rows: int, columns: int) -> None:
-    """Transpose matrices."""
+    """Transpose each matrix of x[B,R,C] into out[B,C,R]."""
     out[...] = x.transpose(0, 2, 1)
 
 

@@ -29,7 +29,7 @@ NonlinearityName = Literal[
     "relu", "elu",
 ]  # fmt: skip
 NAMES: tuple[NonlinearityName, ...] = get_args(NonlinearityName)
-"""In the order of their codes in nonlinearities.cl."""
+"""The names of all functions. The kernels identify a function by its index in this tuple."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class Nonlinearity:
 
     @property
     def scalars(self) -> tuple[int, float, float]:
-        """The kernels' arguments."""
+        """The function's code, `alpha` and `limit`, as the kernels take them."""
         return NAMES.index(self.name), self.alpha, self.limit
 
 
@@ -69,14 +69,14 @@ def nonlinearity_gradient(
 
 
 def softmax_gradient(engine: Engine, grad_output: Array, y: Array, out: Array) -> None:
-    """Compute the gradient of a softmax over each row from its output y; all are [B,C]."""
+    """Compute the input gradient of a row-wise softmax from its output y. All arrays are [B,C]."""
     rows, columns = check_matrix("softmax_gradient", y, grad_output, out)
     grain = max(1, GRAIN // columns)
     engine.run(SOFTMAX_GRADIENT, (grad_output, y, out), (columns,), items=rows, grain=grain)
 
 
 def any_differs(engine: Engine, x: Array, value: float, out: Array) -> None:
-    """Set out[B] to 1 where a row of x[B,C] has an element other than `value`, and else to 0."""
+    """Set `out[b]` to 1 if row b of `x` has an element other than `value`, and to 0 otherwise."""
     rows, columns = check_matrix("any_differs", x)
     check_arrays("any_differs", (out, (rows,)))
     engine.run(ANY_DIFFERS, (x, out), (columns, value), items=rows, grain=max(1, GRAIN // columns))
@@ -118,7 +118,7 @@ def _value_and_slope(
 def nonlinearity_reference(
     x: np.ndarray, out: np.ndarray, code: int, alpha: float, limit: float
 ) -> None:
-    """Apply a function."""
+    """Apply the function `NAMES[code]` to each element of `x`."""
     with np.errstate(over="ignore", invalid="ignore"):
         out.reshape(-1)[...] = _value_and_slope(x.reshape(-1), NAMES[code], alpha, limit)[0]
 
@@ -126,7 +126,7 @@ def nonlinearity_reference(
 def nonlinearity_gradient_reference(
     grad_output: np.ndarray, x: np.ndarray, out: np.ndarray, code: int, alpha: float, limit: float
 ) -> None:
-    """Multiply by a function's derivative."""
+    """Multiply `grad_output` by the derivative of the function `NAMES[code]` at `x`."""
     with np.errstate(over="ignore", invalid="ignore"):
         _, slope = _value_and_slope(x.reshape(-1), NAMES[code], alpha, limit)
         out.reshape(-1)[...] = grad_output.reshape(-1) * slope
@@ -135,12 +135,12 @@ def nonlinearity_gradient_reference(
 def softmax_gradient_reference(
     grad_output: np.ndarray, y: np.ndarray, out: np.ndarray, columns: int
 ) -> None:
-    """Multiply by the softmax's Jacobian."""
+    """Multiply each row of `grad_output` by the Jacobian of the softmax whose output is `y`."""
     out[...] = y * (grad_output - (grad_output * y).sum(axis=1, keepdims=True))
 
 
 def any_differs_reference(x: np.ndarray, out: np.ndarray, columns: int, value: float) -> None:
-    """Compare each row with a value, in float32 as the kernel does."""
+    """Mark the rows that have an element other than `value`, comparing in float32 like the kernel."""
     out[...] = (x.astype(np.float32) != np.float32(value)).any(axis=1)
 
 

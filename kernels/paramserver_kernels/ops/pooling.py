@@ -1,8 +1,7 @@
 """2-D max pooling and average pooling.
 
-Sources: LeCun et al. 1998, "Gradient-based learning applied to document recognition"; Lin et al.
-2013,
-"Network in network" (global pooling: a window as large as the input).
+Sources: LeCun et al. 1998, "Gradient-based learning applied to document recognition"; Lin et al. 2013,
+"Network in network" (global pooling, whose window is as large as the input).
 """
 
 from collections.abc import Iterator

@@ -1,12 +1,24 @@
 """Dropout, noise and sampling with the counter-based generator Philox4x32-10 (Salmon et al., SC11).
 
-A random number depends only on the seed, the epoch, the row's position in the epoch, the column and
-`stream_id`; never on the other rows or on the worker. The operations share these arguments:
+A random number must depend only on the run's seed, the epoch, the example's position in the epoch, the
+column and `stream_id`. It must not depend on the worker, on the other examples in the array, or on what
+was drawn earlier. A generator with a running state would give an example different numbers whenever the
+scheduler assigned it to another worker, or a run resumed from a checkpoint, and BSP results would not
+be reproducible. Philox has no such state. It is a pure function of a key, which is the seed, and of a
+counter, which is made of the other four values.
 
-- `rng_state`: int32[4], from the function of that name. It lives in device memory, so each replay of
-  a recorded step (`Engine.recording`) can draw different numbers.
-- `stream_id`: A 32-bit ID that gives each use within a step an independent random stream.
-- `out`: As large as the input [rows, ...], which it may alias. NaN propagates.
+For example, take seed 7, epoch 3, and a dropout layer with stream 18. Worker A computes the positions
+128 to 191 in one pass, so the example at position 168 is its row 40. Worker B computes only the
+positions 160 to 191, so the same example is its row 8. For column 5, both evaluate the counter (5 // 4,
+168, 3, 18) and take word 5 % 4 of the result, which gives 0.342. At a rate of 0.5, both drop that
+element. The backward pass evaluates the same counter again, so no mask is stored.
+
+The operations share these arguments:
+
+- `rng_state` is an int32[4] array with the result of the function `rng_state`. It lives in device
+  memory, so each replay of a recorded step (`Engine.recording`) can draw different numbers.
+- `stream_id` is a 32-bit ID that gives each use within a step an independent random stream.
+- `out` is as large as the input [rows, ...], which it may alias. A NaN in the input propagates to it.
 """
 
 from collections.abc import Callable
@@ -67,7 +79,10 @@ def masking_noise(
 def bernoulli(
     engine: Engine, probabilities: Array, out: Array, rng_state: Array, *, stream_id: int
 ) -> None:
-    """Draw a Bernoulli sample (0 or 1) per element; probabilities have a resolution of 2^-23."""
+    """Set each element of `out` to 1 with the given probability, and to 0 otherwise.
+
+    Probabilities have a resolution of 2^-23.
+    """
     _run(engine, BERNOULLI, probabilities, out, rng_state, stream_id)
 
 
@@ -134,7 +149,7 @@ def _run(
 
 
 def _check(op_name: str, x: Array, out: Array, rng_state: Array, stream_id: int) -> int:
-    """Validate the arguments; return the number of elements per row."""
+    """Validate the arguments, and return the number of elements per row."""
     if not x.shape or 0 in x.shape:
         raise KernelError(f"{op_name}: expected a non-empty array, got {list(x.shape)}")
     check_same_size(op_name, x, out)
@@ -212,7 +227,7 @@ _ERFINV_TAIL = (
 
 
 def _quantiles(u: np.ndarray) -> np.ndarray:
-    """Return the inverse standard normal CDF at u; see random.cl."""
+    """Return the inverse standard normal CDF at u, with the same approximation as random.cl."""
     w = -np.log(4 * u * (1 - u))
     near, tail = np.polyval(_ERFINV_CENTRAL, w - 2.5), np.polyval(_ERFINV_TAIL, np.sqrt(w) - 3)
     result: np.ndarray = np.where(w < 5, near, tail) * (2 * u - 1) * np.sqrt(2)

@@ -52,7 +52,10 @@ class Cell:
     reset_after: bool = True
 
     def weight_shapes(self, inputs: int, units: int) -> tuple[tuple[int, ...], ...]:
-        """Return the shapes of W, b, U and, as far as the cell has them, V, c and d."""
+        """Return the shapes of the cell's weights, which the module docstring defines.
+
+        Every cell has W, b and U, in that order. A GRU also has V, and with `reset_after` also c and d.
+        """
         if self.kind == "rnn":
             return (inputs, units), (units,), (units, units)
         biases = ((2 * units,), (units,)) if self.reset_after else ()
@@ -69,7 +72,11 @@ def recurrent_workspace_size(batch: int, steps: int, units: int) -> int:
 
 
 class _Sequence:
-    """The validated, time-major buffers of one pass; each is [T*B, width]."""
+    """The buffers of one forward or backward pass over a minibatch of sequences.
+
+    The constructor validates the shapes. The buffers that cover all time steps have the time-major
+    shape [steps * batch, width].
+    """
 
     def __init__(
         self,
@@ -111,7 +118,7 @@ class _Sequence:
         self.grad_output = workspace.view(2 * batch * units, (rows, units))
 
     def at(self, step: int, *arrays: Array) -> list[Array]:
-        """Return one step's rows of each array."""
+        """Return a view of each array that holds only the rows of time step `step`."""
         shapes = [(self.batch, array.shape[1]) for array in arrays]
         return [a.view(step * s[0] * s[1], s) for a, s in zip(arrays, shapes, strict=True)]
 
@@ -196,14 +203,14 @@ def recurrent_gradient(
 
     Args:
         engine: The engine to run on.
-        cell: As in the forward pass, like `weights` and `mask`.
-        weights: The weights.
+        cell: As in the forward pass.
+        weights: As in the forward pass.
         grad_output: [B,T,H].
         saved: As written by `recurrent`; overwritten by this call.
         workspace: Scratch; need not be preserved since the forward pass.
         gradients: Receive the weights' gradients; None skips them.
         grad_input: [B,T,I]; receives the input gradient. None skips it.
-        mask: The mask.
+        mask: As in the forward pass.
     """
     w, _, u, *rest = weights
     x_shape = (*grad_output.shape[:2], w.shape[0])
@@ -239,7 +246,7 @@ def recurrent_gradient(
 
 @dataclass(frozen=True)
 class _Step:
-    """The last arguments of every kernel in recurrent.cl."""
+    """The mask and the scalars, which every kernel in recurrent.cl takes after its other arrays."""
 
     mask: np.ndarray | None
     units: int
@@ -324,7 +331,11 @@ def _gru_gates_gradient(
 
 
 def _operation(reference: Callable[..., None], arrays: int) -> Operation:
-    """Pair a kernel with its reference, which has its name; the mask follows the `arrays`."""
+    """Create the `Operation` for a NumPy reference and the kernel of the same name.
+
+    The kernel's name has no leading underscore. It takes `arrays` arrays, followed by the fields of
+    `_Step`.
+    """
 
     def call(*arguments: Any) -> None:
         reference(*arguments[:arrays], _Step(*arguments[arrays:]))

@@ -1,6 +1,11 @@
 """Column sums and sums of squares.
 
 The summation order depends only on the shapes and is the same on every device.
+`paramserver_kernels.engine.interface` explains why the order matters.
+
+For example, `square_sum` over 100,000 elements always takes three passes. The first reduces each chunk
+of 256 elements to a partial sum, which leaves 391 values. The second leaves 2 values, and the third
+leaves the total. More cores sum more chunks at the same time, but the chunks are the same.
 """
 
 import numpy as np
@@ -17,7 +22,10 @@ from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 
 CHUNK = 256
-"""Elements reduced to one partial sum in each pass; must equal CHUNK in reductions.cl."""
+"""The number of elements that each pass reduces to one partial sum.
+
+It must equal CHUNK in reductions.cl.
+"""
 
 
 def column_sum(engine: Engine, a: Array, out: Array) -> None:
@@ -71,7 +79,11 @@ def column_sum_reference(a: np.ndarray, out: np.ndarray, rows: int) -> None:
 
 
 def _sum_lanes(summands: np.ndarray) -> np.ndarray:
-    """Sum each row of summands[M,N] in the kernel's order: 16 vector lanes, then pairwise."""
+    """Sum each row of summands[M,N] in the same order as the kernel.
+
+    The kernel accumulates every 16th element in one of 16 vector lanes, and then adds the lanes
+    pairwise.
+    """
     rows, columns = summands.shape
     padded = np.zeros((rows, max(1, -(-columns // 16)), 16), summands.dtype)
     padded.reshape(rows, -1)[:, :columns] = summands
@@ -85,7 +97,7 @@ def _sum_lanes(summands: np.ndarray) -> np.ndarray:
 def sum_chunks_reference(
     a: np.ndarray, out: np.ndarray, size: int, factor: float, squares: int
 ) -> None:
-    """Sum chunks of 256 elements, or of their squares."""
+    """Sum each chunk of 256 elements, after scaling and squaring them if `squares` is set."""
     with np.errstate(all="ignore"):
         padded = np.zeros((out.size, CHUNK), a.dtype)
         summands = np.square(a * a.dtype.type(factor)) if squares else a

@@ -1,11 +1,13 @@
 """Embedding bags and factorization machines (Rendle 2010) over lists of ids.
 
-A minibatch is a sparse matrix in CSR format whose columns are its distinct ids, and a table holds
-the rows of just these. The numbers of entries and of distinct ids are read on the device, so one
-recording serves all minibatches of as many examples. A row's gradient is summed in input order.
+A minibatch is a sparse matrix in CSR format, with one row per example and one column per distinct id in
+the minibatch. The `table` argument holds the embeddings of only these ids, one per row. The kernels
+read the numbers of entries and of distinct ids from device memory, so one recording of the launches
+serves all minibatches with the same number of examples. The gradient of a table row is summed in input
+order.
 
-An output with more columns than there are units starts with zeros. One unit z thus gives the logits
-(0, z) of two classes, whose softmax is the sigmoid of z.
+If an output has more columns than there are units, its first columns are filled with zeros. A single
+unit z thus gives the logits (0, z) of two classes, and the softmax of the second is sigmoid(z).
 """
 
 from typing import NamedTuple
@@ -27,7 +29,11 @@ from paramserver_kernels.errors import KernelError
 GRAIN = 4096
 """Minimum multiply-adds per work-item on a CPU (the grain size)."""
 COLUMNS_PER_CPU_PART, MAX_CPU_PARTS, GPU_PARTS = 32, 16, 1024
-"""Each part of a gradient scans all entries, which on a CPU pays off only for wide rows."""
+"""The limits on the number of work-items (parts) that compute a table's gradient.
+
+Every work-item scans all entries of the minibatch. On a CPU, using several pays off only if the table's
+rows are wide.
+"""
 
 
 class Bags(NamedTuple):
@@ -48,7 +54,7 @@ class Bags(NamedTuple):
 
 
 class BagSpec(NamedTuple):
-    """What `embedding_bag` computes.
+    """The options of `embedding_bag`, which also determine the layout of a table row.
 
     Attributes:
         units: The number of outputs.
@@ -62,7 +68,7 @@ class BagSpec(NamedTuple):
 
     @property
     def columns(self) -> int:
-        """The length of a row: `units` weights, then `units` vectors of `rank` factors."""
+        """The width of a table row, which holds `units` weights and then `rank` factors per unit."""
         return self.units * (1 + self.rank)
 
 
@@ -127,7 +133,10 @@ def embedding_bag_gradient(
 
 
 def sparse_embedding(engine: Engine, bags: Bags, table: Array, out: Array) -> None:
-    """Look up each example's first T entries: `out[b, i] = x_i * table[index_i]`, or else zeros.
+    """Look up the embeddings of each example's first T entries, scaled by the entries' values.
+
+    For entry i of example b, `out[b, i] = x_i * table[index_i]`. If an example has fewer than T
+    entries, the remaining positions are zero.
 
     Args:
         engine: The engine to run on.
@@ -167,7 +176,7 @@ def interactions(engine: Engine, x: Array, out: Array) -> None:
 
 
 def interactions_gradient(engine: Engine, x: Array, grad_output: Array, out: Array) -> None:
-    """Write the gradient of `interactions` with respect to `x` to `out`, which has its shape."""
+    """Compute the gradient of `interactions` with respect to `x`. `out` has the shape of `x`."""
     scalars = _check_interactions("interactions_gradient", x, grad_output)
     check_arrays("interactions_gradient", (out, x.shape))
     grain = max(1, GRAIN * x.shape[0] // x.size)
@@ -175,12 +184,15 @@ def interactions_gradient(engine: Engine, x: Array, grad_output: Array, out: Arr
 
 
 def _work(bags: Bags, table: Array) -> int:
-    """Return the approximate nanoseconds of one pass over as many entries as `bags` can hold."""
+    """Estimate the nanoseconds that a kernel takes if the arrays of `bags` are full of entries."""
     return max(bags.indices.size, 1) * (1 + table.shape[1] // 4)
 
 
 def _parts(engine: Engine, table: Array) -> int:
-    """Return the number of work-items of a gradient, a power of two; it does not affect the sums."""
+    """Return the number of work-items that compute a table's gradient, which is a power of two.
+
+    The number does not affect the result, because each row of the table is summed by one work-item.
+    """
     rows, columns = table.shape
     on_cpu = min(columns // COLUMNS_PER_CPU_PART, MAX_CPU_PARTS, engine.info.compute_units)
     wanted = on_cpu if engine.info.type == "cpu" else min(rows, GPU_PARTS)
@@ -204,7 +216,7 @@ def _check_bag(
     bias: Array | None,
     sums: Array | None,
 ) -> tuple[int, int]:
-    """Validate the shapes; return B and the number of leading zeros in an output."""
+    """Validate the shapes, and return the batch size and the number of zero columns in the output."""
     (_, columns), (examples, width) = check_matrix(op_name, table), check_matrix(op_name, out)
     if columns != spec.columns or width < spec.units or (sums is None) != (spec.rank == 0):
         raise KernelError(
@@ -217,7 +229,7 @@ def _check_bag(
 
 
 def _check_embedding(op_name: str, bags: Bags, table: Array, out: Array) -> tuple[int, int, int]:
-    """Validate the shapes; return (B, T, D)."""
+    """Validate the shapes, and return the batch size, the entries per example and the row width."""
     _, columns = check_matrix(op_name, table)
     if len(out.shape) != 3 or 0 in out.shape or out.shape[2] != columns:
         raise KernelError(f"{op_name}: expected [B,T,{columns}], got {list(out.shape)}")
@@ -227,7 +239,10 @@ def _check_embedding(op_name: str, bags: Bags, table: Array, out: Array) -> tupl
 
 
 def _check_interactions(op_name: str, x: Array, out: Array) -> tuple[int, int, int, int]:
-    """Validate the shapes; return F, units, rank and the number of leading zeros in an output."""
+    """Validate the shapes, and return the kernel's scalars.
+
+    They are the numbers of fields, of units, of factors, and of zero columns in the output.
+    """
     examples, width = check_matrix(op_name, out)
     if len(x.shape) != 4 or 0 in x.shape or x.shape[0] != examples or x.shape[2] > width:
         raise KernelError(
@@ -243,12 +258,12 @@ def _example_of_entries(indptr: np.ndarray) -> np.ndarray:
 
 
 def _mean_factors(indptr: np.ndarray, like: np.ndarray) -> np.ndarray:
-    """Return [B,1]: one over each example's number of entries."""
+    """Return the reciprocal of each example's number of entries, as an array [B,1]."""
     return np.asarray(1 / np.maximum(np.diff(indptr), 1), like.dtype)[:, None]
 
 
 def _sum_by_example(indptr: np.ndarray, summands: np.ndarray) -> np.ndarray:
-    """Sum `summands` [entries, D] into [B,D]."""
+    """Sum the rows of `summands` [entries, D] that belong to each example, and return [B,D]."""
     sums, filled = (
         np.zeros((len(indptr) - 1, summands.shape[1]), summands.dtype),
         np.diff(indptr) > 0,
@@ -258,7 +273,7 @@ def _sum_by_example(indptr: np.ndarray, summands: np.ndarray) -> np.ndarray:
 
 
 def _sum_by_row(indices: np.ndarray, summands: np.ndarray, out: np.ndarray) -> None:
-    """Sum `summands` [entries, D] into the rows `indices` of `out`, in input order."""
+    """Set each row r of `out` to the sum of the `summands` whose index is r, added in input order."""
     columns = out.shape[1]
     out[...] = 0
     elements = indices.astype(np.intp)[:, None] * columns + np.arange(columns)
@@ -280,7 +295,10 @@ def embedding_bag_reference(
     mean: int,
     has_bias: int,
 ) -> None:
-    """Sum the weighted rows; the pairs are half of the squared sum minus the sum of squares."""
+    """Sum each example's weighted table rows, and add the pairwise interactions of their factors.
+
+    The sum of the products of all pairs is computed in linear time, as (sum(v)^2 - sum(v^2)) / 2.
+    """
     summands = values[: indptr[-1], None] * table[indices[: indptr[-1]]]
     total = _sum_by_example(indptr, summands)
     out[:, :pad] = 0
@@ -310,7 +328,11 @@ def embedding_bag_gradient_reference(
     mean: int,
     has_bias: int,
 ) -> None:
-    """Scatter-add each entry's gradient; that of a factor is the sum of the other entries'."""
+    """Compute each entry's gradient, and add it to the gradient of the entry's table row.
+
+    The gradient of an entry's factors is proportional to the sum of the weighted factors of the
+    example's other entries.
+    """
     example, grad = _example_of_entries(indptr), grad_output[:, pad:]
     indices, x = indices[: len(example)], values[: len(example), None]
     summands = x * (grad * _mean_factors(indptr, grad) if mean else grad)[example]
@@ -323,7 +345,12 @@ def embedding_bag_gradient_reference(
 
 
 def _first_entries(indptr: np.ndarray, length: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return which of the positions [B, length] have an entry, and these entries in order."""
+    """Locate the first `length` entries of each example.
+
+    Returns:
+        A boolean array [B, length] that is True where an example has an entry, and the indices of these
+        entries, in order.
+    """
     entries = indptr[:-1, None] + np.arange(length)
     present = entries < indptr[1:, None]
     return present, entries[present]
@@ -339,7 +366,7 @@ def sparse_embedding_reference(
     length: int,
     columns: int,
 ) -> None:
-    """Gather the weighted rows, padded with zeros."""
+    """Copy each entry's table row, times the entry's value, to `out`. Unused positions are zero."""
     present, entries = _first_entries(indptr, length)
     out[...] = 0
     out[present] = values[entries, None] * table[indices[entries]]
@@ -356,7 +383,7 @@ def sparse_embedding_gradient_reference(
     length: int,
     columns: int,
 ) -> None:
-    """Scatter-add the weighted gradients."""
+    """Add each entry's output gradient, times the entry's value, to its row of `grad_table`."""
     present, entries = _first_entries(indptr, length)
     summands = values[entries, None] * grad_output[present]
     _sum_by_row(indices[entries], summands, grad_table[: used[0]])
@@ -365,7 +392,7 @@ def sparse_embedding_gradient_reference(
 def interactions_reference(
     x: np.ndarray, out: np.ndarray, fields: int, units: int, rank: int, pad: int
 ) -> None:
-    """Halve the squared sum minus the sum of squares."""
+    """Sum the dot products of all pairs of fields, computed as (sum(x)^2 - sum(x^2)) / 2."""
     out[:, :pad] = 0
     out[:, pad:] = (x.sum(axis=1) ** 2 - (x**2).sum(axis=1)).sum(axis=2) / 2
 
@@ -379,7 +406,7 @@ def interactions_gradient_reference(
     rank: int,
     pad: int,
 ) -> None:
-    """Multiply the sum of the other vectors by the output's gradient."""
+    """Compute each field's gradient, which is `grad_output` times the sum of the other fields."""
     out[...] = grad_output[:, None, pad:, None] * (x.sum(axis=1, keepdims=True) - x)
 
 

@@ -1,6 +1,7 @@
-"""Copies from and to a strided view: permuting, flipping, padding, repeating and their gradients.
+"""Operations that copy from or to a strided view of an array.
 
-A `View` is what NumPy's `as_strided` describes. `gather` and `scatter` are each other's gradient.
+Layers use them to permute, flip, pad and repeat elements. A `View` selects elements in the same way as
+NumPy's `as_strided`. The backward pass of `gather` is `scatter`, and vice versa.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from paramserver_kernels.errors import KernelError
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
 COPIED_AXES, SUMMED_AXES = 6, 3
-"""The numbers of axes in strided.cl."""
+"""The maximum numbers of axes that the kernel in strided.cl copies along and sums over."""
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """A selection of an array's elements: index i is element `offset + dot(i, strides)`.
+    """A strided view of a flat array. The element at index i is `array[offset + dot(i, strides)]`.
 
     Attributes:
         shape: The size of each axis.
@@ -39,7 +40,10 @@ class View:
     offset: int = 0
 
     def batched(self, rows: int, row_size: int) -> View:
-        """Return the same view of each of `rows` consecutive examples of `row_size` elements."""
+        """Return a view with a leading batch axis, which applies this view to each example.
+
+        The array holds `rows` examples, which start `row_size` elements apart.
+        """
         return View((rows, *self.shape), (row_size, *self.strides), self.offset)
 
 
@@ -55,9 +59,9 @@ def gather(engine: Engine, base: Array, view: View, out: Array) -> None:
 
 
 def scatter(engine: Engine, values: Array, view: View, base: Array) -> None:
-    """Write `values`, of the view's size, to a view of `base`; other elements keep their values.
+    """Write `values` to the elements of `base` that `view` selects, and leave the others unchanged.
 
-    Values that go to the same element are summed, in a fixed order.
+    `values` must have the view's size. Values that go to the same element are summed, in a fixed order.
     """
     axes = [_Axis(size, dense, of) for size, of, dense in _axes("scatter", base, view, values)]
     copied = [axis for axis in axes if axis.target]
@@ -72,7 +76,10 @@ class _Axis(NamedTuple):
 
 
 def _axes(op_name: str, base: Array, view: View, dense: Array) -> list[_Axis]:
-    """Validate a view; return its axes with the strides in `base` and `dense`, merged if possible."""
+    """Validate a view, and return the size of each axis with its strides in `base` and in `dense`.
+
+    Adjacent axes that are contiguous in both arrays are merged, and axes of size 1 are dropped.
+    """
     check_float32(op_name, base, dense)
     reach = [(size - 1) * stride for size, stride in zip(view.shape, view.strides, strict=True)]
     low, high = (view.offset + sum(bound(one, 0) for one in reach) for bound in (min, max))

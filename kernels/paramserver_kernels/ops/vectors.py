@@ -22,13 +22,13 @@ def fill(engine: Engine, a: Array, value: float) -> None:
 
 
 def difference(engine: Engine, a: Array, b: Array, out: Array, *, factor: float = 1.0) -> None:
-    """Compute `out = (a - b) * factor`; `out` may be `a` or `b`."""
+    """Compute `out = (a - b) * factor`. `out` may alias `a` or `b`."""
     size = check_same_size("difference", a, b, out)
     engine.run(DIFFERENCE, (a, b, out), (factor,), items=size, grain=GRAIN)
 
 
 def add_row(engine: Engine, a: Array, row: Array, out: Array) -> None:
-    """Add `row[N]` to every row of a[M,N]; `out` may be `a`."""
+    """Add `row[N]` to every row of a[M,N], and write the result to `out`, which may alias `a`."""
     check_same_size("add_row", a, out)
     rows, columns = a.shape
     check_shapes("add_row", (row, (columns,)))
@@ -45,7 +45,10 @@ def affine(
     shift: float = 0.0,
     accumulate: bool = False,
 ) -> None:
-    """Compute `out = x * scale + shift`, or with `accumulate` add it to `out`; `out` may be x."""
+    """Write `x * scale + shift` to `out`, or add it to `out` if `accumulate` is True.
+
+    `out` may alias `x`.
+    """
     size = check_same_size("affine", x, out)
     engine.run(AFFINE, (x, out), (scale, shift, accumulate), items=size, grain=GRAIN)
 
@@ -96,21 +99,21 @@ def difference_reference(a: np.ndarray, b: np.ndarray, out: np.ndarray, factor: 
 
 
 def add_row_reference(a: np.ndarray, row: np.ndarray, out: np.ndarray, columns: int) -> None:
-    """Add a row to every row."""
+    """Add the vector `row` to every row of `a`, and write the result to `out`."""
     np.add(a.reshape(-1, columns), row, out=out.reshape(-1, columns))
 
 
 def affine_reference(
     x: np.ndarray, out: np.ndarray, scale: float, shift: float, accumulate: int
 ) -> None:
-    """Write or add x * scale + shift."""
+    """Write `x * scale + shift` to `out`, or add it to `out` if `accumulate` is set."""
     result = x.reshape(-1) * x.dtype.type(scale) + x.dtype.type(shift)
     flat = out.reshape(-1)
     flat[...] = flat + result if accumulate else result
 
 
 def clip_value_reference(a: np.ndarray, limit: float) -> None:
-    """Clip every element of `a` to -limit..limit; infinities become NaN."""
+    """Clamp every element of `a` to [-limit, limit]. Infinities become NaN."""
     with np.errstate(invalid="ignore"):
         nan_if_not_finite = a - a  # 0 for finite elements
     bound = a.dtype.type(limit)
@@ -119,7 +122,10 @@ def clip_value_reference(a: np.ndarray, limit: float) -> None:
 
 
 def clip_norm_reference(a: np.ndarray, squares: np.ndarray) -> None:
-    """Divide `a` by sqrt(squares) if `squares`, the squared ratio of norm to limit, exceeds 1."""
+    """Scale `a` down to the norm limit if its norm exceeds the limit.
+
+    `squares` holds one value, (norm / limit)^2.
+    """
     (square,) = squares
     if square > 1:
         with np.errstate(all="ignore"):

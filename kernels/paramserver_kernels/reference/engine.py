@@ -45,16 +45,16 @@ class HostArray:
 
 
 class HostMappedArray:
-    """The NumPy engine's `MappedArray`: the host array itself."""
+    """The NumPy engine's `MappedArray`, which simply wraps the host array."""
 
     def __init__(self, array: HostArray) -> None:
         self.array = array
 
     def to_device(self) -> None:
-        """Do nothing: the memory is the same."""
+        """Do nothing, because the NumPy engine computes directly in the host array."""
 
     def to_host(self) -> None:
-        """Do nothing: the memory is the same."""
+        """Do nothing, because the NumPy engine computes directly in the host array."""
 
 
 class HostStagingArray:
@@ -72,12 +72,12 @@ class HostStagingArray:
         self.host.reshape(-1)[: values.size] = values.reshape(-1)
 
     def fetch(self) -> None:
-        """Do nothing: the memory is the same."""
+        """Copy nothing, because the NumPy engine writes its results directly to `host`."""
         self._engine.check_not_recording()
 
 
 class RecordedOperations:
-    """A recorded sequence of NumPy operations; call it to replay them."""
+    """A recorded sequence of NumPy operations. Calling the object replays them."""
 
     def __init__(self) -> None:
         self.operations: list[Callable[[], None]] = []
@@ -121,7 +121,10 @@ class NumpyEngine(Engine):
             self._recorded.append(partial(operation, *args, **kwargs))
 
     def check_not_recording(self) -> None:
-        """Raise KernelError if a recording is active; for operations that cannot be recorded."""
+        """Raise KernelError if a recording is active.
+
+        Operations that cannot be recorded, such as copies and waits, call this method first.
+        """
         if self._recorded is not None:
             raise KernelError(
                 "copies, waits and optimizers cannot be recorded: call them outside the recording"
@@ -160,7 +163,7 @@ class NumpyEngine(Engine):
         host[...] = self._ref(source).reshape(host.shape)
 
     def wait(self) -> None:
-        """Increment `waits`; all operations have already finished."""
+        """Count the call in `waits`. There is nothing to wait for, as operations are synchronous."""
         self.check_not_recording()
         self.waits += 1
 
@@ -213,4 +216,4 @@ class NumpyEngine(Engine):
         return DeviceOptimizer(spec.name, enqueue)
 
     def close(self) -> None:
-        """Do nothing: there is no device to release."""
+        """Do nothing, because there is no device to release."""

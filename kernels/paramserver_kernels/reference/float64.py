@@ -23,7 +23,7 @@ class Float64Array(HostArray):
 
 
 class Float64Engine(NumpyEngine):
-    """A `NumpyEngine` that computes in float64; uploads and downloads convert the dtype."""
+    """A `NumpyEngine` that computes in float64. Uploads and downloads convert the dtype."""
 
     def __init__(self) -> None:
         super().__init__(DeviceInfo(-1, "float64", "numpy", "numpy", 1, 0, np.__version__))

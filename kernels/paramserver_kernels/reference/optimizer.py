@@ -1,4 +1,4 @@
-"""The numpy references of the optimizers.
+"""The NumPy reference implementations of the optimizers.
 
 Sources: momentum, Polyak 1964; nesterov, Sutskever et al. 2013 (in the form that PyTorch uses);
 adagrad, Duchi et al. 2011; rmsprop, Tieleman and Hinton 2012; adam, Kingma and Ba 2015; adamw,
@@ -20,7 +20,7 @@ from paramserver_kernels.engine.optimizer import (
 )
 
 CHUNK = 65536
-"""Elements processed at a time, so that the scratch and five arrays fit in a core's cache."""
+"""The number of elements that are updated at a time, so that all arrays involved fit in the cache."""
 
 
 def _sgd(c: Coefficients, w: np.ndarray, out: np.ndarray, g: np.ndarray, t: np.ndarray) -> None:
@@ -137,7 +137,10 @@ class _FloatErrorFlag:
         self.raised = False
 
     def install(self) -> None:
-        """Make NumPy report floating-point errors to this flag instead of warning, in this context."""
+        """Make NumPy set this flag on a floating-point error instead of issuing a warning.
+
+        The setting applies to the current `contextvars` context.
+        """
         np.seterr(over="call", divide="call", invalid="call", under="ignore")
         np.seterrcall(self._record)
 
@@ -148,7 +151,7 @@ class _FloatErrorFlag:
 class ReferenceOptimizer:
     """An optimizer in NumPy that processes cache-sized chunks and reuses its scratch buffers.
 
-    Not thread-safe.
+    This class is not thread-safe.
     """
 
     def __init__(self, spec: OptimizerSpec) -> None:
@@ -165,7 +168,9 @@ class ReferenceOptimizer:
         self._bound_apply = self._apply
 
     def apply(self, update: Update) -> bool:
-        """Apply an already validated update; bit-identical to the kernel under IEEE 754 rounding.
+        """Apply an update that the caller has validated.
+
+        The result is bit-identical to the kernel's on any device that rounds as IEEE 754 specifies.
 
         Returns:
             True if no floating-point error occurred, so that finite inputs gave finite results.
