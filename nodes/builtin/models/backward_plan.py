@@ -18,7 +18,8 @@ class BackwardPlan:
 
     Attributes:
         requires_grad: Per vertex, whether it or one of its ancestors has trainable weights.
-        fused: Per vertex, whether its only consumer applies the derivative of its activation.
+        fused: For each vertex, True if a single vertex consumes its output and applies the derivative
+            of its activation. That saves a separate kernel launch.
         first_edges: The edges (consumer, input slot) that are the first to write their source's
             gradient in the backward pass. All other edges accumulate into that gradient.
     """
@@ -29,7 +30,10 @@ class BackwardPlan:
 
     @classmethod
     def build(cls, vertices: Sequence[Vertex], outputs: Collection[int]) -> BackwardPlan:
-        """Analyze topologically sorted `vertices`; `outputs` are the output vertices' indices."""
+        """Return the plan for topologically sorted `vertices`.
+
+        `outputs` holds the indices of the vertices that produce the model's outputs.
+        """
         requires_grad: list[bool] = []
         consumers: list[list[tuple[int, int]]] = [[] for _ in vertices]
         for index, vertex in enumerate(vertices):
@@ -49,12 +53,20 @@ class BackwardPlan:
         return cls(tuple(requires_grad), fused, frozenset(first))
 
     def accumulates(self, index: int, slot: int, source: Source) -> bool:
-        """Return True if the gradient of input `slot` of vertex `index` is added to an earlier one."""
+        """Return True if a vertex must add to its source's gradient instead of overwriting it.
+
+        That is the case if the loss or another consumer of the same source writes the gradient earlier
+        in the backward pass. `source` is input number `slot` of the vertex `index`.
+        """
         needs_grad = source.vertex != INPUT_VERTEX and self.requires_grad[source.vertex]
         return needs_grad and (index, slot) not in self.first_edges
 
     def accumulated_size(self, index: int, sources: Sequence[Source]) -> int:
-        """Return the elements per example of those `sources` of a vertex whose gradient accumulates."""
+        """Return the scratch space, in elements per example, for a vertex's input gradients.
+
+        Only the `sources` for which `accumulates` is True need this space. Their gradients are computed
+        there, and then added to the source's gradient.
+        """
         return sum(s.size for slot, s in enumerate(sources) if self.accumulates(index, slot, s))
 
 

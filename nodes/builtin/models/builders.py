@@ -1,4 +1,4 @@
-"""One builder per layer type, which adds a configured layer's vertices to the graph."""
+"""The builder functions, which add the vertices of each configured layer type to a model's graph."""
 
 from __future__ import annotations
 
@@ -70,7 +70,11 @@ def build(scope: LayerScope, config: LayerConfig) -> Source:
 
 
 def _add_fused(scope: LayerScope, config: LayerConfig, add: Callable[[str], Source]) -> Source:
-    """Add a layer with its activation, which is fused if possible."""
+    """Add a layer and its activation to the graph, fusing the two if the kernels support that.
+
+    `add` adds the layer with the fused activation that it is given by name. An activation that cannot
+    be fused becomes a separate vertex.
+    """
     name = _hidden_activation(scope, config)
     return (
         add(name) if name in ACTIVATIONS else _add_activation(scope, config, add("identity"), name)
@@ -78,14 +82,20 @@ def _add_fused(scope: LayerScope, config: LayerConfig, add: Callable[[str], Sour
 
 
 def _hidden_activation(scope: LayerScope, config: LayerConfig) -> str:
-    """Return the activation of a dense or convolution layer: by default relu, except in an output."""
+    """Return the name of a dense or convolution layer's activation.
+
+    The default is "identity" in an output layer, and "relu" in any other layer.
+    """
     return config.activation or ("identity" if scope.is_output else "relu")
 
 
 def _add_activation(
     scope: LayerScope, config: LayerConfig, source: Source, name: str | None = None
 ) -> Source:
-    """Add an activation, by default the configured one, as a separate vertex after `source`."""
+    """Add an activation as a separate vertex after `source`, and return the result.
+
+    `name` defaults to the layer's configured activation. The identity adds no vertex.
+    """
     name = name or config.activation or "identity"
     if name == "identity":
         return source
@@ -99,12 +109,12 @@ def _activation_layer(name: str, config: LayerConfig, shape: Shape) -> BaseLayer
         return Gelu(shape) if name == "gelu" else Softmax(shape)
     alpha = config.alpha if config.alpha is not None else DEFAULT_ALPHAS.get(name, 0.0)
     limit = 6.0 if name == "relu6" else config.max_value or math.inf
-    function = name if name in NAMES else "relu"  # or leaky_relu, relu6
+    function = name if name in NAMES else "relu"  # leaky_relu and relu6 are variants of relu
     return Nonlinear(shape, Nonlinearity(function, alpha, limit))
 
 
 def _with_options(config: LayerConfig, layer: BaseLayer) -> BaseLayer:
-    """Return a layer without the weights that `bias = false` and `scale = false` remove."""
+    """Apply the keys `bias = false` and `scale = false` to a layer, by removing those weights."""
     names = {weight.name for weight in layer.weights}
     omitted = {name for name in names if name.endswith("bias") and config.bias is False}
     omitted |= {"weight"} if config.scale is False else set()
@@ -122,7 +132,7 @@ def _check_per_axis(scope: LayerScope, key: str, values: Sized, source: Source) 
 
 
 def _shared_shape(scope: LayerScope, config: LayerConfig, source: Source) -> Shape:
-    """Return the source's shape with 1 for each of the `shared_axes`."""
+    """Return the shape of `source`, with each axis in `config.shared_axes` reduced to size 1."""
     shared = config.shared_axes or ()
     _check_axes(scope, "shared_axes", shared, source)
     return tuple(1 if axis in shared else size for axis, size in enumerate(source.shape))
@@ -143,7 +153,10 @@ def _dense(scope: LayerScope, config: LayerConfig) -> Source:
 
 
 def _image_input(scope: LayerScope, config: LayerConfig) -> tuple[Source, tuple[int, int, int]]:
-    """Return the layer's input as [channels, height, width]; 1-D layers use height 1."""
+    """Return the layer's input, viewed as [channels, height, width], and that shape.
+
+    The input of a 1-D layer gets a height of 1.
+    """
     source = scope.single_input()
     shape, is_1d = source.shape, "1d" in config.type
     if len(shape) == 2:
@@ -258,7 +271,10 @@ def _position_embedding(scope: LayerScope, config: LayerConfig) -> Source:
 def _masked_sequence(
     scope: LayerScope, config: LayerConfig
 ) -> tuple[tuple[int, int], tuple[Source, ...]]:
-    """Return the sequence's (steps, features) and the layer's inputs; a second input is a mask."""
+    """Return the shape (steps, features) of a layer's input sequence, and the layer's inputs.
+
+    The first input is the sequence. An optional second input is a mask with one element per step.
+    """
     first, *masks = scope.inputs
     steps, features = scope.sequence_shape(first, config.type)
     if len(masks) > 1 or any(mask.size != steps for mask in masks):

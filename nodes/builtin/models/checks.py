@@ -61,7 +61,10 @@ def check_outputs(
 
 
 def check_inputs(vertices: Sequence[Vertex], features: int) -> None:
-    """Raise ModelError if a model would ignore a part of data that has ids."""
+    """Raise ModelError if the model would ignore either the ids or the dense features of the data.
+
+    This check applies only to data that has ids.
+    """
     if not any(isinstance(vertex.layer, SparseLayer) for vertex in vertices):
         raise ModelError(
             "model.layers: no layer reads the data's ids: add a sparse layer, such as "

@@ -15,7 +15,7 @@ Loss = Literal[
 CLASSIFICATION_LOSSES: tuple[Loss, ...] = ("cross_entropy", "hinge")
 """The losses that take class labels. All others take numeric targets."""
 DISTANCE_LOSSES: tuple[Loss, ...] = ("mean_squared_error", "mean_absolute_error")
-"""The losses that take an output as it is. All others take logits."""
+"""The losses that compare a model's output directly with the target. All others take logits."""
 Init = Literal[
     "glorot", "glorot_normal", "he", "he_normal", "lecun", "lecun_normal", "uniform", "normal", "zero"
 ]  # fmt: skip
@@ -48,9 +48,11 @@ class ModelConfig(Section):
             height, width]` for a convolution. Its product must equal the number of features.
             Defaults to the data's shape.
         inputs: Names and shapes of multiple inputs, which split an example's features in this
-            order. By default there is one input, named `"input"`. Excludes `input_shape`.
+            order. By default there is one input, named `"input"`. It cannot be combined with
+            `input_shape`.
         outputs: Multiple outputs, for regression only. They split the targets in this order, one
-            target per unit. By default the last layer is the only output. Excludes `loss`.
+            target per unit. By default the last layer is the only output. It cannot be combined with
+            `loss`.
         loss: For classification, `"cross_entropy"` (the default; includes the softmax) or
             `"hinge"`. For regression, `"mean_squared_error"` (the default), `"mean_absolute_error"`
             or `"binary_cross_entropy"` (includes the sigmoid).

@@ -19,11 +19,15 @@ from paramserver_kernels.ops.activations import activate_gradient
 from paramserver_kernels.ops.vectors import affine, fill
 
 FIRST_STREAM_ID = 16
-"""The random stream id of vertex 0. `nodes.run.sampling` uses the lower ids."""
+"""The id of the random stream of a model's first vertex.
+
+Vertex i uses the stream `FIRST_STREAM_ID + i`, so two dropout layers never draw the same numbers. The
+lower ids are reserved for `nodes.run.sampling`.
+"""
 
 
 class Parameters:
-    """A flat device vector laid out like the cluster's table: weights or their gradient.
+    """A model's weights or their gradient, as one flat device vector with the table's layout.
 
     Attributes:
         flat: float32 [model.size].
@@ -82,7 +86,8 @@ class Activations:
         plan: The buffer layout, from `plan_activations`.
 
     Attributes:
-        sparse: The arrays of the sparse layers, to be loaded before a pass; None if there are none.
+        sparse: The device arrays of the sparse layers, which the caller loads before each pass. It is
+            None if the model has no sparse layer.
     """
 
     def __init__(self, engine: Engine, model: Model, plan: ActivationPlan) -> None:
@@ -100,7 +105,10 @@ class Activations:
             self.sparse = RowBuffers(engine, model, plan.rows, training=plan.training)
 
     def set_rng_stream(self, state: npt.NDArray[np.int32]) -> None:
-        """Set the next step's random state, from `paramserver_kernels.ops.random.rng_state`."""
+        """Upload the random state that the next training step's layers draw their numbers from.
+
+        `state` is the result of `paramserver_kernels.ops.random.rng_state`.
+        """
         self._rng_state.put(state)
 
     def forward(self, x: Array, parameters: Parameters, *, training: bool) -> list[Array]:
@@ -115,7 +123,10 @@ class Activations:
         return [self._outputs[vertex].view(0, (rows, *shape)) for vertex, shape in sources]
 
     def layer_input(self, index: int, x: Array, parameters: Parameters) -> Array:
-        """Run the vertices before `index` on `x` in inference mode; return that vertex's input."""
+        """Return the input of the vertex `index`, by running the earlier vertices on `x`.
+
+        Those vertices run in inference mode.
+        """
         for earlier, vertex in enumerate(self._model.vertices[:index]):
             vertex.layer.forward(self._context(earlier, x, parameters, training=False))
         return self._read(self._model.vertices[index].sources[0], x)
@@ -126,7 +137,11 @@ class Activations:
         return self._grad_outputs[source.vertex].view(0, (rows, *source.shape))
 
     def backward(self, x: Array, parameters: Parameters, gradients: Parameters) -> None:
-        """Enqueue the backward pass into `gradients`. Call after `forward(x)` and the losses."""
+        """Enqueue the backward pass, which writes the weights' gradients to `gradients`.
+
+        The caller must first enqueue `forward` on the same `x`, and the losses, which fill the
+        `grad_output` buffers.
+        """
         engine, rows, plan = self._engine, x.shape[0], self._model.backward_plan
         for index, vertex in reversed(list(enumerate(self._model.vertices))):
             layer = vertex.layer
@@ -147,7 +162,10 @@ class Activations:
                     affine(engine, grad.out, total, accumulate=True)
 
     def _grad_input(self, index: int, slot: int, rows: int) -> InputGrad | None:
-        """Return where a vertex writes the gradient of input `slot`; None if it is not needed."""
+        """Return where the vertex `index` writes the gradient of its input number `slot`.
+
+        The result is None if that input needs no gradient.
+        """
         plan, sources = self._model.backward_plan, self._model.vertices[index].sources
         source, shape = sources[slot].vertex, (rows, *sources[slot].shape)
         if source == INPUT_VERTEX or not plan.requires_grad[source]:
@@ -173,7 +191,10 @@ class Activations:
         *,
         training: bool,
     ) -> LayerContext:
-        """Return a vertex's context: for the backward pass if `grads` is given, else the forward."""
+        """Return the arguments for a pass of the vertex `index`.
+
+        They are for the backward pass if `grads` is given, and for the forward pass otherwise.
+        """
         vertex, rows = self._model.vertices[index], x.shape[0]
         layer, scratch = vertex.layer, self._scratch[0 if grads is None else 1][index]
         return LayerContext(

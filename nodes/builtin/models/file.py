@@ -208,7 +208,7 @@ def write_model(
 
 
 def read_model(path: Path) -> SavedModel:
-    """Read and validate a model file, except for its rows; see `map_rows`.
+    """Read and validate a model file. The rows of sparse tables are left to `map_rows`.
 
     Args:
         path: The safetensors file.
@@ -234,10 +234,10 @@ def read_model(path: Path) -> SavedModel:
 
 
 def map_rows(path: Path, model: Model) -> dict[str, MappedRows]:
-    """Map the sparse tables of a model file, without reading them.
+    """Memory-map the sparse tables of a model file, and return them by name.
 
     Raises:
-        ModelError: They are corrupt, or are not those of the file's `model`.
+        ModelError: The tables are corrupt, or do not match the sparse layers of `model`.
     """
     if not model.sparse_tables:
         return {}
@@ -332,10 +332,12 @@ def _check_pipeline(path: Path, tabular: TabularSchema, schema: Schema) -> None:
 
 
 def read_tabular_schema(path: Path) -> Schema | None:
-    """Return the schema of a model that was trained on tabular data; None for any other file.
+    """Return the schema in a model file if the model was trained on tabular data.
+
+    The result is None for any other file.
 
     Raises:
-        ModelError: It is such a model, but is corrupt.
+        ModelError: The file holds a model of tabular data, but is corrupt.
     """
     try:
         metadata = MappedTensors(path).metadata
@@ -346,7 +348,10 @@ def read_tabular_schema(path: Path) -> Schema | None:
 
 
 def read_recipe(path: Path) -> dict[str, Any]:
-    """Return the recipe in a model file, without reading its weights; empty for any other file."""
+    """Return the recipe in a model file, without reading the weights.
+
+    The result is empty if the file has no recipe.
+    """
     return read_json_metadata(path, "recipe")
 
 

@@ -25,24 +25,28 @@ PLAN_CACHE_SIZE = 8
 
 
 class Forward(Protocol):
-    """A model's forward pass, with its weights."""
+    """A function that runs a model's forward pass with a fixed set of weights."""
 
     def __call__(self, x: Floats, ids: IdBatch | None = None, /) -> Doubles:
-        """Return the outputs [rows, width] of preprocessed examples [rows, inputs] with their ids."""
+        """Return the model's outputs [rows, width] for the preprocessed examples `x` [rows, inputs].
+
+        A model with sparse layers also needs the examples' `ids`.
+        """
 
 
 class RowLookup(Protocol):
     """A sparse table for inference, such as `paramserver.checkpoint.rows.MappedRows`."""
 
     def lookup(self, ids: npt.NDArray[np.int64], /) -> Floats:
-        """Return the rows [ids, dim]; zeros for an id that has none."""
+        """Return the row of each id, as an array [ids, dim]. An id without a row gets zeros."""
 
 
 class HostForward:
     """A `Forward` that runs in NumPy. It keeps no activations between calls, so it is thread-safe.
 
-    It computes in float64 because float32 sums depend on the BLAS library and the batch size: by
-    about 1e-6 in a logit, and by 2e-5 or more in a probability if the logits are large.
+    It computes in float64 because float32 sums depend on the BLAS library and the batch size. In
+    float32, a logit would vary by about 1e-6, and a probability by 2e-5 or more if the logits are
+    large.
 
     Args:
         model: The model to run.
@@ -123,7 +127,10 @@ class EngineForward:
 def _load_rows(
     activations: Activations, tables: Mapping[str, RowLookup], ids: IdBatch | None, examples: slice
 ) -> None:
-    """Look up and upload the rows of some examples, if the model has sparse layers."""
+    """Look up the sparse table rows that the given `examples` need, and upload them to the device.
+
+    The function does nothing if the model has no sparse layer.
+    """
     if activations.sparse is None:
         return
     if ids is None:
@@ -134,7 +141,10 @@ def _load_rows(
 
 
 def download_outputs(engine: Engine, outputs: Sequence[Array], out: npt.NDArray[Any]) -> None:
-    """Copy the heads' outputs from the device, concatenated into `out` [rows, width]; blocks."""
+    """Copy a model's outputs from the device into `out` [rows, width], and wait for the copies.
+
+    The outputs of several heads are concatenated along the columns.
+    """
     parts = [np.empty((len(out), output.size // len(out)), out.dtype) for output in outputs]
     for output, part in zip(outputs, parts, strict=True):
         engine.download(output, part)

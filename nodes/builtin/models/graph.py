@@ -85,7 +85,10 @@ class Head:
 
 
 def feature_indices(vertices: Sequence[Vertex], source: Source) -> npt.NDArray[np.intp] | None:
-    """Return the indices of the raw features in `source`, or None if a layer transformed them."""
+    """Return which of the model's input features `source` holds, as their indices.
+
+    The result is None if the values have passed through any layer other than a slice.
+    """
     if source.vertex == INPUT_VERTEX:
         return np.arange(source.size)
     layer, sources = vertices[source.vertex].layer, vertices[source.vertex].sources
@@ -206,13 +209,13 @@ class LayerScope:
     frozen: bool
 
     def single_input(self) -> Source:
-        """Return the layer's input; raise ModelError if it has several."""
+        """Return the layer's only input, or raise ModelError if it does not have exactly one."""
         if len(self.inputs) != 1:
             raise self.error(f"expects one input, got {len(self.inputs)}")
         return self.inputs[0]
 
     def sequence_shape(self, source: Source, consumer: str) -> tuple[int, int]:
-        """Return the (steps, features) of `source`; raise ModelError if it is not a sequence."""
+        """Return the (steps, features) of `source`, or raise ModelError if it is not a sequence."""
         if len(source.shape) != 2:
             raise self.error(
                 f"{consumer} expects a sequence [steps, features], got {list(source.shape)}"
@@ -220,7 +223,10 @@ class LayerScope:
         return source.shape[0], source.shape[1]
 
     def add(self, layer: BaseLayer, *sources: Source, suffix: str = "") -> Source:
-        """Add a vertex and return its output; `suffix` distinguishes the vertices of one layer."""
+        """Add a vertex that applies `layer` to `sources`, and return its output.
+
+        If a configured layer expands to several vertices, `suffix` gives each a unique name.
+        """
         name = f"{self.name}.{suffix}" if suffix else self.name
         vertices, outputs = self.builder.vertices, layer.outputs
         if (steps := self.builder.steps) is not None:

@@ -13,7 +13,7 @@ from nodes.run.sampling import WEIGHTS_STREAM, random_words
 from paramserver.base.arrays import Doubles, Floats
 
 _BOUND_NUMERATOR = {"glorot": 6.0, "he": 6.0, "lecun": 3.0}
-"""For each uniform initializer, bound = sqrt(numerator / fan)."""
+"""The numerator in each uniform initializer's bound, which is sqrt(numerator / fan)."""
 
 
 def initialize(weight: Weight, init: Init, scale: float | None, seed: int, index: int) -> Floats:

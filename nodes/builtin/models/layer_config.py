@@ -41,7 +41,7 @@ SPARSE_TYPES: frozenset[LayerType] = frozenset(
 )
 """The layers that read an example's ids. Each has one sparse table."""
 ROW_KEYS = {"optimizer", "init_scale", "admit_after", "max_candidates", "expire_after"}
-"""The keys of a sparse layer that are those of its table's `RowsSpec`."""
+"""The keys of a sparse layer that are passed on to the `RowsSpec` of its table."""
 
 _WINDOW = {"kernel_size", "stride", "padding"}
 _FILTERS = {"filters", *_WINDOW, "dilation", "groups", "activation", "bias"}
@@ -134,7 +134,10 @@ def _pair(value: object) -> object:
 
 
 def _padding(value: object) -> Pair | Literal["same"] | None:
-    """Validate a padding; pydantic would report a union's errors once per alternative."""
+    """Validate the value of the `padding` key, and return it as a pair, "same" or None.
+
+    This replaces pydantic's validation of the union, which would report one error per alternative.
+    """
     if value is None:
         return None
     if value == "same":
@@ -213,13 +216,13 @@ class LayerConfig(Section):
     | `type` | Keys | Output |
     |---|---|---|
     | `sparse_linear` | `units` | `bias + Σ xᵢ wᵢ`, plus a linear function of any dense features. |
-    | `factorization_machine` | `units`, `rank` | That, plus `Σ xᵢ xⱼ ⟨vᵢ, vⱼ⟩` for `i < j`. |
+    | `factorization_machine` | `units`, `rank` | The same, plus `Σ xᵢ xⱼ ⟨vᵢ, vⱼ⟩` for `i < j`. |
     | `embedding_bag` | **`units`**, `pooling`, `activation` | `Σ xᵢ wᵢ`, or the mean. |
     | `sparse_embedding` | **`units`**, `length` | Each `xᵢ wᵢ`, as `[length, units]`. |
 
-    If the `inputs` of a `factorization_machine` (Rendle 2010) name a layer `[fields, factors]`, such
-    as a `sparse_embedding`, these are its `xᵢ vᵢ`, which other layers can share (DeepFM: Guo et al.
-    2017).
+    The `inputs` of a `factorization_machine` (Rendle 2010) may name a layer with the output shape
+    `[fields, factors]`, such as a `sparse_embedding`. The machine then uses that output as its factors
+    `xᵢ vᵢ`, so other layers can share them, as in DeepFM (Guo et al. 2017).
 
     Attributes:
         type: The layer type.
@@ -230,9 +233,9 @@ class LayerConfig(Section):
             `self_attention`, a second input `[steps]` is a mask whose zeros mark steps to skip.
         frozen: If true, the layer's weights are not trained. A frozen `batch_norm` always uses its
             running statistics.
-        units: The number of output features. In a `dense` output layer it defaults to the number of
-            classes or targets, as it does in `sparse_linear` and `factorization_machine`. For two
-            classes, these two then learn one logit `z`, and output `[0, z]`.
+        units: The number of output features. In a `dense` output layer, in `sparse_linear` and in
+            `factorization_machine`, it defaults to the number of classes or targets. With that default
+            and two classes, the two sparse layers learn a single logit `z`, and output `[0, z]`.
         filters: The number of output channels.
         kernel_size: The window size: an integer, or `[height, width]` in a 2-D layer.
         stride: The window's step, like `kernel_size`. Defaults to 1, and in pooling to `kernel_size`.
@@ -266,8 +269,9 @@ class LayerConfig(Section):
         layers: The block's layers.
         repeat: The number of times the block is stacked, each time with its own weights. Defaults
             to 1.
-        groups: The number of independent groups of channels and filters. Equal to the input channels,
-            it gives a depthwise convolution; a 1 x 1 convolution after that makes it separable.
+        groups: The number of independent groups of channels and filters. Setting it to the number of
+            input channels gives a depthwise convolution. Following that with a 1 x 1 convolution gives
+            a depthwise separable convolution.
         bias: If false, the layer has no bias.
         scale: If false, a normalization layer has no learned gain.
         alpha: The slope of `"relu"` (0) and `"leaky_relu"` (0.01) below zero, the slope of
@@ -291,10 +295,11 @@ class LayerConfig(Section):
         optimizer: The `SparseOptimizer` of the layer's rows, such as `{ name = "ftrl", l1 = 1e-4 }`.
             Defaults to AdaGrad with a learning rate of 0.1. The `train` section's optimizer, weight
             decay and clipping apply only to dense weights, including a sparse layer's bias.
-        init_scale: New rows are uniform within plus or minus this. Defaults to 0.01, or to 0 if the
-            rows hold only linear weights.
+        init_scale: The weights of a new row are drawn uniformly from `[-init_scale, init_scale]`.
+            Defaults to 0.01, or to 0 if the rows hold only linear weights.
         admit_after: An id gets a row once this many steps have contained it. Defaults to 1.
-        max_candidates: The most ids without a row whose steps are counted.
+        max_candidates: The maximum number of ids that have no row yet and are being counted toward
+            `admit_after`.
         expire_after: A row is removed after this many steps without its id. Defaults to never.
     """
 
@@ -383,7 +388,11 @@ class LayerConfig(Section):
         return self
 
     def _check_sparse(self) -> None:
-        """Reject what a sparse layer would ignore, and invalid settings of its table."""
+        """Validate the keys that concern sparse layers.
+
+        This method rejects a sparse layer inside a block, keys that the layer would ignore, and invalid
+        settings of its table.
+        """
         for index, layer in enumerate(self.layers or ()):
             if layer.type in SPARSE_TYPES:
                 raise field_error(f"layers.{index}.type", f"{layer.type} cannot be in a block")
@@ -400,7 +409,10 @@ class LayerConfig(Section):
             raise field_error(key, text) from None
 
     def rows_spec(self, dim: int, init_scale: float) -> RowsSpec:
-        """Return the table of a sparse layer with rows of `dim` weights and this default scale."""
+        """Return the specification of this sparse layer's table, whose rows have `dim` weights.
+
+        The argument `init_scale` applies only if the layer does not set that key itself.
+        """
         given = {key: value for key in ROW_KEYS if (value := getattr(self, key)) is not None}
         return RowsSpec.model_validate({"dim": dim, "init_scale": init_scale} | given)
 
@@ -427,7 +439,8 @@ class LayerConfig(Section):
     def window(self, input_size: Pair) -> tuple[Window, Pair]:
         """Return the convolution or pooling window for an input of (height, width).
 
-        The second result is the further padding at the bottom and on the right.
+        The second result is the extra padding that `padding = "same"` adds only at the bottom and on
+        the right.
 
         Raises:
             KernelError: The window is larger than the padded input.

@@ -28,7 +28,7 @@ from paramserver.config.spec.rows import RowsSpec
 from paramserver_kernels.engine.arrays import Array
 
 MAX_ACTIVATION_ELEMENTS = 1 << 25
-"""The activation budget of one inference batch: 128 MiB in float32."""
+"""The maximum number of activation values in one inference batch, which is 128 MiB in float32."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class Model:
 
     Parameters are packed into one flat vector with the same layout as the cluster's table: first
     the trainable tensors, layer by layer with weight before bias, then the non-trainable ones.
-    The rows of sparse layers are not among them.
+    The rows of sparse layers are not in this vector.
 
     Args:
         config: The recipe's `model` section. An unset loss is cross-entropy.
@@ -82,9 +82,10 @@ class Model:
         backward_plan: How gradients flow through `vertices`.
         vertex_tensors: The tensors of each vertex, followed by one group for `extras`.
         sparse_tables: The sparse table of each sparse layer, by name; see also `row_specs`.
-        trainable_sparse_tables: The names of those that are not frozen.
+        trainable_sparse_tables: The names of the sparse tables whose layers are not frozen.
         size: The length of the flat vector.
-        state: The number of non-trainable elements at its end: frozen weights and state tensors.
+        state: The number of non-trainable elements at the end of the flat vector. They hold frozen
+            weights and state tensors, such as running statistics.
 
     Raises:
         ModelError: The layers do not match the data or each other.
@@ -183,7 +184,10 @@ class Model:
 
     @property
     def uses_batch_statistics(self) -> bool:
-        """True if training couples a minibatch's examples, as unfrozen batch normalization does."""
+        """True if an example's output in training depends on the other examples of its minibatch.
+
+        That is the case if the model has a batch normalization layer that is not frozen.
+        """
         return any(v.layer.uses_batch_statistics and not v.frozen for v in self.vertices)
 
     @property
@@ -289,7 +293,10 @@ class Model:
         return flat
 
     def row_specs(self, seed: int) -> dict[str, RowsSpec]:
-        """Return `sparse_tables` for a run with this seed: each has its own initial rows."""
+        """Return the specifications of the sparse tables for a run with the given seed.
+
+        Each table gets its own seed, derived from the run's, so that the tables' initial rows differ.
+        """
         seeds = np.random.SeedSequence(seed).generate_state(len(self.sparse_tables), np.uint32)
         return {
             name: spec.model_copy(update={"seed": int(own)})
@@ -297,7 +304,11 @@ class Model:
         }
 
     def _split_inputs(self, builder: GraphBuilder) -> dict[str, Source]:
-        """Return the inputs by name; multiple inputs are consecutive slices of the features."""
+        """Return the model's inputs by name.
+
+        If the model has several inputs, this method adds a vertex for each, which selects the input's
+        consecutive range of the features.
+        """
         if self.config.inputs is None:
             return {INPUT_NAME: Source(INPUT_VERTEX, self.shape)}
         sizes = [math.prod(shape) for shape in self.config.inputs.values()]
@@ -321,7 +332,12 @@ class Model:
 def _pack_tensors(
     vertices: Sequence[Vertex], extras: Sequence[Weight]
 ) -> tuple[tuple[tuple[TensorSpec, ...], ...], int, int]:
-    """Return the tensors of each vertex and of the extras, the total size and the state's size."""
+    """Assign each tensor its offset in the flat vector, with the trainable tensors first.
+
+    Returns:
+        The tensors of each vertex followed by one group for `extras`, the length of the vector, and the
+        number of non-trainable elements at its end.
+    """
     groups = [
         [(f"layers.{v.name}.{w.name}", w, w.state or v.frozen) for w in v.layer.weights]
         for v in vertices

@@ -1,4 +1,4 @@
-"""A minibatch's ids, their rows and the rows' gradients on a device."""
+"""The device buffers for a minibatch's ids, their sparse table rows, and the rows' gradients."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HEADROOM = 1.25
 
 
 class SparseInput(NamedTuple):
-    """What the sparse layers read in one pass.
+    """The ids of a minibatch and their table rows, which the sparse layers read in one pass.
 
     Attributes:
         batch: The examples' ids.
@@ -30,7 +30,7 @@ class SparseInput(NamedTuple):
     rows: Mapping[str, Floats]
 
     def select(self, start: int, stop: int) -> SparseInput:
-        """Return the input of the examples ``[start, stop)``, with only their rows."""
+        """Return the part of this input that the examples ``[start, stop)`` need."""
         if (start, stop) == (0, len(self.batch)):
             return self
         batch = self.batch[start:stop]
@@ -58,10 +58,13 @@ class RowBuffers:
         self._allocate(1, 1)
 
     def load(self, sparse: SparseInput) -> bool:
-        """Upload a minibatch, which must not change until the engine's next `wait`.
+        """Upload a minibatch's ids and rows, enlarging the buffers if necessary.
+
+        The arrays of `sparse` must not change until the engine's next `wait`.
 
         Returns:
-            True if the buffers were replaced, which invalidates recordings.
+            True if the buffers were replaced. The caller must then discard its recorded launches, which
+            still refer to the old buffers.
         """
         batch, (max_entries, max_distinct) = sparse.batch, self._capacity
         entries, self._distinct = len(batch.indices), len(batch.ids)
@@ -81,7 +84,7 @@ class RowBuffers:
         return grows
 
     def arrays(self, examples: int) -> dict[str, RowArrays]:
-        """Return each table's arrays, for a pass over this many examples."""
+        """Return each sparse table's device arrays for a pass over `examples` examples."""
         indptr = self._indptr.array.view(0, (examples + 1,))
         bags = Bags(indptr, self._indices.array, self._values.array, self._used.array)
         return {
@@ -90,7 +93,11 @@ class RowBuffers:
         }
 
     def download_gradients(self) -> dict[str, Floats]:
-        """Return new arrays [distinct ids, dim] that hold the gradients after the next `wait`."""
+        """Enqueue a download of each trainable table's row gradients, and return the host arrays.
+
+        The arrays are newly allocated with the shape [distinct ids, dim]. They hold the gradients after
+        the engine's next `wait`.
+        """
         gradients = {}
         for name, array in self._gradients.items():
             host = gradients[name] = np.empty((self._distinct, self._dims[name]), np.float32)

@@ -1,4 +1,4 @@
-"""The builders of the layers that read ids."""
+"""The builder functions of the sparse layers, which read an example's ids."""
 
 from __future__ import annotations
 
@@ -16,7 +16,12 @@ EMBEDDING_INIT_SCALE = 0.01
 
 
 def linear_model(scope: LayerScope, config: LayerConfig) -> Source:
-    """Add a `sparse_linear` or `factorization_machine` layer: the sum of its summands."""
+    """Add the vertices of a `sparse_linear` or `factorization_machine` layer, and return its output.
+
+    The output is the sum of up to three terms. The first is computed from the layer's own sparse table.
+    The second, if the layer has `inputs`, is the pairwise interactions of those embeddings. The third,
+    if the data has dense features, is a linear function of them.
+    """
     builder = scope.builder
     width = config.units or builder.output_units
     # The softmax of two logits depends only on their difference, so one weight per id suffices.
@@ -71,6 +76,6 @@ def _rows_spec(scope: LayerScope, config: LayerConfig, dim: int, init_scale: flo
         raise scope.error(f"a row would have {dim:,} weights, more than {MAX_DIM:,}")
     if sum(not vertex.sources for vertex in scope.builder.vertices) == MAX_SPARSE_TABLES:
         raise scope.error(f"a model can have at most {MAX_SPARSE_TABLES} sparse layers")
-    if scope.frozen:  # its rows stay as loaded; other ids are zeros, in training as in inference
+    if scope.frozen:  # keep the loaded rows; other ids read as zeros, as they do in inference
         return RowsSpec(dim=dim, optimizer=SparseOptimizer(name="sgd"), init_scale=0.0)
     return config.rows_spec(dim, init_scale)

@@ -21,7 +21,8 @@ class LayerSummary(NamedTuple):
         parameters: The number of parameters, not counting state such as running statistics.
         frozen: True if the layer is not trained.
         row_width: The number of weights in a row of a sparse layer; None for other layers.
-        rows: The number of its rows; None if the model is not trained. `parameters` omits them.
+        rows: The number of rows in a sparse layer's table, or None if the model is not trained. These
+            rows are not counted in `parameters`.
     """
 
     name: str
@@ -35,7 +36,11 @@ class LayerSummary(NamedTuple):
 
 
 def summarize(model: Model, tables: Mapping[str, Sized] | None = None) -> list[LayerSummary]:
-    """Return a summary of each layer of `model`, in order; `tables` are its trained rows."""
+    """Return a summary of each layer of `model`, in order.
+
+    If the model is trained, `tables` holds its sparse tables by name, so that their rows can be
+    counted.
+    """
     widths = {name: spec.dim for name, spec in model.sparse_tables.items()}
     counts = {name: len(table) for name, table in (tables or {}).items()}
 

@@ -28,9 +28,11 @@ from paramserver.errors import BadCheckpoint
 
 MAX_LISTED_NAMES = 6
 MAX_RESCALE = 5.0
-"""The largest change of a feature's scale, or shift in standard deviations, that is compensated.
+"""The limit on the changes in standardization for which a warm start adjusts the loaded weights.
 
-Beyond it, the loaded weights would be extrapolating far outside their training range.
+A feature's weights are not adjusted if its standard deviation grew by more than this factor, or if its
+mean moved by more than this many standard deviations. They would be extrapolating far outside the range
+that they were trained on.
 """
 
 
@@ -146,7 +148,7 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
 
 
 def matching_rows(model: Model, path: Path) -> dict[str, MappedRows]:
-    """Map the sparse tables of a file that match the model's by name and dimension.
+    """Memory-map the sparse tables of a file that match the model's tables by name and row width.
 
     Raises:
         ModelError: The file is unreadable, or its row tensors are malformed.
@@ -162,11 +164,13 @@ def matching_rows(model: Model, path: Path) -> dict[str, MappedRows]:
 def _match_features(
     model: Model, path: Path, schema: Schema
 ) -> dict[str, tuple[npt.NDArray[np.intp], int]]:
-    """Match the features of tabular data with those of a model file, by name.
+    """Match the features of the new tabular data with the features of a model file, by name.
 
     Returns:
-        For the weight of each dense layer that reads all features: the file's row for each feature,
-        or -1 for a new one, and the number of the file's rows. Empty unless both are tabular.
+        A mapping with an entry for the weight tensor of each dense layer that reads the model's input.
+        An entry holds the row of the file's tensor for each new feature (-1 if the file lacks the
+        feature), and the number of rows that the file's tensor must have. The mapping is empty if the
+        features are unchanged, or if either side is not tabular.
 
     Raises:
         ModelError: The features differ, and another kind of layer reads them by position.
@@ -186,7 +190,8 @@ def _match_features(
         if all(source.vertex != INPUT_VERTEX for source in vertex.sources):
             continue
         if isinstance(vertex.layer, Dense) and vertex.layer.steps is None:
-            # Without a shared feature, no width matches, so that the layer starts at random.
+            # If no feature is shared, a width of -1 matches no tensor, so the layer keeps its random
+            # initial weights.
             matches[tensors[0].name] = rows, len(old) if shared else -1
         elif shared:
             raise ModelError(
@@ -197,7 +202,12 @@ def _match_features(
 
 
 def _moved_fields(model: Model, path: Path, schema: Schema) -> list[str]:
-    """Return the quoted columns whose embedding stands where the file's model had another's."""
+    """Return the quoted names of the id columns that have changed position since the file's model.
+
+    A `sparse_embedding` layer outputs its embeddings in column order, so the layers after it were
+    trained with another column at each of these positions. The result is empty for a model without such
+    a layer.
+    """
     by_position = any(isinstance(unwrap(one.layer), SparseEmbedding) for one in model.vertices)
     base = read_tabular_schema(path) if by_position and schema.tabular is not None else None
     if base is None or base.tabular is None or schema.tabular is None:
@@ -209,7 +219,10 @@ def _moved_fields(model: Model, path: Path, schema: Schema) -> list[str]:
 
 
 def _class_indices(metadata: Mapping[str, str]) -> dict[str, int]:
-    """Return the index of each class of a model file; none for another program's file."""
+    """Return the index of each class name in a model file's metadata.
+
+    The result is empty if the file was written by another program.
+    """
     if not metadata.get("format", "").startswith("paramserver-model/"):
         return {}
     names = dict(json.loads(metadata.get("model", "{}"))).get("class_names", ())
@@ -217,7 +230,7 @@ def _class_indices(metadata: Mapping[str, str]) -> dict[str, int]:
 
 
 def _class_axes(model: Model) -> dict[str, int]:
-    """Return the axis that is indexed by class, for each tensor that has one."""
+    """Find the tensors that have one entry per class, and return their class axis by tensor name."""
     axes: dict[str, int] = {}
     for index, vertex in enumerate(model.vertices):
         tensors, layer = model.vertex_tensors[index], unwrap(vertex.layer)
@@ -231,9 +244,13 @@ def _class_axes(model: Model) -> dict[str, int]:
 def _rescale(
     model: Model, weights: Floats, loaded: Collection[str], old: Transform, new: Transform
 ) -> list[str]:
-    """Adjust loaded layers so that features standardized by `new` give the same output as by `old`.
+    """Adjust the loaded weights to a change in the standardization of the features.
 
-    Only plain dense layers can be adjusted. Returns the names of the other layers that read features.
+    The file's model was trained on features standardized by `old`. After the adjustment, a layer gives
+    the same output for features standardized by `new`. Only plain dense layers can be adjusted.
+
+    Returns:
+        The names of the layers that read the features but could not be adjusted.
     """
     if old.mean is None or old.factor is None or new.mean is None or new.factor is None:
         return []

@@ -9,12 +9,16 @@ from nodes.builtin.solvers.interface import Pair, Summands
 from nodes.builtin.solvers.method import AcceptedStep, Point, VectorRequest
 
 MAX_OVERLAP = 0.2
-"""Restart once |g_new · g_old| / |g_new|² reaches this value (Powell 1977, "Restart procedures")."""
+"""The value of |g_new · g_old| / |g_new|² at which the method restarts with steepest descent.
+
+Consecutive gradients should be nearly orthogonal (Powell 1977, "Restart procedures").
+"""
 
 
 class ConjugateGradient:
-    """The Polak-Ribière method (PR+; Nocedal and Wright 2006, "Numerical Optimization", section
-    5.2).
+    """The Polak-Ribière conjugate gradient method (PR+).
+
+    Source: Nocedal and Wright 2006, "Numerical Optimization", section 5.2.
 
     It restarts with steepest descent after `size` steps, if beta is not positive, if consecutive
     gradients are far from orthogonal, or if the new direction is not a descent direction.
@@ -34,11 +38,15 @@ class ConjugateGradient:
 
     @property
     def vectors(self) -> Collection[str]:
-        """The previous direction, unless the next step is a restart."""
+        """The name of the previous direction, or no names if the next step is a restart."""
         return () if self._previous is None else (self._previous[0],)
 
     def direction(self, point: Point) -> tuple[Summands, float]:
-        """Return the conjugate direction, and a step size that predicts the last step's decrease."""
+        """Return the conjugate direction and the initial step size.
+
+        The step size is chosen so that, to first order, the objective falls by as much as in the
+        previous step.
+        """
         slope = -point.gradient_norm * point.gradient_norm
         summands = {point.gradient: -1.0}
         if self._previous is not None:
@@ -55,7 +63,10 @@ class ConjugateGradient:
         return VectorRequest({}, [(point.gradient, gradient)])
 
     def accept(self, step: AcceptedStep, products: Mapping[Pair, float]) -> None:
-        """Compute beta for the next direction, or restart."""
+        """Compute beta, the weight of this step's direction in the next direction.
+
+        If one of the restart conditions holds, the next direction is steepest descent instead.
+        """
         old = step.before.gradient_norm * step.before.gradient_norm
         new = step.after.gradient_norm * step.after.gradient_norm
         overlap = products[step.before.gradient, step.after.gradient]
@@ -74,7 +85,7 @@ class ConjugateGradient:
         self._expected_decrease = step.length * step.slope_before
 
     def restart(self) -> bool:
-        """Discard the previous direction; return False if there was none."""
+        """Discard the previous direction, and return True if there was one."""
         previous, self._previous, self._steps = self._previous, None, 0
         return previous is not None
 

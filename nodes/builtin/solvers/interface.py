@@ -34,8 +34,8 @@ class Objective(Protocol):
     """A function to minimize, whose argument and gradient are named vectors."""
 
     async def evaluate(self, point: str, gradient: str) -> float:
-        """Return the objective at the vector `point`, and store its gradient as the vector
-        `gradient`.
+        """Return the objective at the vector `point`, and store its gradient as a new vector.
 
-        Costs one pass over the data. The result can be infinite or NaN if the computation overflows.
+        `gradient` is the name of that new vector. An evaluation costs one pass over the data. The
+        result can be infinite or NaN if the computation overflows.
         """

@@ -44,13 +44,15 @@ class Lbfgs:
 
     @property
     def vectors(self) -> Collection[str]:
-        """The vectors of the stored correction pairs."""
+        """The names of the vectors in the stored correction pairs."""
         return [name for pair in self._history for name in pair]
 
     def direction(self, point: Point) -> tuple[Summands, float]:
-        """Return the quasi-Newton direction and the initial step size, which is 1 given a history.
+        """Return the quasi-Newton direction and the initial step size.
 
-        This is the two-loop recursion (Nocedal and Wright 2006, algorithm 7.4) on coefficients.
+        The step size is 1, unless there are no correction pairs yet. The direction comes from the
+        two-loop recursion (Nocedal and Wright 2006, algorithm 7.4), which here updates the coefficients
+        of a linear combination instead of the elements of a vector.
         """
         summands = {point.gradient: -1.0}
         if not self._history:
@@ -72,7 +74,7 @@ class Lbfgs:
         return summands, 1.0
 
     def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
-        """Request the step's correction pair, and the new dot products of the recursion."""
+        """Request the step's correction pair, and the dot products that the next direction needs."""
         new = _CorrectionPair(f"{position}-{point.position}", f"{gradient}-{point.gradient}")
         create = {
             new.position: {position: 1.0, point.position: -1.0},
@@ -99,7 +101,7 @@ class Lbfgs:
         }
 
     def restart(self) -> bool:
-        """Clear the history; return False if it was already empty."""
+        """Discard all correction pairs, and return True if there were any."""
         had_history = bool(self._history)
         self._history.clear()
         self._products.clear()

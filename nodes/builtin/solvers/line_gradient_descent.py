@@ -13,10 +13,10 @@ RELAXATION = 0.8
 
 
 class LineGradientDescent:
-    """Steepest descent with relaxed step sizes.
+    """Steepest descent with steps that are deliberately shorter than the optimal step.
 
-    Exact line searches zigzag; shorter steps need far fewer passes (Raydan and Svaiter 2002,
-    "Relaxed steepest descent and Cauchy-Barzilai-Borwein method").
+    With exact line searches, steepest descent zigzags. Shorter steps need far fewer passes over the
+    data (Raydan and Svaiter 2002, "Relaxed steepest descent and Cauchy-Barzilai-Borwein method").
     """
 
     c2 = 0.9
@@ -26,7 +26,7 @@ class LineGradientDescent:
 
     @property
     def vectors(self) -> Collection[str]:
-        """Empty: the method needs only the current gradient."""
+        """An empty collection, because this method needs no vector besides the current gradient."""
         return ()
 
     def direction(self, point: Point) -> tuple[Summands, float]:
@@ -34,7 +34,7 @@ class LineGradientDescent:
         return {point.gradient: -1.0}, self._initial_step or point.unit_step
 
     def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
-        """Request nothing: the line search's slopes are sufficient."""
+        """Return an empty request, because `accept` needs only the line search's slopes."""
         return VectorRequest({}, ())
 
     def accept(self, step: AcceptedStep, products: Mapping[Pair, float]) -> None:
@@ -42,7 +42,7 @@ class LineGradientDescent:
         self._initial_step = RELAXATION * step.secant_length
 
     def restart(self) -> bool:
-        """Return False: there is no history to clear."""
+        """Return False, because this method has no history to clear."""
         return False
 
     def save(self) -> Any:

@@ -10,7 +10,10 @@ SUFFICIENT_DECREASE = 1e-4
 """The parameter c1 of the Armijo (sufficient decrease) condition."""
 
 ROUNDING_TOLERANCE = 1e-6
-"""Objective values within this relative difference are compared by their slopes instead."""
+"""The relative difference below which two objective values may differ only by rounding.
+
+Within this tolerance, the line search estimates the change in the objective from the slopes.
+"""
 
 MAX_TRIALS = 20
 """The maximum number of function evaluations per search."""
@@ -19,10 +22,18 @@ MAX_EXTRAPOLATION = 10.0
 """The longest extrapolation, as a multiple of the previous increase in step size."""
 
 SAFEGUARD_MARGIN = 0.1
-"""A trial's minimum distance from earlier ones, relative to the bracket or the last increase."""
+"""The minimum distance between a new trial step size and the earlier ones, as a fraction.
+
+When the search interpolates, it is a fraction of the bracket's width. When the search extrapolates, it
+is a fraction of the last increase in step size.
+"""
 
 SHRINKAGE = 2 / 3
-"""If two trials do not shrink the bracket to this fraction, the next trial bisects it."""
+"""The fraction of its width to which the bracket must shrink within two trials.
+
+The bracket is the interval of step sizes that contains a minimum. If it shrinks more slowly, the next
+trial bisects it.
+"""
 
 
 class SearchStatus(Enum):
@@ -41,7 +52,7 @@ class _Trial:
 
 
 class LineSearch:
-    """A sans-I/O search for a step size that satisfies the strong Wolfe conditions.
+    """A search for a step size that satisfies the strong Wolfe conditions. It does no I/O.
 
     Evaluate the objective at `step` and call `update`, until `status` is no longer CONTINUE.
 
@@ -75,7 +86,9 @@ class LineSearch:
         self.status = SearchStatus.CONTINUE
 
     def update(self, objective: float, slope: float) -> None:
-        """Record the objective and directional derivative at `step`; update `status` and `step`.
+        """Record the objective and its directional derivative at `step`, and advance the search.
+
+        Afterward, `status` tells whether to continue, and `step` is the next step size to try.
 
         If either value is infinite or NaN, the next step is shorter.
         """
@@ -99,7 +112,12 @@ class LineSearch:
         return self._choose_step()
 
     def _effective_value(self, objective: float, slope: float) -> float:
-        """Return the objective to compare, estimated from the slopes if within rounding error."""
+        """Return the objective value by which the current trial is compared with the others.
+
+        This is normally `objective`. If its difference from the starting value is within rounding
+        error, the value is estimated from the slopes instead. A trial that overflowed has the value
+        infinity.
+        """
         if not math.isfinite(objective) or not math.isfinite(slope):
             return math.inf
         start, rounding = self._start.value, self.ceiling - self._start.value
@@ -109,7 +127,11 @@ class LineSearch:
         return objective
 
     def _choose_step(self) -> SearchStatus:
-        """Choose the next step size. The final trial returns to the best point found, if any."""
+        """Set `step` to the next step size to try, and return the search's status.
+
+        When the trials run out or the bracket closes, one final trial evaluates the best step size
+        found so far. The search fails if no step size improved on the starting point.
+        """
         closed = self._high.step == self._low.step
         if self._trials_left == 0 or (closed and self._low is self._start):
             return SearchStatus.FAILED

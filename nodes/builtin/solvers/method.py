@@ -11,7 +11,7 @@ from nodes.builtin.solvers.interface import Pair, Summands
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """An evaluated point.
+    """A weight vector at which the objective and its gradient have been evaluated.
 
     Attributes:
         position: The name of the weight vector.
@@ -27,7 +27,10 @@ class Point:
 
     @property
     def unit_step(self) -> float:
-        """The step size that moves a distance of 1 along the gradient: the default initial step."""
+        """The step size that moves the weights a distance of 1 along the gradient.
+
+        Methods use it as the initial step size when they have no better estimate.
+        """
         return 1 / self.gradient_norm
 
 
@@ -53,7 +56,10 @@ class AcceptedStep:
 
     @property
     def secant_length(self) -> float:
-        """The secant estimate of the optimal step size; `length` if the slope did not increase."""
+        """The step size at which the slope would be zero, by linear interpolation of the two slopes.
+
+        If the slope did not increase during the step, this is simply `length`.
+        """
         rise = self.slope_after - self.slope_before
         return -self.length * self.slope_before / rise if rise > 0 else self.length
 
@@ -73,7 +79,10 @@ class Method(Protocol):
 
     @property
     def vectors(self) -> Collection[str]:
-        """The names of the vectors that later directions depend on, besides the current point's."""
+        """The names of the vectors that the method needs for later directions.
+
+        The current point's position and gradient are not included.
+        """
 
     def direction(self, point: Point) -> tuple[Summands, float]:
         """Return the search direction from `point`, and the initial step size."""
@@ -85,7 +94,11 @@ class Method(Protocol):
         """Update the state with an accepted step and the dot products named by `request`."""
 
     def restart(self) -> bool:
-        """Reset to steepest descent; return False if there was no history to clear."""
+        """Clear the method's history, so that its next direction is steepest descent.
+
+        Returns:
+            True if there was any history to clear.
+        """
 
     def save(self) -> Any:
         """Return the state as JSON-serializable values."""

@@ -14,7 +14,10 @@ from nodes.builtin.solvers.method import AcceptedStep, Method, Point, VectorRequ
 from nodes.builtin.solvers.stopping import WINDOW, StoppingCriteria, StopReason
 
 MAX_STEPS_PER_ITERATION = 10
-"""The limit on steps per iteration. More than one is needed if rounding hides a step's decrease."""
+"""The maximum number of line searches whose steps make up one iteration.
+
+An iteration normally takes one step. It needs more if rounding hides the decrease of the objective.
+"""
 
 
 class _PassLimitReached(Exception):
@@ -166,9 +169,13 @@ class Solver:
         return criteria.reached(self._objectives, relative_norm, self.passes)
 
     async def _descend(self) -> Iteration | None:
-        """Take steps until the objective is no higher than the best so far; return None on failure.
+        """Run one iteration, which takes steps until the objective is no higher than the best so far.
 
-        One step suffices except near an optimum, where rounding can hide the decrease of several.
+        One step suffices except near an optimum, where rounding can make the objective appear to rise
+        for several steps.
+
+        Returns:
+            The iteration's progress, or None if a line search failed or the steps ran out.
         """
         origin, self._saved = self.point, self.live_vectors
         for _ in range(MAX_STEPS_PER_ITERATION):
@@ -192,7 +199,11 @@ class Solver:
         return None
 
     async def _search(self, origin: Point) -> AcceptedStep | None:
-        """Run a line search along the method's next direction; return the accepted step, if any."""
+        """Run a line search along the method's next direction.
+
+        Returns:
+            The accepted step, or None if the search failed or the direction does not descend.
+        """
         summands, initial_step = self._method.direction(origin)
         direction = f"{self._prefix}d{self._trials + 1}"
         [slope] = await self._create_trial(origin, direction, initial_step, {direction: summands})
@@ -210,7 +221,8 @@ class Solver:
     ) -> list[float]:
         """Create the `new` directions and the next trial position, and delete unused vectors.
 
-        The vectors of the last state that the caller could have saved stay until the next iteration.
+        The vectors that were live at the start of this iteration are kept until the next iteration,
+        because the caller may have saved a state that refers to them.
 
         Returns:
             The slope along each of the `new` directions.
@@ -238,7 +250,11 @@ class Solver:
     async def _evaluate_trial(
         self, origin: Point, direction: str, slope: float, search: LineSearch
     ) -> AcceptedStep | None:
-        """Evaluate the latest trial position; return the step if the line search accepts it."""
+        """Evaluate the objective at the latest trial position, and report it to the line search.
+
+        Returns:
+            The step if the line search accepts it, and None otherwise.
+        """
         position, gradient = f"{self._prefix}x{self._trials}", f"{self._prefix}g{self._trials}"
         objective = await self._objective.evaluate(position, gradient)
         self.passes += 1

@@ -1,1 +1,14 @@
-"""The worker side of the built-in models: gradients, local steps and evaluation on a device."""
+"""The worker side of the built-in models: gradients, local steps and evaluation on a device.
+
+This package implements the `Backend` and `Compute` interfaces of `paramserver.training.task`. It does
+not talk to the cluster. `paramserver.training.worker` gets assignments, pulls weights and pushes
+gradients, and calls this code in between. The layers are in `nodes.builtin.models`.
+
+- `backend` opens the device, and builds a run's model and dataset on it.
+- `compute` gathers the examples of each minibatch. Start reading there, and then at `learner`.
+  `sparse_compute` extends it to models with sparse tables.
+- `learner` records and replays the kernel launches of a training step.
+- `host_vectors` moves weights and gradients between host and device.
+- `targets` and `class_weights` compute the loss, and `local_optimizer` applies local steps.
+- `options` has the small value types that configure a step.
+"""

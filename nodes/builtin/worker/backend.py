@@ -30,11 +30,13 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class RecipeBackend:
-    """Builds a recipe's model on one device; implements `paramserver.training.task.Backend`.
+    """Builds a recipe's model on one device.
+
+    This class implements `paramserver.training.task.Backend`.
 
     Attributes:
         config: Which device to use, and its limits.
-        shared_cache: This machine's ``cluster.shared_cache``; None uses the run's.
+        shared_cache: This machine's ``cluster.shared_cache`` setting, or None to use the run's setting.
         on_progress: Called with a message about each slow stage of opening the device.
         device: The device's display name.
         kind: Identifies devices that compute bit-identical results.
@@ -105,7 +107,7 @@ class RecipeBackend:
 
 
 def _local_training(spec: RunSpec) -> LocalTraining | None:
-    """Return how workers train between pushes; None if they push every gradient."""
+    """Return the settings of a run's local steps, or None if workers push every gradient."""
     if spec.mode == "gradient":
         return None
     optimizer = (

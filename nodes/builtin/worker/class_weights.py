@@ -1,4 +1,4 @@
-"""The factor of each class in the loss, from `train.class_weights`."""
+"""The weight of each class in the loss, computed from the recipe's `train.class_weights`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paramserver.errors import ConfigurationError
 def resolve_class_weights(
     setting: Literal["balanced"] | Mapping[str, float] | None, dataset: Dataset
 ) -> Floats | None:
-    """Return the weight of each class, float32 [classes]; None if ``setting`` is None.
+    """Return the weight of each class as float32 [classes], or None if ``setting`` is None.
 
     The weights are scaled to a mean of 1 over all training rows. PyTorch instead divides by the
     weights' sum in each minibatch, which would make a step depend on its split into microbatches.

@@ -37,16 +37,18 @@ from paramserver_kernels.engine.interface import Engine
 
 EVAL_BATCH_SIZE = 1024
 MAX_STAGED_BYTES = 16 << 20
-"""Maximum host memory for minibatches of local steps that the device has not processed yet."""
+"""The maximum host memory for minibatches that wait for the device during local steps."""
 MAX_ENQUEUED_STEPS = 64
 """Maximum number of local steps enqueued before the host waits for the device."""
 
 Examples = tuple[Floats, Labels, SparseInput | None]
-"""The ``x``, ``y`` and ``sparse`` of `Learner.gradient`."""
+"""The inputs, targets and sparse input of one pass, as `Learner.gradient` takes them."""
 
 
 class ModelCompute:
-    """Trains a built-in model on a dataset; implements `paramserver.training.task.Compute`.
+    """Computes the gradients, local steps and metrics of a built-in model on a dataset.
+
+    This class implements `paramserver.training.task.Compute`.
 
     Args:
         engine: The device to compute on.
@@ -105,7 +107,7 @@ class ModelCompute:
         self._x, self._y = dataset.buffers(max(self._rows, wanted))
 
     def codec_runner(self) -> CodecRunner:
-        """See `paramserver.training.task.DeviceCompute`."""
+        """Return the runner that compresses and decompresses vectors on this worker's device."""
         return self._codec_runner
 
     def release_buffers(self) -> None:
@@ -125,9 +127,10 @@ class ModelCompute:
         out: Floats,
         info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
-        """Compute the gradient summed over positions ``[start, stop)`` of the epoch's order.
+        """Write the gradient of the examples at positions ``[start, stop)`` of an epoch to ``out``.
 
-        An empty range gives zeros: a BSP step may have fewer examples than microbatches.
+        The gradient is summed over the examples. An empty range gives zeros, which happens when a BSP
+        step has fewer examples than microbatches.
         """
         if stop <= start:
             return self._empty_result(weights, out)
@@ -149,13 +152,16 @@ class ModelCompute:
     def _gradient(
         self, weights: Floats | None, epoch: int, span: Span, out: Floats, info: MicrobatchInfo
     ) -> StepResult:
-        """Compute the summed gradient of a span in a single pass."""
+        """Compute the summed gradient of the examples in ``span``, in one forward and backward pass."""
         x, y, sparse = self._examples("train", epoch, span)
         position = BatchPosition(self._seed, epoch, span.start, info)
         return self._learner.gradient(weights, x, y, out, position, sparse=sparse)
 
     def _examples(self, split: Split | Literal["train"], epoch: int, span: Span) -> Examples:
-        """Return the examples of one pass, which are valid until the next call."""
+        """Return the examples at the positions ``span`` of a split.
+
+        The arrays are reused, so they are valid only until the next call.
+        """
         rows = len(span)
         if rows > len(self._x):
             self._x, self._y = self._dataset.buffers(rows)
@@ -173,7 +179,10 @@ class ModelCompute:
         return batch(span.start, span.stop, x, y)
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        """Take one local optimizer step per non-empty minibatch; with no examples, write zeros."""
+        """Take one local optimizer step for each minibatch that is not empty.
+
+        If all minibatches are empty, ``out`` is filled with zeros.
+        """
         batches = [span for span in steps.batches if len(span)]
         if not batches:
             return self._empty_result(weights, out)
@@ -183,7 +192,10 @@ class ModelCompute:
         )
 
     def _empty_result(self, weights: Floats | None, out: Floats) -> StepResult:
-        """Write a zero update, and keep ``weights`` for the following calls."""
+        """Fill ``out`` with zeros, and return the result of a call that had no examples.
+
+        Any new ``weights`` are still loaded, because later calls may pass None to reuse them.
+        """
         if weights is not None:
             self._learner.load(weights)
         out[:] = 0
@@ -225,7 +237,10 @@ class ModelCompute:
         return replace(total, measured=serialize_state(merge_states(states))) if states else total
 
     def _metric_state(self, outputs: npt.NDArray[Any], targets: npt.NDArray[Any]) -> MetricState:
-        """Return the metric state of some test outputs; regression targets are unscaled first."""
+        """Return the mergeable state of the test metrics for one batch of outputs and targets.
+
+        Standardized regression outputs and targets are first converted back to their original units.
+        """
         schema, outputs = self._dataset.schema, self._model.predictions(outputs)
         if schema.target is not None:
             outputs, targets = schema.target.inverse(outputs), schema.target.inverse(targets)
@@ -233,7 +248,10 @@ class ModelCompute:
 
 
 def _join_rows(parts: Sequence[Mapping[str, RowGradient]]) -> dict[str, RowGradient]:
-    """Return the row gradients of several passes as one, in which ids repeat."""
+    """Concatenate the row gradients of several passes, for each sparse table.
+
+    An id that occurs in several passes is repeated in the result.
+    """
     return {
         name: RowGradient(
             np.concatenate([part[name].ids for part in parts]),

@@ -14,7 +14,7 @@ from paramserver_kernels.engine.arrays import Array, MappedArray
 from paramserver_kernels.engine.interface import Engine
 
 MAX_MAPPED_ARRAYS = 64
-"""Maximum number of host arrays mapped into the device; further ones are copied."""
+"""The maximum number of host arrays that are mapped into the device. Further arrays are copied."""
 
 
 class _MappedParameters(Parameters):
@@ -26,11 +26,11 @@ class _MappedParameters(Parameters):
 
 
 class HostVectors:
-    """Makes model-sized host arrays available to a device.
+    """Makes host arrays of weights and gradients available to a device.
 
-    A zero-copy device, such as a CPU, maps each host array on first use. Other devices copy to and
-    from
-    one weight vector and one gradient vector.
+    A device that can compute in host memory, such as a CPU, maps each host array on first use and
+    copies nothing. Any other device has one weight vector and one gradient vector of its own, and the
+    host arrays are copied to and from those.
     """
 
     def __init__(self, engine: Engine, model: Model) -> None:
@@ -42,13 +42,18 @@ class HostVectors:
         self._weights: Parameters | None = None
 
     def release_buffers(self) -> None:
-        """Unmap all host arrays, so that they can be freed; the next call must pass weights."""
+        """Unmap all host arrays, so that they can be freed.
+
+        The next call of `upload` must then pass weights rather than None.
+        """
         self._mappings.clear()
         self._last_mapped.clear()
         self._weights = None
 
     def upload(self, weights: Floats | None) -> Parameters:
-        """Return ``weights`` on the device, or the previous call's if None.
+        """Make ``weights`` available to the device, and return the device's vector.
+
+        If ``weights`` is None, the weights of the previous call are used again.
 
         The host array must not change until different weights are passed.
         """
@@ -64,7 +69,10 @@ class HostVectors:
         return self._weights
 
     def result(self, out: Floats) -> Parameters:
-        """Return the device vector for a result that `download` will deliver to ``out``."""
+        """Return the device vector into which a result for the host array ``out`` is computed.
+
+        Afterward, `download` transfers the result to ``out``.
+        """
         result = self._mapped(out, written=True)
         if result is None:
             return self._vector("gradient")
@@ -72,20 +80,27 @@ class HostVectors:
         return result
 
     def download(self, result: Parameters, out: Floats, what: Array | None = None) -> None:
-        """Enqueue the transfer of ``result``, or of ``what`` if given, to the host array ``out``."""
+        """Enqueue the transfer of the device vector ``result`` to the host array ``out``.
+
+        If ``what`` is given, ``out`` receives that device array instead.
+        """
         if isinstance(result, _MappedParameters):
             result.mapping.to_host()
         if what is not None or not isinstance(result, _MappedParameters):
             self._engine.download(result.flat if what is None else what, out)
 
     def release_weights(self) -> None:
-        """Hand mapped weights back to the host; call before the wait that ends a step."""
+        """Hand the memory of mapped weights back to the host.
+
+        Call this method before the `wait` that ends a step.
+        """
         if isinstance(self._weights, _MappedParameters):
             self._weights.mapping.to_host()
 
     def warmup_buffers(self) -> tuple[Parameters, Parameters]:
-        """Return scratch weights and gradient for kernel compilation, in the memory type that
-        steps use.
+        """Return a weight vector and a gradient vector with which a step's kernels can be compiled.
+
+        Their contents are undefined. They are in the same kind of memory as the vectors of real steps.
         """
         if not self._engine.zero_copy:
             return self._vector("weights"), self._vector("gradient")
@@ -101,7 +116,10 @@ class HostVectors:
         return found
 
     def _mapped(self, host: Floats, *, written: bool) -> _MappedParameters | None:
-        """Return a host array's mapping, creating it on first use; None if the array must be copied."""
+        """Return the device mapping of a host array, creating the mapping on first use.
+
+        The result is None if the array cannot be mapped, and must be copied instead.
+        """
         if (last := self._last_mapped.get(written)) is not None and last[0] is host:
             return last[1]  # looking up an array's address is slow
         if host.shape != (self._model.size,):

@@ -36,21 +36,23 @@ from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.ops.random import rng_state
 
 Minibatch = tuple[Floats, npt.NDArray[Any], BatchPosition]
-"""The ``x``, ``y`` and ``position`` of `Learner.gradient`."""
+"""The inputs, targets and position of one minibatch, as `Learner.gradient` takes them."""
 
 MAX_REPLAYS = 256
-"""Maximum number of cached launch recordings; the cache is cleared when it is full."""
+"""The maximum number of cached recordings of kernel launches. A full cache is cleared."""
 MIN_SIZE_CHECKED_ON_DEVICE = 1 << 21
-"""Parameters from which a device's cores check a gradient for NaN faster than one host thread."""
+"""The smallest model, in parameters, whose gradient is checked for NaN and infinity on the device.
+
+From this size on, the device's cores do the check faster than one host thread.
+"""
 
 
 class Learner:
     """Computes a model's gradients on an engine, as one flat vector in the table's layout.
 
-    Use it only from the engine's thread. It owns the device buffers of one minibatch: inputs,
-    targets,
-    activations and their gradients. Local training adds a copy of the weights and the optimizer's
-    state.
+    Use a learner only from the engine's thread. It owns the device buffers for one minibatch's inputs,
+    targets, activations and activation gradients. For local steps, it also holds a copy of the weights
+    and the optimizer's state.
 
     Args:
         engine: The device to compute on.
@@ -158,7 +160,7 @@ class Learner:
         *,
         add: bool = False,
     ) -> StepResult:
-        """Take one optimizer step per minibatch; see `LocalCompute.train_locally`.
+        """Take one local optimizer step per minibatch, as `LocalCompute.train_locally` describes.
 
         The minibatches' arrays must not change until this call or `wait` returns.
 
@@ -179,8 +181,8 @@ class Learner:
         if local.mode != "diloco" or not self._earlier_steps:
             self._optimizer.reset()
             self._earlier_steps = 0
-        # Only Downpour needs the result's vector during the steps, so the other modes keep each
-        # step's gradient in it, and save one copy of the model.
+        # Downpour accumulates into `result` during the steps. The other modes write their result only
+        # at the end, so until then they use it for each step's gradient, which saves a vector.
         sums = local.mode == "downpour"
         gradient = self._gradient if sums else result
         if sums and not add:
@@ -211,10 +213,10 @@ class Learner:
         weighted: bool = False,
         sparse: SparseInput | None = None,
     ) -> StepResult:
-        """Run the forward pass and return the summed metrics; arguments as in `gradient`.
+        """Run the forward pass in inference mode, and return the metrics summed over the examples.
 
-        ``outputs`` [rows, width], if given, receives the model's outputs. The class weights apply
-        only if ``weighted`` is set.
+        If ``outputs`` [rows, width] is given, it receives the model's outputs. The class weights apply
+        only if ``weighted`` is True. The other arguments are as in `gradient`.
         """
         rows, given = self._load(x, y, sparse), self._host.upload(weights)
 
@@ -227,7 +229,7 @@ class Learner:
         return self._finish(rows, 1)
 
     def load(self, weights: Floats) -> None:
-        """Set the weights for the following calls; they must not change until replaced."""
+        """Set the weights for the following calls. The array must not change until it is replaced."""
         self._host.upload(weights)
 
     def wait(self) -> None:
@@ -235,7 +237,10 @@ class Learner:
         self._engine.wait()
 
     def _compile(self) -> None:
-        """Compile every kernel that a step uses, so that no step waits for the compiler."""
+        """Compile every kernel that a step uses, so that no step waits for the compiler.
+
+        Recording a step compiles its kernels without running the step. The recording is then discarded.
+        """
         weights, gradient = self._host.warmup_buffers()
         with self._engine.recording():
             begins = self._pretraining.start_epochs if self._pretraining is not None else (0,)
@@ -256,8 +261,9 @@ class Learner:
         rate: float,
         momentum: float | None,
     ) -> int:
-        """Enqueue one gradient and one update from ``current`` weights; return the number of
-        examples.
+        """Enqueue one local step from the weights ``current``, and return its number of examples.
+
+        The step computes the minibatch's gradient, and writes the updated weights to ``_trained``.
         """
         assert self._local is not None
         if step == self._local.local_steps:
@@ -311,14 +317,27 @@ class Learner:
             vectors.clip_norm(self._engine, clipped, limit, self._sums)
 
     def _enqueue_square_sum(self, gradient: Parameters) -> None:
-        """Enqueue the sum of a gradient's squares, if the device is to check that it is finite."""
+        """Enqueue the sum of the gradient's squares, from which `_finish` learns that it is finite.
+
+        This method does nothing if the gradient is checked on the host instead, as for small models.
+        """
         if self._square_sum is not None:
             total = reductions.square_sum(self._engine, gradient.flat, self._sums)
             vectors.affine(self._engine, total, self._square_sum.array)
 
     def _replay(self, key: tuple[Any, ...], compute: Callable[[], None]) -> None:
-        """Enqueue the launches of ``compute``, recording them on first use and replaying them
-        afterwards.
+        """Enqueue the kernel launches of ``compute`` by replaying the recording stored under ``key``.
+
+        ``compute`` runs only if there is no such recording yet. A recording fixes the buffers, shapes
+        and scalars of its launches (see `paramserver_kernels.device.kernel`), so ``key`` must include
+        everything that they depend on. Otherwise a replay would silently compute with another call's
+        arguments. For the same reason, code that replaces a buffer must clear ``_replays``.
+
+        For example, a worker on a CPU computes 1,000 examples in minibatches of 64, and its caller
+        alternates between two weight arrays A and B, which are mapped into the device. It records the
+        step three times: for 64 rows with A, for 64 rows with B, and for the last 40 rows. Without the
+        rows in the key, the last gradient would include 24 leftover examples of the previous minibatch.
+        Without the weights in the key, a step that was given B would compute with the old weights in A.
         """
         replay = self._replays.get(key)
         if replay is None:
@@ -348,7 +367,13 @@ class Learner:
         return rows
 
     def _seed_rng(self, step: int, position: BatchPosition) -> None:
-        """Set the random number stream of a step from its position."""
+        """Upload the random state for the minibatch at ``position``.
+
+        The state consists of the seed, the epoch and the position of the first example, so an example
+        gets the same random numbers on every worker (see `paramserver_kernels.ops.random`). Each local
+        step has its own row ``step`` of ``_streams``, because the upload of an earlier step's state may
+        still be pending.
+        """
         stage = self._stage_at(position)
         if stage is None and not self._stochastic:
             return
@@ -361,7 +386,7 @@ class Learner:
             )
 
     def _stage_at(self, position: BatchPosition) -> int | None:
-        """Return the pretraining stage at a position; None if the whole model trains."""
+        """Return the index of the pretraining stage at ``position``, or None outside pretraining."""
         return None if self._pretraining is None else self._pretraining.stage_at(position.epoch)
 
     def _allocate(self, rows: int) -> None:
@@ -378,7 +403,11 @@ class Learner:
     def _forward(
         self, weights: Parameters, rows: int, step: int, *, training: bool, weighted: bool
     ) -> Array:
-        """Enqueue the forward pass, the loss and ``grad_output``; return the inputs on the device."""
+        """Enqueue the forward pass, the loss, and the loss's gradient with respect to the outputs.
+
+        Returns:
+            The device array of the minibatch's inputs, which the backward pass needs.
+        """
         x = self._input.array.view(0, (rows, self._model.inputs))
         outputs = self._activations.forward(x, weights, training=training)
         self._targets.compute_loss(
@@ -399,9 +428,11 @@ class Learner:
         position: BatchPosition | None = None,
         square_sum: StagingArray | None = None,
     ) -> StepResult:
-        """Wait for the device, sum the steps' metrics, and check that ``pushed`` is finite.
+        """Wait for the device, sum the steps' metrics, and check that the result is finite.
 
-        A finite ``square_sum`` of ``pushed`` proves that; an infinite one may just have overflowed.
+        ``pushed`` is the host array that the worker will push. If the device computed its
+        ``square_sum`` and that sum is finite, every element is finite too. Otherwise the host checks
+        the elements, because the sum may merely have overflowed.
         """
         self._stats.fetch()
         if square_sum is not None:

@@ -14,7 +14,8 @@ class LocalOptimizer:
     """Applies an optimizer to flat parameter vectors, and owns the optimizer's state.
 
     The last ``state`` of the ``size`` elements are non-trainable buffers, such as running statistics.
-    Their "gradient" is subtracted directly, as on the shards.
+    The gradient vector holds their updates, which are scaled and subtracted without a learning rate, as
+    on the shards.
     """
 
     def __init__(self, engine: Engine, spec: OptimizerSpec, size: int, state: int) -> None:
@@ -41,8 +42,10 @@ class LocalOptimizer:
         momentum: float | None,
         trainable: Sequence[tuple[int, int]] | None = None,
     ) -> None:
-        """Enqueue one update of ``vector`` into ``out``; only the ``trainable`` spans change, if
-        given.
+        """Enqueue one optimizer step, which reads the weights ``vector`` and writes ``out``.
+
+        If ``trainable`` is given, the optimizer updates only these (start, stop) ranges, and the other
+        weights are copied unchanged.
         """
         if self._subtract is not None:
             at, others = self._weights, (self._buffers,)

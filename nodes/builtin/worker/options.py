@@ -11,13 +11,15 @@ from paramserver_kernels.optimizer import OptimizerSpec
 
 
 class BatchPosition(NamedTuple):
-    """The position of a minibatch in a run, which keys its random numbers and pretraining stage.
+    """The position of a minibatch in a run.
+
+    The position determines the minibatch's random numbers and its pretraining stage.
 
     Attributes:
         seed: The run's seed.
         epoch: Index of the epoch.
         position: Position of the first example in the epoch's order.
-        microbatch: Its position within a BSP step.
+        microbatch: The position within a BSP step, if the examples are one of its microbatches.
     """
 
     seed: int
@@ -27,12 +29,17 @@ class BatchPosition(NamedTuple):
 
 
 DEFAULT_POSITION = BatchPosition(0, 0, 0)
-"""A position for deterministic models, which ignore it."""
+"""The position to pass for a model that uses neither random numbers nor pretraining."""
 
 
 @dataclass(frozen=True, slots=True)
 class GradientClip:
-    """Limits on a minibatch's mean gradient: ``value`` per element, then ``norm`` on its L2 norm."""
+    """The limits to which a minibatch's mean gradient is clipped. None disables a limit.
+
+    Attributes:
+        value: The maximum magnitude of each element. This limit is applied first.
+        norm: The maximum L2 norm of the whole gradient.
+    """
 
     value: float | None = None
     norm: float | None = None
@@ -40,7 +47,7 @@ class GradientClip:
 
 @dataclass(frozen=True, slots=True)
 class LocalTraining:
-    """How a worker trains between pushes.
+    """The settings of the local steps that a worker takes between two pushes.
 
     Attributes:
         optimizer: The optimizer of the local steps.

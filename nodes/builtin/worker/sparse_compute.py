@@ -1,4 +1,7 @@
-"""The `SparseCompute` of the built-in models: it holds only the rows of the current examples."""
+"""The `SparseCompute` of the built-in models, for models with sparse tables.
+
+The worker never holds a whole sparse table, but only the rows that the current examples need.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,11 @@ from paramserver.scheduler.evaluation import Split
 from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowReader, StepResult
 
 _Range = tuple[Split | Literal["train"], int, int, int]
-"""A split, an epoch, and the start and stop of some examples."""
+"""A range of examples, given as (split, epoch, start position, stop position)."""
 
 
 class _Gathered(NamedTuple):
-    """The examples of a range, before their rows are pulled."""
+    """The features, targets and ids of a range of examples, without the ids' table rows."""
 
     range: _Range
     x: Floats
@@ -28,14 +31,17 @@ class _Gathered(NamedTuple):
 
 
 class SparseModelCompute(ModelCompute):
-    """A `ModelCompute` with sparse tables; see `paramserver.training.task.SparseCompute`."""
+    """A `ModelCompute` for a model with sparse tables.
+
+    This class implements `paramserver.training.task.SparseCompute`.
+    """
 
     _reader: RowReader
     _gathered: _Gathered | None = None
     _sparse: SparseInput
 
     def use_rows(self, reader: RowReader) -> None:
-        """Keep the source of the rows for the following calls."""
+        """Store the reader from which later calls get the rows of the sparse tables."""
         self._reader = reader
 
     def row_ids(
@@ -46,7 +52,10 @@ class SparseModelCompute(ModelCompute):
         stop: int,
         info: MicrobatchInfo = FULL_BATCH,
     ) -> Mapping[str, Ids]:
-        """Gather some examples for the next call, and return their distinct ids for each table."""
+        """Return the distinct ids of the examples ``[start, stop)``, for each sparse table.
+
+        The examples are kept, so that the following `gradient` or `evaluate` need not load them again.
+        """
         if stop <= start:
             return {}
         return dict.fromkeys(
@@ -62,14 +71,14 @@ class SparseModelCompute(ModelCompute):
         out: Floats,
         info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
-        """Read the examples' rows, and compute the gradients; see `ModelCompute.gradient`."""
+        """Read the table rows that the examples need, and then call `ModelCompute.gradient`."""
         self._read_rows(("train", epoch, start, stop))
         return super().gradient(weights, epoch, start, stop, out, info)
 
     def evaluate(
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
-        """Read the examples' rows, and compute the metrics; see `ModelCompute.evaluate`."""
+        """Read the table rows that the examples need, and then call `ModelCompute.evaluate`."""
         self._read_rows((split, 0, start, stop))
         return super().evaluate(weights, start, stop, split)
 
@@ -83,7 +92,10 @@ class SparseModelCompute(ModelCompute):
         return self._gathered
 
     def _read_rows(self, wanted: _Range) -> None:
-        """Read the rows once for all passes over a range."""
+        """Read the table rows that a range of examples needs.
+
+        The range may be computed in several passes, which all share these rows.
+        """
         *_, start, stop = wanted
         if start < stop:
             batch = self._gather(wanted).ids

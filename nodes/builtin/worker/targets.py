@@ -27,10 +27,11 @@ _LOSSES: dict[Loss, Callable[..., None]] = {
 
 
 class Targets:
-    """Device buffers for the labels or regression targets of up to ``rows`` examples.
+    """Holds the labels or regression targets of a minibatch on the device, and computes the loss.
 
-    Labels have shape [rows, positions]. A model with several heads splits the target columns among
-    them. ``class_weights`` [classes] are the factors of a weighted loss.
+    The buffers have room for ``rows`` examples. Labels have the shape [rows, positions]. A model with
+    several heads splits the target columns among them. ``class_weights`` [classes], if given, holds the
+    weight of each class in the loss.
     """
 
     def __init__(

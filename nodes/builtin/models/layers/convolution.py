@@ -48,7 +48,7 @@ class Conv2d(BaseLayer):
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """`weight` [filters, C, kernel_height, kernel_width] and `bias` [filters]."""
+        """The parameters `weight` [filters, C, kernel_height, kernel_width] and `bias` [filters]."""
         taps = self.window.taps
         fans = self.inputs[0] * taps, self.filters * taps
         weight = Weight("weight", (self.filters, self.inputs[0], *self.window.size), fans=fans)
@@ -98,14 +98,14 @@ class GroupedConv2d(BaseLayer):
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """`weight` [filters, C / groups, kernel_height, kernel_width] and `bias` [filters]."""
+        """The parameters `weight` [filters, C / groups, *kernel_size] and `bias` [filters]."""
         channels, taps = self.inputs[0] // self.groups, self.window.taps
         fans = channels * taps, self.filters // self.groups * taps
         weight = Weight("weight", (self.filters, channels, *self.window.size), fans=fans)
         return weight, Weight("bias", (self.filters,))
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Return the size of the bias's gradient per example."""
+        """Return the size of the workspace that holds each example's share of the bias gradient."""
         return rows * self.filters if training else 0
 
     def forward(self, ctx: LayerContext) -> None:

@@ -51,7 +51,7 @@ class Dense(BaseLayer):
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """`weight` [width, units] and `bias` [units]."""
+        """The parameters `weight` [width, units] and `bias` [units]."""
         weight = Weight("weight", (self.width, self.units), fans=(self.width, self.units))
         return weight, Weight("bias", (self.units,))
 

@@ -42,7 +42,10 @@ class Activation(SameShapeLayer):
         activate(ctx.engine, self.activation, ctx.inputs[0], ctx.out)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
-        """Copy `grad_output`, which the caller already multiplied by the activation's derivative."""
+        """Copy `grad_output` to the input's gradient.
+
+        The caller has already multiplied `grad_output` by the activation's derivative.
+        """
         if (grad_input := grad_inputs[0]) is not None:
             affine(ctx.engine, grad_output, grad_input.out)
 
@@ -99,22 +102,27 @@ class Prelu(SameShapeLayer):
     """A ReLU with learned slopes below zero (He et al. 2015).
 
     Attributes:
-        slopes: The shape of the slopes: that of the input, with 1 for each axis that shares them.
+        slopes: The shape of the slopes. It is the input's shape, with size 1 on each axis along which
+            the slopes are shared.
     """
 
     slopes: Shape
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """The slopes, `weight`."""
+        """The parameter `weight`, which holds the slopes."""
         return (Weight("weight", self.slopes, fill=0.25),)
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Return the size of two minibatches."""
+        """Return the size of the workspace, which holds two arrays as large as the input."""
         return 2 * rows * math.prod(self.shape)
 
     def _buffers(self, ctx: LayerContext) -> tuple[Array, Array]:
-        """Enqueue the broadcast of the slopes; return them and a free buffer, both [rows, size]."""
+        """Enqueue a broadcast of the slopes to the input's shape.
+
+        Returns:
+            The broadcast slopes and an unused scratch array, both [rows, size].
+        """
         rows, size = ctx.out.shape[0], math.prod(self.shape)
         slopes, free = (ctx.scratch.view(offset, (rows, size)) for offset in (0, rows * size))
         view = broadcast_view(self.slopes, self.shape).batched(rows, 0)
@@ -167,11 +175,14 @@ class Affine(SameShapeLayer):
 class Dropout(SameShapeLayer):
     """Dropout (Srivastava et al. 2014), active only in training.
 
-    An example's mask depends on the seed, the epoch and its position in the epoch, not on the worker.
+    An example's mask depends on the seed, the epoch and the example's position in the epoch, but not on
+    the worker. The backward pass draws the same mask again instead of storing it. See
+    `paramserver_kernels.ops.random` for an example.
 
     Attributes:
         rate: The probability of dropping an element.
-        noise_shape: The mask's shape, with 1 for each axis that shares it; None for the input's.
+        noise_shape: The shape of one example's mask, with size 1 on each axis along which the mask is
+            shared. None gives every element its own random number.
     """
 
     rate: float
@@ -179,7 +190,10 @@ class Dropout(SameShapeLayer):
     is_stochastic = True
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Return the size of a shared mask, before and after its broadcast."""
+        """Return the size of the workspace, which is needed only if axes share the mask.
+
+        The workspace holds the mask both in `noise_shape` and broadcast to the input's shape.
+        """
         if self.noise_shape is None or not training:
             return 0
         return rows * (math.prod(self.noise_shape) + math.prod(self.shape))

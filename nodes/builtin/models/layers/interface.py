@@ -54,16 +54,17 @@ class InputGrad(NamedTuple):
 
 
 InputGrads = Sequence[InputGrad | None]
-"""One destination per input of a layer; None if that input needs no gradient."""
+"""The destination of each input's gradient, or None for an input that needs no gradient."""
 
 
 class RowArrays(NamedTuple):
-    """What a sparse layer reads and writes in one pass.
+    """The device arrays that a sparse layer reads and writes in one pass.
 
     Attributes:
         bags: The minibatch's ids, as indices into `table`.
-        table: The rows of its distinct ids, and unused ones: float32 [capacity, dim].
-        grad_table: Receives their gradient; None in inference and if the layer is frozen.
+        table: float32 [capacity, dim]. Its first rows belong to the minibatch's distinct ids, and the
+            remaining rows are unused.
+        grad_table: Receives the gradient of `table`. It is None in inference and in a frozen layer.
     """
 
     bags: Bags

@@ -1,4 +1,4 @@
-"""Layers without weights that merge several inputs, or slice, transpose or normalize one."""
+"""Layers without weights that merge several inputs, or slice, transpose or normalize one input."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ class Distance(BaseLayer):
         return (1,)
 
     def forward(self, ctx: LayerContext) -> None:
-        """Enqueue the distance."""
+        """Enqueue the computation of each example's distance between the two inputs."""
         a, b = (as_matrix(x, math.prod(self.shape)) for x in ctx.inputs)
         distance(ctx.engine, a, b, ctx.out)
 

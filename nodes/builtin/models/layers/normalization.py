@@ -27,8 +27,9 @@ from paramserver_kernels.ops.vectors import affine, fill
 class BatchNorm(SameShapeLayer):
     """Batch normalization (Ioffe and Szegedy 2015) of features [F], or per channel of [C, H, W].
 
-    The running mean and variance are model state. They move by `1 - decay` toward the statistics of
-    each minibatch; in BSP, those of each microbatch.
+    The running mean and variance are model state. Each step moves them toward the minibatch's
+    statistics by the fraction `1 - decay`. In BSP, the statistics are computed separately for each
+    microbatch.
 
     Attributes:
         decay: The weight of the old running statistics, as Keras's `momentum`.
@@ -41,7 +42,10 @@ class BatchNorm(SameShapeLayer):
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """The gain `weight`, `bias`, and the running mean and variance as `running` [2, channels]."""
+        """The parameters `weight` (the gain) and `bias`, and the state tensor `running`.
+
+        `running` [2, channels] holds the running mean and variance.
+        """
         channels = self.shape[0]
         return (
             Weight("weight", (channels,), fill=1.0),
@@ -58,7 +62,11 @@ class BatchNorm(SameShapeLayer):
         return 2 * self.shape[0]
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Return the size of the per-example, per-channel sums, or of a frozen layer's constants."""
+        """Return the size of the workspace, which only training needs.
+
+        It holds two sums per example and channel of an image. A frozen layer uses it for three
+        constants per channel instead.
+        """
         return max(2 * rows * self._is_spatial, 3) * self.shape[0] if training else 0
 
     def _buffers(self, ctx: LayerContext) -> tuple[Array, Array]:
@@ -78,7 +86,11 @@ class BatchNorm(SameShapeLayer):
             batch_norm_inference(engine, x, gain, bias, running, out, moments, epsilon=epsilon)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
-        """Enqueue the gradients, and the running statistics' update in place of their gradient."""
+        """Enqueue the gradients with respect to the gain, the bias and the input.
+
+        The running statistics have no gradient. Their place in `ctx.grad_weights` receives the amount
+        to subtract from them instead.
+        """
         engine, (x,), (gain, _, running) = ctx.engine, ctx.inputs, ctx.weights
         if ctx.grad_weights is None:
             self._backward_frozen(ctx, grad_output, grad_inputs)
@@ -104,7 +116,10 @@ class BatchNorm(SameShapeLayer):
     def _backward_frozen(
         self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads
     ) -> None:
-        """Scale the gradient as the forward pass scaled the input, without its mean and bias."""
+        """Enqueue the input gradient of a frozen layer, which is `grad_output * gain / std`.
+
+        This reuses the inference kernel, with the running variance but a mean and a bias of zero.
+        """
         if (grad_input := grad_inputs[0]) is None:
             return
         engine, (gain, _, running), channels = ctx.engine, ctx.weights, self.shape[0]
@@ -137,7 +152,7 @@ class LayerNorm(SameShapeLayer):
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """The gain `weight` and `bias`, each with one element per feature."""
+        """The parameters `weight` (the gain) and `bias`, each with one element per feature."""
         return Weight("weight", self.shape[-1:], fill=1.0), Weight("bias", self.shape[-1:])
 
     def saved_size(self, rows: int) -> int:
@@ -145,7 +160,7 @@ class LayerNorm(SameShapeLayer):
         return 2 * rows * math.prod(self.shape[:-1])
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Return the size of the buffer that receives the unused weight gradients when frozen."""
+        """Return the size of the workspace that receives a frozen layer's unused weight gradients."""
         return 2 * self.shape[-1] if training else 0
 
     def _moments(self, ctx: LayerContext) -> Array:

@@ -14,24 +14,28 @@ from paramserver_kernels.ops.vectors import fill
 
 @dataclass(frozen=True)
 class _Gather(BaseLayer):
-    """A layer whose output is a view of its input that covers every element."""
+    """A layer that copies a strided view of its input to its output.
+
+    The view must select every input element at least once, so that the backward pass writes the whole
+    input gradient.
+    """
 
     inputs: Shape
 
     @property
     @abstractmethod
     def view(self) -> View:
-        """The view of one example."""
+        """The strided view of one example's input that forms its output."""
 
     def _view(self, ctx: LayerContext) -> View:
         return self.view.batched(ctx.out.shape[0], math.prod(self.inputs))
 
     def forward(self, ctx: LayerContext) -> None:
-        """Enqueue the copy."""
+        """Enqueue a copy of the input's view to the output."""
         gather(ctx.engine, ctx.inputs[0], self._view(ctx), ctx.out)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
-        """Enqueue the copy of the gradient in the opposite direction."""
+        """Enqueue the input gradient, by scattering `grad_output` back through the view."""
         if (grad_input := grad_inputs[0]) is not None:
             scatter(ctx.engine, grad_output, self._view(ctx), grad_input.out)
 
@@ -49,7 +53,7 @@ class Permute(_Gather):
 
     @property
     def view(self) -> View:
-        """The input with permuted strides."""
+        """A view of the input whose strides are permuted by `axes`."""
         strides = contiguous_strides(self.inputs)
         return View(self.outputs, tuple(strides[axis] for axis in self.axes))
 
@@ -62,12 +66,12 @@ class Reverse(_Gather):
 
     @property
     def outputs(self) -> Shape:
-        """The input's shape."""
+        """The output shape, which is the same as the input shape."""
         return self.inputs
 
     @property
     def view(self) -> View:
-        """The input with one negated stride."""
+        """A view of the input that runs backward along `axis`, by means of a negative stride."""
         strides = list(contiguous_strides(self.inputs))
         offset = (self.inputs[self.axis] - 1) * strides[self.axis]
         strides[self.axis] *= -1
@@ -82,12 +86,12 @@ class Repeat(_Gather):
 
     @property
     def outputs(self) -> Shape:
-        """The input's shape times the factors."""
+        """The output shape, in which each axis of the input is multiplied by its factor."""
         return tuple(size * factor for size, factor in zip(self.inputs, self.factors, strict=True))
 
     @property
     def view(self) -> View:
-        """The input with an axis of stride 0 after each axis."""
+        """A view of the input in which each axis is followed by a repeating axis of stride 0."""
         shape = (size for pair in zip(self.inputs, self.factors, strict=True) for size in pair)
         strides = (step for stride in contiguous_strides(self.inputs) for step in (stride, 0))
         return View(tuple(shape), tuple(strides))
@@ -95,7 +99,7 @@ class Repeat(_Gather):
 
 @dataclass(frozen=True)
 class Pad(BaseLayer):
-    """Surrounds the input with zeros; `widths` has (before, after) for each axis."""
+    """Pads the input with zeros. `widths` holds the padding (before, after) for each axis."""
 
     inputs: Shape
     widths: tuple[tuple[int, int], ...]
@@ -111,17 +115,17 @@ class Pad(BaseLayer):
         return View(self.inputs, strides, offset).batched(ctx.out.shape[0], math.prod(self.outputs))
 
     def forward(self, ctx: LayerContext) -> None:
-        """Enqueue the zeros and the copy."""
+        """Fill the output with zeros, and copy the input into its interior."""
         fill(ctx.engine, ctx.out, 0.0)
         scatter(ctx.engine, ctx.inputs[0], self._interior(ctx), ctx.out)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
-        """Enqueue a copy of the gradient's interior."""
+        """Enqueue the input gradient, which is `grad_output` without the padding."""
         if (grad_input := grad_inputs[0]) is not None:
             gather(ctx.engine, grad_output, self._interior(ctx), grad_input.out)
 
 
 def broadcast_view(source: Shape, target: Shape) -> View:
-    """Return the view of `source` that repeats its axes of size 1 to the sizes of `target`."""
+    """Return a view that broadcasts an array of shape `source` to the shape `target`."""
     strides = zip(source, contiguous_strides(source), strict=True)
     return View(target, tuple(stride if size > 1 else 0 for size, stride in strides))

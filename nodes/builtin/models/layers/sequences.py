@@ -180,10 +180,10 @@ class Recurrent(BaseLayer):
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """`weight` (W), `bias` (b) and `recurrent` (U).
+        """The parameters, named after the equations in `paramserver_kernels.ops.recurrent`.
 
-        A GRU also has `candidate` (V) and, with `reset_after`, `recurrent_bias` (c) and
-        `candidate_bias` (d).
+        Every cell has `weight` (W), `bias` (b) and `recurrent` (U). A GRU also has `candidate` (V) and,
+        with `reset_after`, `recurrent_bias` (c) and `candidate_bias` (d).
         """
         names = ("weight", "bias", "recurrent", "candidate", "recurrent_bias", "candidate_bias")
         shapes = self.cell.weight_shapes(self.features, self.units)
@@ -224,7 +224,10 @@ class Recurrent(BaseLayer):
 
 @dataclass(frozen=True)
 class Mask(BaseLayer):
-    """Maps [steps] or [steps, features] to [steps]: 0 where all features equal `value`, else 1."""
+    """Computes a padding mask [steps] from a sequence [steps] or [steps, features].
+
+    The mask is 0 at the time steps whose features all equal `value`, and 1 at the others.
+    """
 
     inputs: Shape
     value: float
@@ -235,12 +238,12 @@ class Mask(BaseLayer):
         return self.inputs[:1]
 
     def forward(self, ctx: LayerContext) -> None:
-        """Enqueue the comparison."""
+        """Enqueue the comparison of each time step's features with `value`."""
         x = as_matrix(ctx.inputs[0], math.prod(self.inputs[1:]))
         any_differs(ctx.engine, x, self.value, ctx.out.view(0, (ctx.out.size,)))
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
-        """Enqueue a gradient of zero."""
+        """Set the input's gradient to zero, because the mask is not differentiable."""
         _zero_grads(ctx, grad_inputs)
 
 
@@ -265,7 +268,7 @@ class Attention(BaseLayer):
         return self.steps, self.units
 
     def saved_size(self, rows: int) -> int:
-        """Return the size of the softmax values saved for the backward pass."""
+        """Return the size of the saved log-sum-exp of each query's attention scores."""
         return attention_saved_size(rows, self.steps, self.heads)
 
     def forward(self, ctx: LayerContext) -> None:

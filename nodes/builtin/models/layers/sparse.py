@@ -19,11 +19,13 @@ from paramserver_kernels.ops import sparse
 
 @dataclass(frozen=True)
 class SparseLayer(BaseLayer):
-    """A layer without input arrays: it reads `LayerContext.rows`.
+    """The base class of the layers that read an example's ids and their rows in a sparse table.
+
+    Such a layer has no input arrays. It finds the ids and the rows in `LayerContext.rows`.
 
     Attributes:
         table: The name of its sparse table.
-        spec: That table's width, optimizer and limits. The run replaces its seed.
+        spec: The table's row width, optimizer and limits. `Model.row_specs` sets its seed for a run.
     """
 
     table: str
@@ -35,11 +37,14 @@ class SparseLayer(BaseLayer):
 
 @dataclass(frozen=True)
 class SparseBag(SparseLayer):
-    """The weighted sum of an example's rows; with factors, a factorization machine (Rendle 2010).
+    """An embedding bag, which computes the weighted sum of the table rows of an example's ids.
+
+    If the rows also have factors, the layer is a factorization machine (Rendle 2010).
 
     Attributes:
         bag: The number of units and factors, and the pooling.
-        width: The number of outputs: zeros, followed by the units.
+        width: The number of output columns. If it exceeds the number of units, the first columns are
+            zero.
         bias: Whether a dense bias is added.
     """
 
@@ -54,11 +59,11 @@ class SparseBag(SparseLayer):
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """`bias` [units], if there is one."""
+        """The dense parameters, which are `bias` [units] if the layer has a bias."""
         return (Weight("bias", (self.bag.units,)),) if self.bias else ()
 
     def saved_size(self, rows: int) -> int:
-        """Return the size of the summed factors."""
+        """Return the size of each example's sums of factors, which the backward pass needs."""
         return rows * self.bag.units * self.bag.rank
 
     def _sums(self, ctx: LayerContext) -> Array | None:
@@ -66,7 +71,7 @@ class SparseBag(SparseLayer):
         return ctx.saved.view(0, shape) if self.bag.rank else None
 
     def forward(self, ctx: LayerContext) -> None:
-        """Enqueue the sums."""
+        """Enqueue the weighted sum of each example's rows, with any interactions and bias."""
         (bags, table, _), bias = self._arrays(ctx), ctx.weights[0] if self.bias else None
         sparse.embedding_bag(
             ctx.engine, self.bag, bags, table, ctx.out, bias=bias, sums=self._sums(ctx)
@@ -85,7 +90,10 @@ class SparseBag(SparseLayer):
 
 @dataclass(frozen=True)
 class SparseEmbedding(SparseLayer):
-    """The weighted rows of an example's first `length` ids, padded with zeros."""
+    """Looks up the table rows of an example's first `length` ids, each scaled by the id's value.
+
+    If the example has fewer ids, the rest of the output is zero.
+    """
 
     length: int
 
@@ -108,10 +116,14 @@ class SparseEmbedding(SparseLayer):
 
 @dataclass(frozen=True)
 class Interactions(BaseLayer):
-    """The pairwise interactions of a factorization machine, of embeddings [fields, units, rank].
+    """Computes the pairwise interaction term of a factorization machine from embeddings.
+
+    The input has the shape [fields, units, rank]. For each unit, the output is the sum of the dot
+    products of all pairs of fields.
 
     Attributes:
-        width: The number of outputs: zeros, followed by the units.
+        width: The number of output columns. If it exceeds the number of units, the first columns are
+            zero.
     """
 
     width: int

@@ -1,4 +1,4 @@
-"""Layers that apply another layer in a modified way."""
+"""Layers that wrap another layer, to apply it to each time step or without some of its weights."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ _TRAITS = ("activation", "fuses_activation_grad", "needs_output", "uses_batch_st
 
 @dataclass(frozen=True)
 class Wrapper(BaseLayer):
-    """A layer with the activation and the other traits of the `layer` that it applies."""
+    """The base class of the layers that wrap another `layer`.
+
+    A wrapper copies the wrapped layer's `activation`, and the flags that describe its passes.
+    """
 
     layer: BaseLayer
 
@@ -25,13 +28,16 @@ class Wrapper(BaseLayer):
 
 @dataclass(frozen=True)
 class TimeDistributed(Wrapper):
-    """Applies a layer to each index of its inputs' first axis, as if those were examples."""
+    """Applies a layer to each time step of its inputs, treating the steps as separate examples.
+
+    The time steps are the first axis of an example.
+    """
 
     steps: int
 
     @property
     def outputs(self) -> Shape:
-        """The layer's output shape, after an axis of `steps`."""
+        """The output shape, which is `steps` followed by the wrapped layer's output shape."""
         return (self.steps, *self.layer.outputs)
 
     @property
@@ -40,11 +46,11 @@ class TimeDistributed(Wrapper):
         return self.layer.weights
 
     def saved_size(self, rows: int) -> int:
-        """Return what the layer saves for all steps."""
+        """Return the number of elements that the wrapped layer saves for all time steps."""
         return self.layer.saved_size(rows * self.steps)
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Return the layer's workspace for all steps."""
+        """Return the size of the wrapped layer's workspace for all time steps."""
         return self.layer.scratch_size(rows * self.steps, training=training)
 
     def _context(self, ctx: LayerContext) -> LayerContext:
@@ -66,7 +72,9 @@ def _fold(array: Array) -> Array:
 
 def time_distributed(layer: BaseLayer, steps: int) -> BaseLayer:
     """Return a layer that applies `layer` to each of `steps` time steps."""
-    if isinstance(layer, Dropout):  # its random numbers are keyed by the example's row
+    if isinstance(layer, Dropout):
+        # Dropout keys its random numbers by an example's position in the epoch. Treating the time
+        # steps as examples would shift those positions, so all steps stay within one example.
         noise = layer.noise_shape and (steps, *layer.noise_shape)
         return Dropout((steps, *layer.shape), layer.rate, noise)
     return TimeDistributed(layer, steps)
@@ -74,7 +82,11 @@ def time_distributed(layer: BaseLayer, steps: int) -> BaseLayer:
 
 @dataclass(frozen=True)
 class WithoutWeights(Wrapper):
-    """Applies a layer whose `omitted` weights are constants: a bias of 0, or a gain of 1."""
+    """Applies a layer with some of its weights replaced by constants.
+
+    The weights named in `omitted` are not parameters of the model. They keep their initial values,
+    which are 0 for a bias and 1 for a gain.
+    """
 
     omitted: frozenset[str]
 
@@ -85,7 +97,7 @@ class WithoutWeights(Wrapper):
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """The layer's other weights."""
+        """The wrapped layer's weights, except for the omitted ones."""
         return tuple(weight for weight in self.layer.weights if weight.name not in self.omitted)
 
     @property
@@ -93,11 +105,14 @@ class WithoutWeights(Wrapper):
         return [weight for weight in self.layer.weights if weight.name in self.omitted]
 
     def saved_size(self, rows: int) -> int:
-        """Return what the layer saves, plus the constants and their unused gradients."""
+        """Return the wrapped layer's saved size, plus room for the omitted weights.
+
+        Each omitted weight needs one array for its constant value, and one for its unused gradient.
+        """
         return self.layer.saved_size(rows) + 2 * sum(weight.size for weight in self._constants)
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Return the layer's workspace."""
+        """Return the size of the wrapped layer's workspace."""
         return self.layer.scratch_size(rows, training=training)
 
     def _context(self, ctx: LayerContext) -> LayerContext:
@@ -112,7 +127,7 @@ class WithoutWeights(Wrapper):
         return replace(ctx, weights=weights, grad_weights=given, saved=ctx.saved.view(0, (size,)))
 
     def forward(self, ctx: LayerContext) -> None:
-        """Enqueue the constants and the layer's forward pass."""
+        """Fill the omitted weights with their constants, and enqueue the wrapped forward pass."""
         inner = self._context(ctx)
         for weight, array in zip(self.layer.weights, inner.weights, strict=True):
             if weight.name in self.omitted:

@@ -16,7 +16,7 @@ METHOD_KEYS: dict[str, Method] = {
     **dict.fromkeys(("hidden", "k", "persistent", "chains", "sparsity", "sparsity_cost"), "rbm"),
     "corruption": "autoencoder",
 }
-"""The keys that apply to only one method."""
+"""The keys that apply to only one pretraining method, each mapped to that method."""
 
 T = TypeVar("T")
 

@@ -24,18 +24,24 @@ from paramserver.config.spec.table import Optimizer, OptimizerPhase
 T = TypeVar("T")
 
 MAX_LAYERS = 64
-"""The limit on pretrained layers, each of which has an entry in the run specification."""
+"""The maximum number of pretrained layers. Each adds an entry to the run's specification."""
 
 HIDDEN_UNITS: dict[str, UnitType] = {
     **dict.fromkeys(("sigmoid", "tanh", "hardtanh"), "binary"),
     "identity": "gaussian",
 }
-"""The default hidden unit type for a layer's activation; "rectified" if not listed."""
+"""The default type of a layer's hidden units, by the layer's activation.
+
+Activations that are not listed get "rectified" units.
+"""
 VISIBLE_UNITS: dict[str, UnitType] = {
     "sigmoid": "binary",
     **dict.fromkeys(("relu", "softplus"), "rectified"),
 }
-"""The default visible unit type for the previous layer's activation; "gaussian" if not listed."""
+"""The default type of a layer's visible units, by the previous layer's activation.
+
+Activations that are not listed get "gaussian" units.
+"""
 UNIT_INTERVAL_TYPES: tuple[UnitType, ...] = ("binary", "softmax", "continuous")
 """The unit types that require values in [0, 1]."""
 
@@ -92,7 +98,10 @@ class PretrainingStage:
 
     @property
     def is_binary(self) -> bool:
-        """True for an RBM with binary visible and hidden units, which reports a pseudo-likelihood."""
+        """True if the stage is an RBM with binary visible and hidden units.
+
+        Only such a stage reports a pseudo-likelihood.
+        """
         return self.method == "rbm" and self.visible == self.hidden == "binary"
 
 
@@ -208,7 +217,10 @@ class Pretraining:
         return _merge_spans(tensor for tensor in trainable if tensor not in self.frozen_tensors)
 
     def initial_weights(self, seed: int) -> Floats:
-        """Return the initial weights, float32 [model.size]; each decoder is its encoder transposed."""
+        """Return the initial weights, float32 [model.size].
+
+        With `unroll`, each decoder layer's weight starts as the transpose of its encoder's weight.
+        """
         weights = self.model.initial_weights(seed)
         for stage in self.stages:
             if stage.decoder_weight is not None:
@@ -238,7 +250,10 @@ def _dense_layers(model: Model) -> list[int]:
 
 
 def _pretrained_layers(model: Model, dense: Sequence[int], *, unroll: bool) -> list[int]:
-    """Return the vertices to pretrain: all hidden dense layers or, with `unroll`, the first half."""
+    """Return the indices of the vertices to pretrain.
+
+    These are all hidden dense layers or, with `unroll`, the first half of the dense layers.
+    """
     if not unroll:
         hidden = [index for index in dense if index not in model.output_vertices]
         if not hidden:
@@ -260,9 +275,10 @@ def _pretrained_layers(model: Model, dense: Sequence[int], *, unroll: bool) -> l
 
 
 def _check_layers(model: Model, pretrained: Sequence[int], biased: Sequence[int]) -> None:
-    """Raise ModelError if there are too many layers to pretrain, or one has an unsupported key.
+    """Raise ModelError if the model's layers cannot be pretrained.
 
-    The vertices `biased` are those whose bias pretraining uses.
+    There must be at most `MAX_LAYERS` vertices in `pretrained`, and none may have `max_norm` or an
+    activation that is not fused. Every vertex in `biased` must have a bias.
     """
     if len(pretrained) > MAX_LAYERS:
         raise ModelError(f"pretrain: {len(pretrained)} layers exceed the limit of {MAX_LAYERS}")
@@ -284,7 +300,7 @@ def _check_layers(model: Model, pretrained: Sequence[int], biased: Sequence[int]
 
 
 def _unfreeze(config: ModelConfig, frozen: Sequence[str]) -> ModelConfig:
-    """Return `config` with the named layers unfrozen; raise ModelError if one is inside a block."""
+    """Return `config` with the named layers unfrozen, or raise ModelError if one is in a block."""
     names = [layer.name or str(index) for index, layer in enumerate(config.layers)]
     for name in frozen:
         if name not in names:

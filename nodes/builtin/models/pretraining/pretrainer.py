@@ -43,7 +43,12 @@ class Pretrainer:
         self._host_chain_rng_state = np.zeros(4, np.int32)
 
     def replay_key(self, index: int | None, share: MicrobatchInfo) -> Hashable:
-        """Return the cache key of a recorded step: all that it depends on except the batch size."""
+        """Return a key that is equal for pretraining steps that can share one recording of launches.
+
+        The key consists of the stage. With persistent chains it also identifies the microbatch, because
+        that determines which chains the launches advance. The caller adds the batch size and the
+        buffers to the key.
+        """
         if index is None or self._stages[index].chains is None:
             return index
         return index, share.microbatch, share.microbatches, share.examples
@@ -51,11 +56,12 @@ class Pretrainer:
     def set_rng_streams(
         self, index: int, state: npt.NDArray[np.int32], seed: int, share: MicrobatchInfo
     ) -> None:
-        """Set the random state of a stage's next step.
+        """Upload the random state for the next step of the stage `index`.
 
-        `state`, from `paramserver_kernels.ops.random.rng_state`, is for the minibatch's examples.
-        The state of persistent chains derives from `seed`, the step and the microbatch's first
-        chain.
+        `state` is the result of `paramserver_kernels.ops.random.rng_state` for the minibatch's
+        examples. Persistent chains belong to no example, so they get a second state. Their random
+        numbers are keyed by `seed`, the step and the chain's index, instead of by the epoch and the
+        example's position.
         """
         self._rng_state.put(state)
         if self._stages[index].chains is not None:

@@ -21,8 +21,9 @@ from paramserver_kernels.ops.vectors import add_row, affine, difference, fill
 
 
 class Rbm:
-    """Trains one dense layer as an RBM whose visible units are its inputs and hidden units its
-    outputs.
+    """Trains one dense layer as a restricted Boltzmann machine.
+
+    The layer's inputs are the visible units, and its outputs are the hidden units.
 
     The weight gradient is the negative (model) phase minus the positive (data) phase, computed as a
     single matrix product of row-wise stacked matrices: `[v_data; v_model].T @ [-h_data; h_model]`.

@@ -20,7 +20,7 @@ FIRST_STREAM_ID = 1 << 20
 def chain_rows(stage: PretrainingStage, share: MicrobatchInfo) -> Span:
     """Return the rows of the RBM's Gibbs chains that this microbatch advances.
 
-    Empty unless persistent contrastive divergence (Tieleman 2008) is enabled.
+    The range is empty unless persistent contrastive divergence (Tieleman 2008) is enabled.
     """
     count = stage.chains.shape[0] if stage.chains is not None else 0
     return Span(0, count).split(share.microbatches)[share.microbatch]
@@ -76,7 +76,11 @@ class ReconstructionLoss:
 
 
 def copy_decoder_gradient(engine: Engine, stage: PretrainingStage, gradient: Array) -> None:
-    """In an unrolled autoencoder, give the decoder the transposed gradient of its encoder's weight."""
+    """Set the gradient of the decoder's weight to the transposed gradient of the encoder's weight.
+
+    This keeps the two weights tied during pretraining. The function does nothing unless the model is an
+    unrolled autoencoder.
+    """
     if stage.decoder_weight is None:
         return
     (inputs, units), decoder_weight = stage.weight.shape, stage.decoder_weight

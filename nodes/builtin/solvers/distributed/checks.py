@@ -9,7 +9,7 @@ from paramserver.config.spec.table import Hyperparameters
 from paramserver.errors import ConfigurationError
 
 MIN_SOLVER_BATCH = 1000
-"""A solver overfits minibatches smaller than this."""
+"""The batch size below which the user is warned that a solver would overfit each minibatch."""
 
 
 def check_solver(recipe: Recipe, model: Model, dataset: Dataset) -> list[str]:

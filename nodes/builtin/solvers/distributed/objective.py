@@ -1,4 +1,4 @@
-"""The objective of a batch optimizer; each evaluation is one BSP step of the workers."""
+"""The objective function of a solver. Each evaluation is one BSP step of the workers."""
 
 from __future__ import annotations
 
@@ -18,14 +18,19 @@ A = TypeVar("A")
 L2_MASK = "penalized"
 """Name of the shard vector that is 1 for weights with an L2 penalty, and 0 elsewhere."""
 TIMEOUT_FACTOR = 2
-"""Request timeout as a multiple of ``recovery_timeout``, so that the run's own error comes first."""
+"""The timeout of the solver's requests, as a multiple of the run's ``recovery_timeout``.
+
+It is longer than that timeout, so that a run that cannot recover fails with its own error before a
+request of the solver times out.
+"""
 
 
 class Stopped(Exception):
     """The run is stopping, so the objective cannot be evaluated again.
 
-    ``over`` is True if it has already ended: the last evaluation is incomplete and the table is
-    read-only.
+    Attributes:
+        over: True if the run has already ended. The last evaluation is then incomplete, and the table
+            is read-only.
     """
 
     def __init__(self, *, over: bool = False) -> None:
@@ -34,8 +39,10 @@ class Stopped(Exception):
 
 
 class RunObjective:
-    """The loss summed over a minibatch, plus ``l2`` / 2 times the squared norm of the non-bias
-    weights.
+    """The objective that a run's solver minimizes, evaluated by the run's workers.
+
+    It is the loss summed over a minibatch, plus ``l2`` / 2 times the squared norm of the weights other
+    than biases.
 
     Args:
         spec: The run.
@@ -62,11 +69,14 @@ class RunObjective:
         self._stopped: Stopped | None = None
 
     def next_minibatch(self) -> None:
-        """Evaluate the next point on the next minibatch."""
+        """Make the next evaluation, and those after it, use the next minibatch."""
         self._moves = True
 
     async def begin(self, *, used: bool) -> None:
-        """Wait for the run's first step; if ``used``, its loss serves as the first evaluation.
+        """Wait for the step that the workers compute on their own when a run starts or resumes.
+
+        If ``used`` is True, the first call of `evaluate` returns this step's loss instead of starting
+        another step. Otherwise the step's result is discarded.
 
         Raises:
             Stopped: The run is stopping.
@@ -99,8 +109,9 @@ class RunObjective:
         return loss + self._l2 / 2 * square
 
     async def mean_loss(self, point: str, objective: float) -> float:
-        """Return the mean loss per example at ``point``, by removing the penalty from its
-        ``objective``.
+        """Return the mean loss per example at the vector ``point``.
+
+        ``objective`` is the objective's value at that point, from which the L2 penalty is subtracted.
         """
         masked = f"{point} penalty"
         made = {masked: {f"{point}*{L2_MASK}": 1.0}}
@@ -121,8 +132,9 @@ class RunObjective:
         return found.loss if found.loss < OVERFLOW_LOSS else math.inf
 
     async def begin_step(self, point: str, *, over: bool = False) -> None:
-        """Copy vector ``point`` into the weights and start the next step, or end training if
-        ``over``.
+        """Copy the vector ``point`` into the table's weights, and let the workers start the next step.
+
+        If ``over`` is True, training ends with these weights instead.
         """
         await self._vectors.compute({WEIGHTS: {point: 1.0}})
         moves, self._moves = self._moves, False

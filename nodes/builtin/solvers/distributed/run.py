@@ -1,4 +1,4 @@
-"""The loop of a batch optimizer; each of its passes over a minibatch is one step of the run."""
+"""The loop that trains a run with a solver. Each pass over a minibatch is one step of the run."""
 
 from __future__ import annotations
 
@@ -42,11 +42,10 @@ def pass_budget(spec: RunSpec) -> int:
 
 
 class RecipeSolver:
-    """Runs the solver that ``train.solver`` names; implements `paramserver.training.task.RunSolver`.
+    """Runs the solver that a recipe's ``train.solver`` names.
 
-    Checkpoints are taken between iterations and include the solver's state, so a resumed run
-    continues
-    exactly where it stopped.
+    This class implements `paramserver.training.task.RunSolver`. Checkpoints are taken between
+    iterations and include the solver's state, so a resumed run continues exactly where it stopped.
     """
 
     def __init__(
@@ -69,7 +68,7 @@ class RecipeSolver:
         self.weights: Floats | None = None
 
     def checkpoint_next(self, save: Callable[[], Awaitable[None]]) -> None:
-        """Await ``save`` after the solver's next iteration."""
+        """Request a checkpoint. The solver awaits ``save`` after it completes its next iteration."""
         self._save = save
 
     def write_state(self, directory: Path) -> None:
@@ -121,7 +120,7 @@ class RecipeSolver:
     async def _solve(
         self, objective: RunObjective, vectors: TableVectors, state: SolverState | None
     ) -> None:
-        """Minimize over successive minibatches until the pass budget is spent.
+        """Minimize the objective on one minibatch after another, until the run's passes are used up.
 
         Raises:
             Stopped: The run is stopping.
@@ -190,7 +189,10 @@ class RecipeSolver:
                 return LineGradientDescent()
 
     def _l2_mask(self) -> Floats:
-        """Return a vector with 1 for each weight, and 0 for biases and non-trainable state."""
+        """Return a vector that marks the elements to which the L2 penalty applies.
+
+        It is 1 for trainable weights, and 0 for biases and non-trainable state.
+        """
         found = np.zeros(self._spec.table.size, np.float32)
         for start, stop in self._spans():
             found[start:stop] = 1

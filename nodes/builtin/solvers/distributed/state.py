@@ -1,4 +1,4 @@
-"""A solver's state in a checkpoint, stored as the safetensors file `FILE`."""
+"""Saving and loading a solver's state, which is one safetensors file in a checkpoint."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class SolverState:
 
     @classmethod
     def read(cls, folder: Path) -> SolverState | None:
-        """Read the state from a checkpoint directory; return None if it has none.
+        """Read the state from a checkpoint directory, or return None if it holds no solver state.
 
         Raises:
             BadCheckpoint: The file is corrupt.
