@@ -104,7 +104,7 @@ def infer_source(path: Path) -> SourceFormat | None:
     """Return the `data.source` implied by a path's suffix, or None if the suffix is unknown.
 
     Text formats may be compressed: rows.csv.gz is CSV. A folder or a glob pattern that holds only
-    tables of one format has that format.
+    tabular files of one format has that format.
     """
     source = _source_by_suffix(path)
     if source not in TABULAR_FORMATS:
@@ -178,23 +178,23 @@ class DataConfig(Section):
         source: A built-in dataset (`"digits"`, `"iris"`, `"mnist"`) or the format of `path`
             (`"csv"`, `"jsonl"`, `"parquet"`, `"libsvm"`, `"npz"`, `"images"`, `"text"`). By default
             it is inferred from the suffix of `path`; no suffix means `"images"`.
-        path: The data file or directory. A table can also be a glob pattern or a folder of parts.
+        path: The data file or directory. Tabular data can also be a glob pattern or a folder of parts.
             For `"images"`, a directory with one subdirectory of images or videos per
             class. For `"mnist"`, the directory with its four files; by default they are downloaded.
             For `"text"`, a file or a directory of `.txt` files; by default Tiny Shakespeare is
             downloaded. This and the other paths may be in an object store: `s3://bucket/key`.
         root: A directory to search for relative paths that are not in the current directory. Also
             set by the environment variable `PARAMSERVER_DATA`.
-        sql: A SELECT statement, in DuckDB's dialect, whose result is the table to train on. It calls
-            the table in `path` (and in `test_path` and `validation_path`) `data`, and other files
+        sql: A SELECT statement, in DuckDB's dialect, whose result is the data to train on. It calls
+            the data in `path` (and in `test_path` and `validation_path`) `data`, and other files
             by their quoted paths. It runs only where training is started.
-        label: The label column of a table, by name or zero-based index. Negative indices count from
-            the end.
+        label: The label column of tabular data, by name or zero-based index. Negative indices count
+            from the end.
         header: Whether the first line of a CSV file has the column names. `"auto"` detects it.
         classes: The number of classes; by default the number of distinct training labels. If set,
             integer labels are used as class indices.
-        class_names: The classes of a table or an `.npz` file, in the order of the model's outputs.
-            By default they are the sorted labels. A label may also be an index into them.
+        class_names: The classes of tabular data or of an `.npz` file, in the order of the model's
+            outputs. By default they are the sorted labels. A label may also be an index into them.
         example_shape: The shape of one example that a pretrained model expects. Arrays must have
             it or be flat, and channels-last images are not transposed.
         test: The fraction of rows to hold out for testing, stratified by class. Ignored if the data
@@ -218,14 +218,14 @@ class DataConfig(Section):
             right. `"train"` augments the training split, `"all"` every split.
         reconstruct: Use the preprocessed features as regression targets instead of the labels, to
             train an autoencoder.
-        columns: The feature columns of a table, by name or index. By default all but the label.
-        drop: Columns of a table to exclude, by name or index.
+        columns: The feature columns of tabular data, by name or index. By default all but the label.
+        drop: Columns of tabular data to exclude, by name or index.
         pipeline: The preprocessing steps, in order. Columns that they leave unencoded get default
             steps for their type.
-        sparse: Turn a table's categories, text and sparse rows into ids for a sparse model, instead of
+        sparse: Turn the data's categories, text and sparse rows into ids for a sparse model, instead of
             features from vocabularies of bounded size. By default true if the model has a sparse
             layer; without a model, the data decides.
-        missing: What to do with missing values in a table. `"impute"` leaves them to the pipeline,
+        missing: What to do with missing values in tabular data. `"impute"` leaves them to the pipeline,
             `"error"` rejects the file, and `"drop"` leaves out the row, also if its label is missing.
         on_error: What to do with malformed rows, invalid values and unreadable files. `"error"`
             rejects the data and lists the bad files; `"skip"` leaves them out and says how many.
@@ -298,9 +298,9 @@ class DataConfig(Section):
         if self.path is not None and self.kind != _source_by_suffix(self.path):
             self._set_default("source", self.kind)  # peers cannot look into the folder
         if self.sql is not None and self.kind not in TABULAR_FORMATS:
-            raise field_error("sql", f"applies only to tables, not {self.kind}")
+            raise field_error("sql", f"applies only to tabular data, not {self.kind}")
         if self.sparse and self.kind not in TABULAR_FORMATS:
-            raise field_error("sparse", f"applies only to tables, not {self.kind}")
+            raise field_error("sparse", f"applies only to tabular data, not {self.kind}")
         if self.kind == "text":
             self._set_default("test", 0.0)
             if self.validation_path is None:
@@ -339,7 +339,9 @@ class DataConfig(Section):
             )
         if (names := self.class_names) is not None:
             if self.task == "regression" or self.kind not in (*TABULAR_FORMATS, "npz"):
-                raise field_error("class_names", "applies only to classes in tables and .npz files")
+                raise field_error(
+                    "class_names", "applies only to classes in tabular data and .npz files"
+                )
             if len({label_key(name) for name in names} - {""}) != (self.classes or len(names)):
                 raise field_error("class_names", "must have one distinct name for each class")
 

@@ -20,7 +20,7 @@ from nodes.builtin.data.config import Task
 from nodes.builtin.data.encoded import Features, IdBatch, Labels
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.transforms.scaling import Transform
-from paramserver.base.arrays import Doubles, Floats
+from paramserver.base.arrays import Floats
 from paramserver.base.wording import pluralize
 
 PIXEL_SCALE = 1.0 / 255.0
@@ -185,12 +185,6 @@ class Dataset:
     def examples(self) -> int:
         """The number of training examples per epoch."""
         return self.manifest.windows or len(self.train)
-
-    @property
-    def test_targets(self) -> Labels | Doubles:
-        """The test labels, or the test regression targets in their original units."""
-        target = self.schema.target
-        return self.test_y if target is None else target.inverse(self.test_y)
 
     @property
     def scale(self) -> float:

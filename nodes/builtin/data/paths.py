@@ -1,4 +1,4 @@
-"""Finds the files of a table that is given as a glob pattern or as a folder of parts."""
+"""Finds the files of tabular data that is given as a glob pattern or as a folder of parts."""
 
 from __future__ import annotations
 

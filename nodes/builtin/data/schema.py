@@ -14,7 +14,7 @@ from nodes.builtin.data.transforms.target import TargetScale
 
 @dataclass(frozen=True)
 class TabularSchema:
-    """The table that a model was trained on, and how its rows become features.
+    """The data that a model was trained on, and how its rows become features.
 
     Attributes:
         pipeline: The `FittedPipeline` as JSON. Workers never parse it, so they need no Arrow.
@@ -23,7 +23,7 @@ class TabularSchema:
         label: The label column, one of `names`.
         named: False if the file had no header; `names` are then "0", "1", ….
         decimal_comma: Numbers were written as in 1,5.
-        from_query: The table was the result of `data.sql`.
+        from_query: The data was the result of `data.sql`.
         inherited: The pipeline extends that of a model that was fine-tuned.
         images: The first feature and the shape of each column of images.
     """
@@ -72,7 +72,7 @@ class Schema:
         outputs: The number of classes or regression targets.
         class_names: The class names; empty if the classes are integers from 0.
         transform: The preprocessing of arrays and pixels.
-        tabular: The columns and their preprocessing, if the data was a table.
+        tabular: The columns and their preprocessing, if the data was tabular.
         target: The standardization of the regression targets, or None if they are unscaled.
         positions: The number of labels per example: 1, or the sequence length for text.
         text_labels: True if the labels were an array of strings, so that "1" is predicted as a

@@ -103,8 +103,8 @@ def load_dataset(
 
     Args:
         config: A recipe's `data` section.
-        base: The schema of a model to fine-tune. A table keeps its preprocessing and its classes.
-        choose_sparse: Let a table's content decide instead of `data.sparse`; `Schema.ids` tells how.
+        base: The schema of a model to fine-tune. Tabular data keeps its preprocessing and its classes.
+        choose_sparse: Let the data's content decide instead of `data.sparse`; `Schema.ids` tells how.
 
     Returns:
         The dataset. Its rows are read from the cache on demand.

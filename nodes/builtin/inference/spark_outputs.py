@@ -19,15 +19,15 @@ MAX_EXACT_DOUBLE = 1 << 53
 
 
 class SparkOutputs:
-    """Computes the columns that Spark's evaluators expect from a model of a table.
+    """Computes the columns that Spark's evaluators expect from a model of tabular data.
 
     Raises:
-        ModelError: The model was not trained on a table with column names.
+        ModelError: The model was not trained on tabular data with column names.
     """
 
     def __init__(self, model: TrainedModel) -> None:
         if model.schema.tabular is None or not model.schema.tabular.named:
-            raise ModelError(f"{model.path}: Spark needs a model of a table with column names")
+            raise ModelError(f"{model.path}: Spark needs a model of tabular data with column names")
         self._model, self._tabular = model, model.schema.tabular
 
     @cached_property

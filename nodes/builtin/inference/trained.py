@@ -199,15 +199,16 @@ class TrainedModel:
         The computation runs in float64, so that a row's result does not depend on the rest of the
         batch.
 
-        For a model trained on a table, columns are matched by name and extra ones are ignored.
+        For a model trained on tabular data, columns are matched by name and extra ones are ignored.
         Values that are imputed, clipped or not recognized are counted on stderr.
 
         Args:
             x: Raw features [rows, features], or [rows, *shape] with the example shape used in
-                training, or the path of a file. A model trained on a table also accepts a pandas or
-                Polars data frame, an Arrow table, a dict of columns, a dict of scalars for one row,
-                a list of such dicts, or a list of rows with the training table's columns in order.
-            sql: A query that derives the model's columns from the table, which it calls `data`. The
+                training, or the path of a file. A model trained on tabular data also accepts a pandas
+                or Polars data frame, an Arrow table, a dict of columns, a dict of scalars for one
+                row, a list of such dicts, or a list of rows with the training data's columns in
+                order.
+            sql: A query that derives the model's columns from the data, which it calls `data`. The
                 query used in training is never run implicitly.
 
         Returns:
@@ -221,14 +222,14 @@ class TrainedModel:
         Examples:
             ```python
             model.predict(np.zeros((5, 64)))  # a model trained on 8x8 images
-            model.predict({"age": 31, "city": "Oslo"})  # one row of a table
+            model.predict({"age": 31, "city": "Oslo"})  # one row of tabular data
             ```
         """
         batches = [np.empty((0, self.schema.outputs * self.schema.positions), np.float32)]
         return np.concatenate([*batches, *self.predict_batches(x, sql=sql)])
 
     def predict_batches(self, x: Inputs, *, sql: str | None = None) -> Iterator[Floats]:
-        """Yield the result of `predict` in consecutive batches, for a table larger than memory."""
+        """Yield the result of `predict` in consecutive batches, for tabular data larger than memory."""
         return map(self.postprocess, self.iter_outputs(x, sql=sql))
 
     def predict_classes(self, x: Inputs, *, sql: str | None = None) -> npt.NDArray[Any]:
@@ -298,12 +299,12 @@ class TrainedModel:
     def input_options(
         self, label: str | None = None, header: bool | None = None, sql: str | None = None
     ) -> InputOptions:
-        """Return how to read a table: as in training, but for the arguments that are given.
+        """Return how to read tabular data: as in training, but for the arguments that are given.
 
         Args:
             label: The label column, by name or index.
             header: Whether a CSV file has a header row.
-            sql: A query to run over the table.
+            sql: A query to run over the data.
 
         Raises:
             DataError: The recipe stored in the model file is corrupt.
@@ -325,7 +326,7 @@ class TrainedModel:
         recipe = self.recipe.get("data")
         stored = recipe if isinstance(recipe, dict) else {}
         keys = {key: stored[key] for key in READING_KEYS if key in stored}
-        source = stored.get("source")  # only table formats need the source
+        source = stored.get("source")  # only tabular formats need the source
         keys |= (
             {"source": source, "path": "."} if source in TABULAR_FORMATS else {"source": "digits"}
         )

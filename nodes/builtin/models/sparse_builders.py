@@ -70,7 +70,7 @@ def sparse_embedding(scope: LayerScope, config: LayerConfig) -> Source:
 def _rows_spec(scope: LayerScope, config: LayerConfig, dim: int, init_scale: float) -> RowsSpec:
     if scope.builder.ids is None:
         raise scope.error(
-            f"{config.type} reads ids, but the data has none: use a table with data.sparse = true"
+            f"{config.type} reads ids, but the data has none: use tabular data with data.sparse = true"
         )
     if dim > MAX_DIM:
         raise scope.error(f"a row would have {dim:,} weights, more than {MAX_DIM:,}")

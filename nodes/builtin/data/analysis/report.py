@@ -18,9 +18,9 @@ RARE_CLASS = 0.1
 
 @dataclass
 class ColumnSummary:
-    """One column of a table, or all values of an array.
+    """One column of tabular data, or all values of an array.
 
-    `missing`, `invalid`, `mean`, and the quantiles `min` and `max` cover all rows of a table. The
+    `missing`, `invalid`, `mean`, and the quantiles `min` and `max` cover all rows. The
     rest is from the sample.
 
     Attributes:
@@ -76,10 +76,10 @@ class Analysis:
         rows: The number of examples.
         sampled_rows: The size of the uniform sample that quantiles, histograms and leaks are from.
         task: "classification" or "regression".
-        label: The label column of a table.
+        label: The label column of tabular data.
         shape: The shape of one example as the model sees it; None if nothing can be trained.
         sparse: The model also sees ids, which `shape` does not count.
-        columns: The columns of a table, or a summary of all input values.
+        columns: The columns of tabular data, or a summary of all input values.
         classes: The number of rows of each class, most frequent first.
         leaks: Columns that give the label away.
         warnings: What deserves a look before training, one line each.

@@ -1,4 +1,4 @@
-"""Analyzes a table of any size in two passes: one draws a sample, and one counts."""
+"""Analyzes tabular data of any size in two passes: one draws a sample, and one counts."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from nodes.builtin.data.pipeline.inference import infer_column, infer_formats
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import Ragged, Strings, Tokens, Value, ValueCounts
 from nodes.builtin.data.readers.tabular.cells import is_missing_token
+from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.labels import count_labels, only_numbers
 from nodes.builtin.data.tabular.opening import open_split
@@ -45,7 +45,7 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
         choose_sparse: Decide by the data instead of by `data.sparse`, as training without a model does.
 
     Raises:
-        DataError: The table cannot be parsed, or lacks a column that ``config`` names.
+        DataError: The data cannot be parsed, or lacks a column that ``config`` names.
         NotReady: The disk is full.
     """
     assert config.path is not None
@@ -56,7 +56,7 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
         label = find_column(source, config.label, "data.label")
         features = choose_features(source, label, config)
         text = [*text_columns(config.pipeline, features), *([label] if classes else [])]
-        with source.select(text=text, any_type=True) as data:
+        with source.parse(text=text, any_type=True) as data:
             sample = data.sample(SAMPLE_ROWS)
             analysis = Analysis(data.name, data.rows, len(sample), config.task, label)
             sparse = None if choose_sparse else config.sparse
@@ -155,8 +155,8 @@ def _describe_sample(column: ColumnSummary, value: Value) -> None:
         column.describe_numbers(value.astype(np.float64))
 
 
-def _count(analysis: Analysis, data: TabularData, inputs: Mapping[str, Input]) -> None:
-    """Count missing and invalid values, and replace the sample's mean and range by the table's."""
+def _count(analysis: Analysis, data: ParsedRows, inputs: Mapping[str, Input]) -> None:
+    """Count missing and invalid values, and replace the sample's mean and range by the data's."""
     totals: dict[str, float] = dict.fromkeys(inputs, 0.0)
     absent: Counter[str] = Counter()
     report = ValueCounts(strict=False)

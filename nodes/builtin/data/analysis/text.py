@@ -58,7 +58,7 @@ def _columns(columns: Sequence[ColumnSummary], width: int, blocks: str) -> list[
     ]
     if not wide:
         rows = [[*row[:3], *row[4:]] for row in rows]
-    lines = _table(rows, "<<>><<" if wide else "<<><<", width)
+    lines = _align(rows, "<<>><<" if wide else "<<><<", width)
     if len(columns) > MAX_COLUMNS:
         lines.append(f"and {len(columns) - MAX_COLUMNS:,} more columns: --json lists all")
     return lines
@@ -108,7 +108,7 @@ def _classes(classes: Mapping[str, int], width: int, blocks: str) -> list[str]:
     if len(rows) > MAX_CLASSES:
         half = MAX_CLASSES // 2
         rows[half : 1 - half] = [[f"({len(rows) - MAX_CLASSES + 1:,} more)", "", "", ""]]
-    return _table([["class", "rows", "share", ""], *rows], "<>><", width)
+    return _align([["class", "rows", "share", ""], *rows], "<>><", width)
 
 
 def _training(analysis: Analysis, width: int) -> list[str]:
@@ -125,7 +125,7 @@ def _training(analysis: Analysis, width: int) -> list[str]:
     return lines
 
 
-def _table(rows: Sequence[Sequence[str]], align: str, width: int) -> list[str]:
+def _align(rows: Sequence[Sequence[str]], align: str, width: int) -> list[str]:
     rows = [[_clip(cell, width) for cell in row] for row in rows]
     widths = [max(map(cell_len, cells)) for cells in zip(*rows, strict=True)]
     lines = []

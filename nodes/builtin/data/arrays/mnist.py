@@ -8,8 +8,10 @@ from pathlib import Path
 import numpy as np
 
 from nodes.builtin.data.arrays.assemble import Examples, assemble
+from nodes.builtin.data.arrays.npz import NamedArray, attach_labels, flatten_rows
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
+from nodes.builtin.data.label_encoding import LabelEncoder
 from nodes.builtin.data.readers.idx import find_images_file, find_labels_file, read_idx
 from nodes.errors import DataError
 from paramserver_kernels.device.cache import preferred_directory, user_directory
@@ -19,6 +21,7 @@ MIRRORS = (
     "https://storage.googleapis.com/cvdf-datasets/mnist/",
 )
 # SHA-256 of the decompressed files, because the gzip archives may differ between mirrors.
+# The order is that of the splits, and each file of images is followed by its labels.
 CHECKSUMS = {
     "train-images-idx3-ubyte": "ba891046e6505d7aadcbbe25680a0738ad16aec93bde7f9b65e87a2fc25776db",
     "train-labels-idx1-ubyte": "65a50cbbf4e906d70832878ad85ccda5333a97f0f4c3dd2ef09a8a9eef7101c5",
@@ -39,19 +42,19 @@ def load_mnist(config: DataConfig) -> Dataset:
         DataError: A file is missing, corrupt or inconsistent with the others, or the download fails.
     """
     directory = find_mnist(config)
-    train = _read_split(directory, "train")
-    test = _read_split(directory, "t10k")
-    if train.x.shape[1:] != test.x.shape[1:]:
-        raise DataError(f"{directory}: training and test images differ in size")
-    validation = None
+    files = [_find(directory, name) for name in CHECKSUMS]
     if config.validation_path is not None:
-        images = find_images_file(config.validation_path)
-        validation = _read(images, find_labels_file(images))
-        if train.x.shape[1:] != validation.x.shape[1:]:
+        files.append(find_images_file(config.validation_path))
+        files.append(find_labels_file(files[-1]))
+    digits = LabelEncoder([str(digit) for digit in range(CLASSES)])
+    splits: list[Examples] = []
+    shape: tuple[int, ...] = ()
+    for images, labels in zip(files[::2], files[1::2], strict=True):
+        x, y = read_idx(images, 3), NamedArray(str(labels), read_idx(labels, 1))
+        if x.shape[1:] != (shape := shape or x.shape[1:]):
             raise DataError(f"{images}: image size differs from the training images")
-        validation = _flatten(validation)
-    shape, pixels = tuple(train.x.shape[1:]), config.rescale_pixels is not False
-    splits = _flatten(train), _flatten(test), validation
+        splits.append(attach_labels(flatten_rows(str(images), x), y, digits))
+    pixels = config.rescale_pixels is not False
     return assemble("mnist", config, *splits, outputs=CLASSES, shape=shape, pixels=pixels)
 
 
@@ -74,32 +77,6 @@ def cache_directory() -> Path:
     if cached is not None and all((cached / name).is_file() for name in CHECKSUMS):
         return cached  # a complete cache may be read-only
     return user_directory("cache", "mnist")
-
-
-def _read_split(directory: Path, prefix: str) -> Examples:
-    return _read(
-        _find(directory, f"{prefix}-images-idx3-ubyte"),
-        _find(directory, f"{prefix}-labels-idx1-ubyte"),
-    )
-
-
-def _read(images_path: Path, labels_path: Path) -> Examples:
-    images, labels = read_idx(images_path, 3), read_idx(labels_path, 1)
-    if len(images) != len(labels) or not images.size:
-        raise DataError(
-            f"{images_path}: has {len(images)} images, but the label file has {len(labels)} labels"
-        )
-    out_of_range = np.flatnonzero(labels >= CLASSES)
-    if len(out_of_range):
-        raise DataError(
-            f"{labels_path}: label {labels[out_of_range[0]]} of image {out_of_range[0]} is out of "
-            f"range: expected 0 to {CLASSES - 1}"
-        )
-    return Examples(images, labels.astype(np.int32))
-
-
-def _flatten(rows: Examples) -> Examples:
-    return Examples(np.asarray(rows.x).reshape(len(rows.x), -1), rows.y)
 
 
 def _find(directory: Path, name: str) -> Path:

@@ -142,7 +142,7 @@ def _to_arrays(batch: Any, where: str) -> tuple[npt.NDArray[Any], npt.NDArray[An
         raise DataError(f"data: {where}: expected (x, y), not {type(batch).__name__}{size}")
     if is_frame(batch[0]):  # its columns would be matched by position, and lose their names
         raise DataError(
-            f"data: {where}: x is a table: yield arrays, or tables that include the label column"
+            f"data: {where}: x is a data frame: yield arrays, or data frames with the label column"
         )
     x, y = (to_array(part, f"{name} of {where}") for name, part in zip("xy", batch, strict=True))
     if not x.ndim or not y.ndim or len(x) != len(y):

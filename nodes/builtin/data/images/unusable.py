@@ -17,7 +17,7 @@ def report_unusable(
     """Say which files were skipped, or raise an error that lists them.
 
     Args:
-        source: The directory or the table.
+        source: The name of the directory or of the tabular data.
         problems: The first unusable files, each with what is wrong with it.
         count: The number of unusable files.
         total: The number of all files.

@@ -40,15 +40,9 @@ MAX_BINS = 1024
 _VOCABULARY = {"min_count", "max_features"}
 ALLOWED_KEYS: dict[StepType, set[str]] = {
     "cast": {"to", "format", "invalid"},
-    "drop": set(),
     "impute": {"strategy", "value", "indicator"},
     "log": {"offset"},
     "clip": {"min", "max", "quantiles"},
-    "standardize": set(),
-    "min_max": set(),
-    "robust_scale": set(),
-    "quantile": set(),
-    "passthrough": set(),
     "bucketize": {"bins", "boundaries"},
     "piecewise_linear": {"bins", "boundaries"},
     "one_hot": {"categories", *_VOCABULARY},
@@ -56,8 +50,6 @@ ALLOWED_KEYS: dict[StepType, set[str]] = {
     "date_parts": {"parts"},
     "tokenize": {"unit", "ngrams", "lowercase", "separator"},
     "tfidf": _VOCABULARY,
-    "vector": set(),
-    "summarize": set(),
     "sparse": _VOCABULARY,
     "ids": {"scale"},
     "decode_image": {"path", "channels", "background"},
@@ -67,7 +59,7 @@ ALLOWED_KEYS: dict[StepType, set[str]] = {
     "flip": {"direction"},
     "normalize": {"mean", "std"},
 }
-"""The keys that each step type accepts in addition to `columns` and `output`."""
+"""The keys that a step type accepts in addition to `columns` and `output`, if there are any."""
 
 
 def _sequence(value: object) -> object:
@@ -153,8 +145,8 @@ class StepConfig(Section):
         ngrams: For `tokenize`, the n-gram lengths, such as `[1, 2]`.
         lowercase: For `tokenize`, ignore case.
         separator: For `tokenize`, split at this string, such as `"|"`, instead of into words.
-        path: For `decode_image` and `decode_video` in a table, the file that a cell names, with `{}`
-            for the cell: `"images/{}.jpg"`. It is relative to the table's directory.
+        path: For `decode_image` and `decode_video` in tabular data, the file that a cell names, with
+            `{}` for the cell: `"images/{}.jpg"`. It is relative to the data's directory.
         channels: For `decode_image` and `decode_video`, 1 for grayscale or 3 for RGB. By default 3
             if a training file is in color.
         background: For `decode_image`, the gray level from 0 to 255 behind transparent pixels. By
@@ -222,7 +214,7 @@ class StepConfig(Section):
     @model_validator(mode="after")
     def _check(self) -> StepConfig:
         given = self.model_fields_set
-        allowed = {"type", "columns", *ALLOWED_KEYS[self.type]}
+        allowed = {"type", "columns", *ALLOWED_KEYS.get(self.type, ())}
         if self.type not in ("cast", "drop"):
             allowed.add("output")
         elif self.columns is None:

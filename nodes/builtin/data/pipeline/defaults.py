@@ -32,7 +32,7 @@ ROWS_PER_BIN = 250
 MIN_BINS, MAX_BINS = 4, 48
 MAX_EXTRA_FEATURES = 512
 MAX_EXTRA_CELLS = 1 << 26
-"""Limits on the piecewise linear features of a table, and on their number times its rows."""
+"""Limits on the piecewise linear features of tabular data, and on their number times its rows."""
 MAX_LEVEL_FEATURES = 1024
 """The limit on the one-hot features of all integer columns together."""
 MANY_NUMBERS = 256
@@ -48,7 +48,7 @@ MAX_SHORT_TEXT = 300
 
 @dataclass(frozen=True)
 class Defaults:
-    """The rules for one table. They depend on its size, but never on its labels.
+    """The rules for one dataset. They depend on its size, but never on its labels.
 
     Attributes:
         rows: The number of training rows, of which the fitted rows may be a sample.

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, reduce
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal, Self, get_args
 
 import numpy as np
 import pyarrow as pa
@@ -57,18 +57,7 @@ ID_KINDS: tuple[Kind, ...] = ("ids", "sparse features")
 class Drop(Operation):
     """Removes a column that earlier steps read or made."""
 
-    accepts = (
-        "number",
-        "category",
-        "id",
-        "text",
-        "date",
-        "tokens",
-        "list",
-        "sparse",
-        "image",
-        *FEATURE_KINDS,
-    )
+    accepts = get_args(Kind)
     type: Literal["drop"] = "drop"
 
     @override
@@ -137,7 +126,7 @@ class FittedStep(Section):
 
 
 class FittedPipeline(Section):
-    """Turns table rows into features, identically in training and prediction.
+    """Turns rows into features, identically in training and prediction.
 
     The model's input is the dense features followed by the sparse ones, each in column order.
 

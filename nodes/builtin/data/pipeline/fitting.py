@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
+from typing import get_args
 
 import numpy as np
 import pyarrow as pa
@@ -11,12 +12,12 @@ from pydantic import ValidationError
 
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.pipeline import inference, sparse_choice
-from nodes.builtin.data.pipeline.config import IMAGE_STEPS, Step, StepConfig, StepType
+from nodes.builtin.data.pipeline.config import Step, StepConfig, StepType
 from nodes.builtin.data.pipeline.defaults import Defaults, Scaling
 from nodes.builtin.data.pipeline.fitted import (
     ID_KINDS,
+    AnyOperation,
     Column,
-    Drop,
     FittedPipeline,
     FittedStep,
     advance,
@@ -25,8 +26,6 @@ from nodes.builtin.data.pipeline.fitted import (
 from nodes.builtin.data.pipeline.inputs import Input, is_string, read_strings
 from nodes.builtin.data.pipeline.operations import (
     categories,
-    dates,
-    ids,
     images,
     lists,
     numbers,
@@ -41,28 +40,9 @@ ID_SAMPLE_ROWS = 1000
 """The rows of a text or category by which its default steps in a sparse model are chosen."""
 
 FITTERS: dict[StepType, type[Operation]] = {
-    "drop": Drop,
-    "impute": numbers.Impute,
-    "log": numbers.Log,
-    "clip": numbers.Clip,
-    "standardize": numbers.Scale,
-    "min_max": numbers.Scale,
-    "robust_scale": numbers.Scale,
-    "passthrough": numbers.Scale,
-    "quantile": numbers.Quantile,
-    "bucketize": numbers.Bucketize,
-    "piecewise_linear": numbers.PiecewiseLinear,
-    "one_hot": categories.OneHot,
-    "hash": categories.Hash,
-    "date_parts": dates.DateParts,
-    "tokenize": text.Tokenize,
-    "tfidf": text.TfIdf,
-    "vector": lists.Vector,
-    "summarize": lists.Summarize,
-    "sparse": lists.SelectSparse,
-    "ids": ids.MakeIds,
-    **dict.fromkeys(IMAGE_STEPS, images.EditImages),
-    "normalize": images.Normalize,
+    step: operation
+    for operation in get_args(get_args(AnyOperation)[0])
+    for step in get_args(operation.model_fields["type"].annotation)
 }
 """The operation of each step type. `cast` has none: it changes how a column is read."""
 _ALSO_SELECTED: dict[StepType, tuple[Kind, ...]] = {"tfidf": ("text",), "ids": ("tokens", "sparse")}
@@ -95,7 +75,7 @@ def fit_pipeline(
     Args:
         steps: The explicit steps. Whatever they leave unencoded gets the default steps.
         sample: Training rows, or a uniform sample of them, without the label.
-        rows: The number of training rows, if ``sample`` has fewer. Large tables get fewer features.
+        rows: The number of training rows, if ``sample`` has fewer. Many rows mean fewer features.
         scaling: `data.standardize`, for numbers that no step scales.
         formats: The result of `infer_formats` for all rows. By default ``sample`` decides.
         sparse: Make ids for a sparse model, as an `ids` step also implies. None decides by the data.
@@ -229,7 +209,7 @@ class _Fitter:
         self._operations.append(operation)
 
     def needs_sparse(self, rows: int) -> bool:
-        """Return True if the columns so far call for a sparse model; ``rows`` is the table's size."""
+        """Return True if the columns so far call for a sparse model; ``rows`` is the training size."""
         columns = [(column.kind, self._values[name]) for name, column in self.schema.items()]
         for name, inferred in self._with_ids(rows).items():
             if not inferred.unusable:

@@ -120,7 +120,7 @@ def infer_column(
             return InferredType(Input(name=name, kind="image"))
         inferred = _infer_strings(name, array, spelling)
         remark = (
-            f"names files such as {quote(files[0])} that are not beside the table: the path of a "
+            f"names files such as {quote(files[0])} that are not beside the data: the path of a "
             "decode_image step can say where they are"
         )
         return replace(inferred, remark=remark) if inferred.unusable else inferred

@@ -43,7 +43,7 @@ class Input(Section):
         unit: A suffix that follows numbers, such as "kg".
         format: The `strptime` format of dates that are text.
         path: For images, the file that a cell names, with `{}` for the cell. The caller replaces
-            cells by such paths, since only it knows where the table is.
+            cells by such paths, since only it knows where the data is.
         numeric: The categories or ids were numbers in training, so "02134" is the same one as 2134.
         invalid: Whether a cell of another type is an error or counts as missing.
     """

@@ -1,4 +1,4 @@
-"""Decides whether a table calls for a sparse model, and which of its columns hold ids."""
+"""Decides whether tabular data calls for a sparse model, and which of its columns hold ids."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def _counts(values: Strings) -> np.typing.NDArray[np.intp]:
 
 
 def needs_sparse(columns: Sequence[tuple[Kind, Value]], rows: int) -> bool:
-    """Return True if the vocabularies of a dense model would lose much of a table, or it is text.
+    """Return True if the vocabularies of a dense model would lose much of the data, or it is text.
 
     Args:
         columns: The type and the sample of each column that a model would read.

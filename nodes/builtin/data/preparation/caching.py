@@ -47,7 +47,7 @@ def load_prepared(
             does. It returns None if it cannot tell; the source is then always prepared.
         prepare: Reads the source, and writes it with a `BlockWriter`.
         directories: Filled by ``prepare`` with the directories of further files that it read, such
-            as the images that a table names. A change in them invalidates the cached dataset too.
+            as the images that tabular data names. A change in them invalidates the cached dataset too.
         choose_sparse: ``prepare`` decides `data.sparse`. The dataset is then also stored for that
             setting, which the run's recipe will have.
 

@@ -93,7 +93,7 @@ def infer_objects(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
 
 
 def is_batched(data: object) -> bool:
-    """Return True for an iterable of minibatches or of tables. Does not start to iterate."""
+    """Return True for an iterable of minibatches or of data frames. Does not start to iterate."""
     if isinstance(data, list | tuple):  # as opposed to (x, y) and (x, y, x_test, y_test)
         return bool(data) and all(
             is_pair(item) and all(getattr(part, "ndim", 0) for part in item) for item in data
@@ -103,7 +103,7 @@ def is_batched(data: object) -> bool:
 
 
 def peek(batches: Iterable[Any]) -> tuple[bool, Iterator[Any]]:
-    """Return whether ``batches`` has minibatches and not tables, and an iterator over all of it."""
+    """Return whether ``batches`` has minibatches, not data frames, and an iterator over all of it."""
     rest = iter(batches)
     first = list(islice(rest, 1))
     return any(isinstance(item, list | tuple) for item in first), chain(first, rest)

@@ -52,8 +52,8 @@ def open_text(path: Path, encoding: str, *, whole_lines: bool = True) -> Iterato
     Without ``whole_lines``, chunks end anywhere, and lines may have any length.
 
     Raises:
-        UnicodeDecodeError: The file is not in this encoding, or contains NUL characters.
-        DataError: The file is missing, corrupt or a known binary format, or exceeds a size limit.
+        DataError: The file is missing, corrupt or binary, is not in this encoding, or exceeds a size
+            limit.
     """
     try:
         with translate_file_errors(path), open_file(path) as raw, _decompressed(path, raw) as file:
@@ -61,6 +61,8 @@ def open_text(path: Path, encoding: str, *, whole_lines: bool = True) -> Iterato
             with _decoded(file, encoding) as text:
                 limit = size if file is raw else max_decompressed_size(size)
                 yield _chunks(path, text, limit, whole_lines=whole_lines)
+    except UnicodeError:
+        raise _encoding_error(path, encoding) from None
     except csv.Error as error:
         raise DataError(f"{path}: invalid CSV: {error}") from None
 
@@ -120,7 +122,7 @@ def _chunks(path: Path, file: TextIOWrapper, max_size: int, *, whole_lines: bool
         yield chunk
 
 
-def encoding_error(path: Path, encoding: str) -> DataError:
+def _encoding_error(path: Path, encoding: str) -> DataError:
     """Return the error for a file that is not in ``encoding``, naming the first undecodable line."""
     location, advice = "", '"cp1252" for a file from Excel on Windows'
     with (

@@ -1,4 +1,4 @@
-"""From a table's typed batches, through the pipeline, to a dataset or to a trained model's inputs.
+"""From parsed rows, through the pipeline, to a dataset or to a trained model's inputs.
 
 Importing a module of this package loads Arrow.
 """

@@ -1,4 +1,4 @@
-"""Carries a trained model's preprocessing over to a new table, so that its weights still apply."""
+"""Carries a trained model's preprocessing over to new data, so that its weights still apply."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the image and video files that a table's cells name."""
+"""Finds the image and video files that the data's cells name."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ ArrowRows = TypeVar("ArrowRows", pa.RecordBatch, pa.Table)
 
 @dataclass(frozen=True)
 class ImagePaths:
-    """Resolves the relative paths in one table: against its directory, or else the current one.
+    """Resolves the relative paths in tabular data: against its directory, or else the current one.
 
     Attributes:
-        source: The table's file, folder of parts or pattern; None for a data frame.
+        source: The data's file, folder of parts or pattern; None for a data frame.
         directories: Collects the directories that were searched, on which prepared data depends.
     """
 
@@ -35,7 +35,7 @@ class ImagePaths:
         """Replace cells by absolute paths.
 
         Args:
-            rows: Some rows of the table.
+            rows: Some rows of the data.
             templates: For each image column, the path with `{}` for the cell. Columns of encoded
                 bytes are left as they are.
         """

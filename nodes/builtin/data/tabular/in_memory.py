@@ -1,4 +1,4 @@
-"""Converts in-memory rows and data frames to tables."""
+"""Converts in-memory rows and data frames to Arrow."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SPARSE_CHUNK_ROWS = 1 << 16
 def rows_to_columns(rows: Any, known: TabularSchema) -> dict[str, object]:
     """Transpose an array or a list of rows to a dict of named columns.
 
-    A row has the training table's columns in order, without the label: all, or only those in use.
+    A row has the training data's columns in order, without the label: all, or only those in use.
     A dict, or a single `pandas.Series`, has them by name.
 
     Raises:
@@ -81,7 +81,7 @@ def to_arrow(data: object, name: str = "data") -> pa.Table:
 
 
 def matrix_to_arrow(matrix: Any, column: str = SPARSE_COLUMN) -> pa.Table:
-    """Return a SciPy sparse matrix as a table with one column of sparse rows.
+    """Return a SciPy sparse matrix as one Arrow column of sparse rows.
 
     Raises:
         DataError: It is not a matrix of real numbers.
@@ -150,7 +150,7 @@ def with_labels(x: object, y: Any, label: str | None = None) -> tuple[pa.Table, 
 
 
 def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
-    """Write in-memory tables to new Parquet files, so that a run can be resumed and evaluated.
+    """Write data frames to new Parquet files, so that a run can be resumed and evaluated.
 
     Args:
         data: A data frame or a stream of Arrow batches with a label column, or ``(x, y)`` or
@@ -162,7 +162,7 @@ def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
         The recipe values that load the files, by dotted key.
 
     Raises:
-        DataError: ``data`` is not a table.
+        DataError: ``data`` is not a data frame.
         UserError: A file already exists.
         NotReady: The disk is full, or the directory is not writable.
     """

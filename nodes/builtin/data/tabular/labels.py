@@ -1,4 +1,4 @@
-"""Encodes a table's label column as class indices or regression targets."""
+"""Encodes the data's label column as class indices or regression targets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, l
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import CellError, ValueCounts
 from nodes.builtin.data.readers.tabular.cells import is_missing_token, missing_tokens, parse_number
-from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.tabular.selection import describe_column
 from nodes.errors import DataError
 
@@ -24,7 +24,7 @@ MAX_DISTINCT_LABELS = 1 << 17
 BOOLEANS = ("false", "true")
 
 
-def count_labels(data: TabularData, label: str, columns: Iterator[pa.Array]) -> Counter[str]:
+def count_labels(data: ParsedRows, label: str, columns: Iterator[pa.Array]) -> Counter[str]:
     """Count the rows of each label, given the batches of a column of strings.
 
     Raises:
@@ -51,7 +51,7 @@ def only_numbers(labels: Collection[str]) -> bool:
 
 
 def find_classes(
-    data: TabularData, label: str, labels: Collection[str], classes: int | None
+    data: ParsedRows, label: str, labels: Collection[str], classes: int | None
 ) -> LabelEncoder:
     """Fit a label encoder to the distinct training labels; ``classes`` is `data.classes`.
 
@@ -73,7 +73,7 @@ def find_classes(
     return fit_label_encoder([label_key(text) for text in labels], location, classes)
 
 
-def _first_row(data: TabularData, name: str, text: str) -> int:
+def _first_row(data: ParsedRows, name: str, text: str) -> int:
     start = 0
     for batch in data.batches():
         if (row := pc.index(batch[name], text).as_py()) >= 0:
@@ -118,7 +118,7 @@ def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
     return labels
 
 
-def count_targets(data: TabularData, label: str) -> int:
+def count_targets(data: ParsedRows, label: str) -> int:
     """Return the number of regression targets: 1, or the length of the label column's lists.
 
     Raises:

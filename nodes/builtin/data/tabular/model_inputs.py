@@ -1,4 +1,4 @@
-"""Encodes any table as a model's training table was: for prediction, evaluation or a held-out split."""
+"""Applies a model's preprocessing to later tabular data: to predict, evaluate or hold it out."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def load_pipeline(data: TabularSchema) -> FittedPipeline:
     """
     pipeline = FittedPipeline.from_json(data.pipeline)
     if [source.name for source in pipeline.inputs] != list(data.columns):
-        raise DataError("invalid pipeline: it does not read the table's columns")
+        raise DataError("invalid pipeline: it does not read the data's columns")
     return pipeline
 
 
@@ -97,7 +97,7 @@ def read_as_trained(
                 yield x, None if y is None else y[valid]
         reader.finish()
 
-    with source.select([*names, *labels], text=text, exact=exact) as data:
+    with source.parse([*names, *labels], text=text, exact=exact) as data:
         target = Target(labels[0], schema.label_encoder, schema.outputs) if labels else None
         if (
             target
@@ -109,7 +109,7 @@ def read_as_trained(
 
 
 def _unnamed_numbers(features: int) -> TabularSchema:
-    """Describe the table that has the rows of an array, followed by their labels."""
+    """Describe tabular data that has the rows of an array, followed by their labels."""
     names = tuple(map(str, range(features + 1)))
     return TabularSchema("", names[:-1], names, names[-1], named=False)
 

@@ -17,15 +17,15 @@ from nodes.builtin.data.tabular.sql import Query
 def open_files(
     path: Path, options: ReadOptions, *, kind: str | None = None, sql: str | None = None
 ) -> TabularData:
-    """Open a CSV, JSON Lines, Parquet or LIBSVM table, without parsing it yet.
+    """Open a CSV, JSON Lines, Parquet or LIBSVM file, without parsing it yet.
 
     Args:
         path: A file, optionally compressed; a glob pattern; or a folder of parts.
         options: How to read it. Its `data.sql` is not used, so that a recipe from a model file
             never runs a query.
         kind: The format. By default the suffix tells, or else ``options.config``.
-        sql: A query over the table, which it calls ``data``. It can name other files by their
-            paths, relative to the table's directory or else to the current one.
+        sql: A query over the data, which it calls ``data``. It can name other files by their
+            paths, relative to the data's directory or else to the current one.
 
     Raises:
         DataError: A file is missing, or the query is invalid.
@@ -43,14 +43,14 @@ def open_frame(
     """Open a pandas or Polars data frame, an Arrow table or a dict of columns, like `open_files`.
 
     Raises:
-        DataError: ``data`` is not a table, or the query is invalid.
+        DataError: ``data`` is not a data frame, or the query is invalid.
     """
     rows = TabularData(Frame(data, name, flatten=sql is None), options)
     return rows if sql is None else _query(rows, sql, Path(), options)
 
 
 def _query(rows: TabularData, sql: str, directory: Path, options: ReadOptions) -> TabularData:
-    # The format keys describe the main table; they are only a fallback for the others.
+    # The format keys describe the main data; they are only a fallback for the others.
     keys = options.config.model_dump(include={"delimiter", "encoding", "on_error"})
     config = DataConfig(source="digits").model_copy(update=keys)
     others = ReadOptions(config, inference=True, scratch=options.scratch, flatten=False)

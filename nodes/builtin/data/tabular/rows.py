@@ -1,4 +1,4 @@
-"""One pass over a table's rows, which accounts for every row that is left out."""
+"""One pass over the data's rows, which accounts for every row that is left out."""
 
 from __future__ import annotations
 
@@ -18,15 +18,14 @@ from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import CellError, UnusableImages, ValueCounts
-from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
-from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE, ParsedRows
 from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.selection import describe_column
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
 
 CHUNK_BYTES = 4 << 20
-"""The amount of a table that is encoded at a time. Text needs many times its size meanwhile."""
+"""The amount of tabular data that is encoded at a time. Text needs many times its size meanwhile."""
 CHUNK_VALUES = 1 << 22
 """The most dense features that are computed at a time."""
 
@@ -37,10 +36,10 @@ Encode = Callable[[pa.RecordBatch, ValueCounts], Encoded]
 
 @dataclass(frozen=True)
 class Target:
-    """The label column of a table.
+    """The label column of tabular data.
 
     Attributes:
-        name: Its name in that table.
+        name: Its name in the data.
         encoder: Its classes, or None in a regression.
         outputs: The number of classes or regression targets.
     """
@@ -58,11 +57,11 @@ class Target:
 
 @dataclass(frozen=True, eq=False)
 class Chunk:
-    """Some rows of a table, in order.
+    """Some rows of tabular data, in order.
 
     Attributes:
         batch: The rows.
-        positions: The index [rows] of each in the table.
+        positions: The index [rows] of each in the data.
     """
 
     batch: pa.RecordBatch
@@ -77,10 +76,10 @@ class Chunk:
 
 
 class RowReader:
-    """Reads a table once, applying `data.missing` and `data.on_error`.
+    """Reads tabular data once, applying `data.missing` and `data.on_error`.
 
     Args:
-        data: The table.
+        data: The rows and their column names.
         features: The feature columns, to which `data.missing` applies.
         inputs: How those columns are read, as far as that is known. Among numbers and dates, "NA"
             and the like are missing values too.
@@ -90,7 +89,7 @@ class RowReader:
 
     def __init__(
         self,
-        data: TabularData,
+        data: ParsedRows,
         features: Sequence[str],
         inputs: Iterable[Input],
         target: Target | None,

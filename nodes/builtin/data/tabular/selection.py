@@ -1,4 +1,4 @@
-"""Selects the feature columns and the label column of a table."""
+"""Selects the feature columns and the label column of tabular data."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.error_messages import join_first
+from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import TabularSchema
 from nodes.errors import DataError
@@ -17,7 +18,7 @@ def find_column(data: TabularData, column: str | int, key: str) -> str:
     """Resolve a column name or index to the column's name.
 
     Args:
-        data: The table.
+        data: The rows and their column names.
         column: A name or index. A numeric name, such as a year, takes precedence over an index.
         key: The configuration key that selected the column, for error messages.
 
@@ -78,18 +79,18 @@ def choose_features(data: TabularData, label: str, config: DataConfig) -> list[s
 def match_columns(
     data: TabularData, known: TabularSchema, label: str | int | None = None
 ) -> tuple[list[str], str | None]:
-    """Find a model's input columns and the label column in a table.
+    """Find a model's input columns and the label column in tabular data.
 
-    Columns are matched by name, and unknown ones are listed. If the model or the table has no
-    column names, they are matched by their position in the training table.
+    Columns are matched by name, and unknown ones are listed. If the model or the data has no
+    column names, they are matched by their position in the training data.
 
     Args:
-        data: The table.
-        known: The training table.
+        data: The rows and their column names.
+        known: The training data.
         label: The label column, if it is not where it was in training.
 
     Returns:
-        The table's name for each of ``known.columns``, and its label column, or None if it has none.
+        The data's name for each of ``known.columns``, and its label column, or None if it has none.
 
     Raises:
         DataError: A column is missing, or a file without a header has the wrong number of columns.
@@ -161,7 +162,7 @@ def _match_positions(
     return matched, found
 
 
-def describe_column(data: TabularData, name: str) -> str:
+def describe_column(data: TabularData | ParsedRows, name: str) -> str:
     """Return "column 'name'", or "column N" for a file without a header."""
     return f"column {name!r}" if data.named else f"column {name}"
 

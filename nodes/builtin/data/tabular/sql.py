@@ -1,4 +1,4 @@
-"""Runs `data.sql` in a sandbox, with a result that depends on the input tables alone."""
+"""Runs `data.sql` in a sandbox, with a result that depends on the input data alone."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ class Query:
 
     Args:
         sql: One SELECT statement, in DuckDB's dialect.
-        main: The table that it calls ``data``.
-        open_file: Opens a table that it names by a quoted path.
+        main: The rows that the query reads under the name ``data``.
+        open_file: Opens a file that the query names by a quoted path.
         options: The scratch directory.
 
     Raises:
@@ -62,8 +62,8 @@ class Query:
         self.name = f"{main.name} (after data.sql)"
         self._sql = sql
         self._scratch = options.scratch
-        self._tables = {MAIN_TABLE: main} | {name: open_file(name) for name in _find_files(sql)}
-        self.files = [files for source in self._tables.values() for files in source.files]
+        self._sources = {MAIN_TABLE: main} | {name: open_file(name) for name in _find_files(sql)}
+        self.files = [files for source in self._sources.values() for files in source.files]
 
     @property
     def parts(self) -> Sequence[Query]:
@@ -90,8 +90,8 @@ class Query:
         spool = Spool(self._scratch)
         with database.private_database(self._scratch) as connection:
             try:
-                for name, table in self._tables.items():
-                    _load(connection, name, table)
+                for name, source in self._sources.items():
+                    _load(connection, name, source)
                 connection.execute("SELECT setseed(0)").fetchall()
                 connection.execute("SET enable_progress_bar = false")
                 connection.execute(
@@ -117,7 +117,7 @@ def _load(connection: duckdb.DuckDBPyConnection, name: str, source: TabularData)
     A query needs typed columns. Text becomes numbers, booleans or dates if the pipeline takes it for
     such, and if no cell is lost. Otherwise it stays text, which the query can repair with `try_cast`.
     """
-    with source.select(any_type=True) as data:
+    with source.parse(any_type=True) as data:
         texts = [field.name for field in data.schema if pa.types.is_string(field.type)]
         days = {}
         for column, inferred in infer_formats(data.sample(SAMPLE_ROWS).select(texts)).items():

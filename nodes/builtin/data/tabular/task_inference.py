@@ -1,4 +1,4 @@
-"""Infers from a table's label column whether it holds classes or a regression target."""
+"""Infers from the data's label column whether it holds classes or a regression target."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from paramserver.base.arrays import Doubles
 
 @dataclass(frozen=True)
 class LabelSummary:
-    """A table's label column, as far as its first rows show.
+    """The data's label column, as far as its first rows show.
 
     Attributes:
         key: Its value for `data.label`: its name, or its index if the file has no header.
@@ -37,7 +37,7 @@ class LabelSummary:
 
 
 def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
-    """Read the label column of the first batch of `data.path`, which is all of a small table.
+    """Read the label column of the first batch of `data.path`, which is all of a small file.
 
     If those labels are sorted integers, which may be few only at the start, all are read.
 
@@ -46,13 +46,13 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
         strict: Reject text that is nearly numbers, such as "$1,200" or a single "90+".
 
     Raises:
-        DataError: The table is unreadable, has no such column, or fails ``strict``.
+        DataError: The data is unreadable, has no such column, or fails ``strict``.
     """
     assert config.path is not None
     source = open_split(config, config.path, ReadOptions(config))
     label = find_column(source, config.label, "data.label")
     key, description = label if source.named else int(label), describe_column(source, label)
-    with source.select([label], any_type=True, head=True) as head:
+    with source.parse([label], any_type=True, head=True) as head:
         column = pa.concat_arrays([batch[label] for batch in head.batches()])
         numbers = _to_numbers(column)
         if numbers is None and strict and _is_nearly_numbers(column):
@@ -67,7 +67,7 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
                     "predict classes, --set data.task=classification"
                 ) from None
     if numbers is not None and _is_sorted_classes(numbers):
-        with source.select([label], any_type=True) as data:
+        with source.parse([label], any_type=True) as data:
             numbers = _to_numbers(
                 pa.concat_arrays([_some_distinct(b[label]) for b in data.batches()])
             )

@@ -1,6 +1,6 @@
-"""Prepares a table for training, in memory that does not grow with its rows.
+"""Prepares tabular data for training, in memory that does not grow with its rows.
 
-The table is parsed once, and its batches are read several times: to infer the column types, to count
+The data is parsed once, and its batches are read several times: to infer the column types, to count
 the classes, to sample the training rows on which the pipeline is fitted, and to encode every row.
 """
 
@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -27,13 +26,14 @@ from nodes.builtin.data.label_encoding import LabelEncoder, label_key
 from nodes.builtin.data.paths import find_files
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
-from nodes.builtin.data.pipeline.inference import InferredType, infer_formats
+from nodes.builtin.data.pipeline.inference import infer_formats
 from nodes.builtin.data.pipeline.inputs import is_string, plain_array
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers.tabular.cells import is_missing_token
+from nodes.builtin.data.readers.tabular.parsing import ParsedRows, sample_size
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from nodes.builtin.data.readers.tabular.source import TabularData, sample_size
+from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.fine_tuning import inherit_pipeline
@@ -57,10 +57,10 @@ SAMPLE_ROWS = 200_000
 
 
 def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
-    """Split and encode the table `data.path`, and any test and validation tables.
+    """Split and encode `data.path`, and any test and validation files.
 
     Raises:
-        DataError: A table is missing or invalid. The message names the file, line and column.
+        DataError: A file is missing or invalid. The message names the file, line and column.
         NotReady: The cache cannot be written.
     """
     assert config.path is not None
@@ -76,12 +76,11 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             verbatim = verbatim_columns(config, features, base)
             text = text_columns(config.pipeline, features)
             text += [label] if config.task == "classification" else []
-            data = stack.enter_context(source.select([*features, label], text=text, exact=verbatim))
-            formats = infer_formats(data.sample(SAMPLE_ROWS), {*verbatim, label})
-            rows = _TrainingRows.count(name, data, features, formats, label, config, base)
+            data = stack.enter_context(source.parse([*features, label], text=text, exact=verbatim))
+            rows = _TrainingRows(name, data, verbatim, config, base)
         paths = ImagePaths(config.path, directories)
-        pipeline = rows.fit(base, paths, None if choose_sparse else config.sparse)
-        schema = rows.describe(source, pipeline, base)
+        pipeline = rows.fit(paths, None if choose_sparse else config.sparse)
+        schema = rows.describe(source, pipeline)
         writer = stack.enter_context(BlockWriter(name, config, schema))
         rows.write(writer, schema, pipeline, paths)
         data.close()
@@ -137,46 +136,44 @@ def _check_held_out_files(config: DataConfig, path: Path) -> None:
             )
 
 
-@dataclass(frozen=True)
 class _TrainingRows:
-    """A parsed table with its classes, and the number of usable rows of each."""
+    """Parsed tabular data with its classes, and the number of usable rows of each.
 
-    name: str
-    data: TabularData
-    features: Sequence[str]
-    formats: Mapping[str, InferredType]
-    target: Target
-    counts: npt.NDArray[np.int64]
-    config: DataConfig
+    Args:
+        name: The dataset's name, for messages.
+        data: The feature columns, followed by the label column.
+        verbatim: The result of `verbatim_columns`.
+        config: A recipe's `data` section.
+        base: The schema of a model to fine-tune, or None.
+    """
 
-    @classmethod
-    def count(
-        cls,
+    def __init__(
+        self,
         name: str,
-        data: TabularData,
-        features: Sequence[str],
-        formats: Mapping[str, InferredType],
-        label: str,
+        data: ParsedRows,
+        verbatim: list[str],
         config: DataConfig,
         base: Schema | None,
-    ) -> _TrainingRows:
-        if config.task == "classification":
-            encoder = _find_classes(data, label, config, base)
-            target = Target(label, encoder, len(encoder.names))
-        else:
-            target = Target(label, None, labels.count_targets(data, label))
-        reader = RowReader(data, features, (one.input for one in formats.values()), target, config)
-        counts = np.zeros(target.outputs if target.encoder is not None else 1, np.int64)
+    ) -> None:
+        self.name, self.data, self.config, self.base = name, data, config, base
+        *self.features, label = data.schema.names
+        self.formats = infer_formats(data.sample(SAMPLE_ROWS), {*verbatim, label})
+        encoder = (
+            _find_classes(data, label, config, base) if config.task == "classification" else None
+        )
+        outputs = len(encoder.names) if encoder else labels.count_targets(data, label)
+        self.target = Target(label, encoder, outputs)
+        self.counts = np.zeros(outputs if encoder else 1, np.int64)
+        reader = self._reader()
         for chunk in reader.chunks():
             _, y = reader.labels(chunk)
-            counts += len(y) if target.encoder is None else np.bincount(y, minlength=len(counts))
-        if not counts.any():
-            reader.finish()  # raises
-        return cls(name, data, features, formats, target, counts, config)
+            self.counts += np.bincount(y, minlength=outputs) if encoder else len(y)
+        if not self.counts.any():
+            reader.finish()  # this raises an error that says why no row remains
 
-    def fit(self, base: Schema | None, paths: ImagePaths, sparse: bool | None) -> FittedPipeline:
+    def fit(self, paths: ImagePaths, sparse: bool | None) -> FittedPipeline:
         """Fit the pipeline to training rows, and print what the user should know about it."""
-        config, rows = self.config, self._splitter().sizes["train"]
+        config, base, rows = self.config, self.base, self._splitter().sizes["train"]
         sample = self._sample(rows)
         sample = paths.resolve(sample, paths.find_columns(sample, config.pipeline))
         try:
@@ -191,7 +188,7 @@ class _TrainingRows:
             )
         except DataError as error:
             raise DataError(f"{self.data.name}: {error}") from None
-        if config.example_shape and not config.pipeline and not (base and base.tabular):
+        if config.example_shape and not config.pipeline and base is None:
             _require_numbers(self.data.name, pipeline)
         notes = list(pipeline.notes)
         if base is not None and base.tabular is not None:
@@ -202,10 +199,8 @@ class _TrainingRows:
             echo(f"{self.data.name}: {note}")
         return pipeline
 
-    def describe(
-        self, source: TabularData, pipeline: FittedPipeline, base: Schema | None
-    ) -> Schema:
-        """Return the schema of the encoded rows; ``source`` is the table with all its columns."""
+    def describe(self, source: TabularData, pipeline: FittedPipeline) -> Schema:
+        """Return the schema of the encoded rows; ``source`` is the data with all its columns."""
         config, target = self.config, self.target
         tabular = TabularSchema(
             pipeline=pipeline.to_json(),
@@ -215,7 +210,7 @@ class _TrainingRows:
             named=source.named,
             decimal_comma=source.decimal_comma,
             from_query=config.sql is not None,
-            inherited=base is not None,
+            inherited=self.base is not None,
             images=pipeline.image_spans,
         )
         return Schema(
@@ -303,9 +298,9 @@ def _require_numbers(location: str, pipeline: FittedPipeline) -> None:
 
 
 def _find_classes(
-    data: TabularData, label: str, config: DataConfig, base: Schema | None
+    data: ParsedRows, label: str, config: DataConfig, base: Schema | None
 ) -> LabelEncoder:
-    """Return the table's classes, after those of ``base`` if it predicts the same column."""
+    """Return the data's classes, after those of ``base`` if it predicts the same column."""
     if config.class_names is not None:
         return LabelEncoder(config.class_names, accept_indices=True)
     found = list(labels.count_labels(data, label, (batch[label] for batch in data.batches())))

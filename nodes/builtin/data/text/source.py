@@ -19,7 +19,7 @@ from nodes.builtin.data.encoded import Encoded
 from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation, Source
 from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.preparation.writer import BlockWriter
-from nodes.builtin.data.readers.text_files import encoding_error, open_text
+from nodes.builtin.data.readers.text_files import open_text
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.shakespeare import find_shakespeare
 from nodes.builtin.data.transforms import scaling
@@ -168,14 +168,11 @@ def _code_points(path: Path, encoding: str) -> Iterator[tuple[Path, int, npt.NDA
     with Progress(f"reading {path.name}", unit="characters") as progress:
         for file in _files(path):
             line = 1
-            try:
-                with open_text(file, encoding, whole_lines=False) as text:
-                    for chunk in text:
-                        yield file, line, np.frombuffer(chunk.encode("utf-32-le"), np.uint32)
-                        line += chunk.count("\n")
-                        progress.advance(len(chunk))
-            except UnicodeError:
-                raise encoding_error(file, encoding) from None
+            with open_text(file, encoding, whole_lines=False) as text:
+                for chunk in text:
+                    yield file, line, np.frombuffer(chunk.encode("utf-32-le"), np.uint32)
+                    line += chunk.count("\n")
+                    progress.advance(len(chunk))
 
 
 def _files(path: Path) -> list[Path]:

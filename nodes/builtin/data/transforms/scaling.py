@@ -17,7 +17,7 @@ from nodes.builtin.data.encoded import RawFeatures
 from paramserver.base.arrays import Doubles, Floats
 
 CHUNK_VALUES = 1 << 17
-"""Values processed at a time, to avoid a float64 copy of a whole table."""
+"""Values processed at a time, to avoid a float64 copy of a whole array."""
 CONSTANT_TOLERANCE_EPS = 16
 """A feature is treated as constant if its range is at most this many epsilons of its magnitude."""
 

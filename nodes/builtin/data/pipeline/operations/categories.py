@@ -46,11 +46,11 @@ def fit_vocabulary(value: Strings | Tokens, step: StepConfig) -> tuple[tuple[str
     codes: npt.NDArray[np.integer] = strings.codes
     if isinstance(value, Tokens):
         codes = count_entries(value.row_count, value.rows, codes, size).indices
-    table = pa.table({"text": strings.dictionary, "rows": np.bincount(codes, minlength=size)})
-    table = table.drop_null().filter(pc.field("rows") >= step.min_count)
-    table = table.sort_by([("rows", "descending"), ("text", "ascending")])
-    table = table.slice(0, step.max_features).sort_by("text")
-    return tuple(table["text"].to_pylist()), table["rows"].to_numpy()
+    counts = pa.table({"text": strings.dictionary, "rows": np.bincount(codes, minlength=size)})
+    counts = counts.drop_null().filter(pc.field("rows") >= step.min_count)
+    counts = counts.sort_by([("rows", "descending"), ("text", "ascending")])
+    counts = counts.slice(0, step.max_features).sort_by("text")
+    return tuple(counts["text"].to_pylist()), counts["rows"].to_numpy()
 
 
 def _as_strings(value: Strings | Doubles) -> Strings:
@@ -136,11 +136,6 @@ class Hash(Operation):
     produces = "sparse features"
     type: Literal["hash"] = "hash"
     features: Width
-
-    @classmethod
-    @override
-    def fit(cls, step: StepConfig, value: object, column: str, output: str) -> Self:
-        return cls(column=column, output=output, features=step.features)
 
     @property
     @override

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal
 
 import numpy as np
 from pydantic import Field
 from typing_extensions import override
 
-from nodes.builtin.data.pipeline.config import DatePart, StepConfig
+from nodes.builtin.data.pipeline.config import DatePart
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.values import Ints, Kind, Value, ValueCounts
 from paramserver.base.arrays import Doubles
@@ -22,11 +22,6 @@ class DateParts(Operation):
     accepts = ("date",)
     type: Literal["date_parts"] = "date_parts"
     parts: Annotated[tuple[DatePart, ...], Field(min_length=1, max_length=8)]
-
-    @classmethod
-    @override
-    def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
-        return cls(column=column, output=output, parts=step.parts)
 
     @override
     def outputs(self, kind: Kind) -> dict[str, Kind]:

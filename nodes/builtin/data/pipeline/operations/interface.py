@@ -33,10 +33,13 @@ class Operation(Section):
     def fit(cls, step: StepConfig, value: Any, column: str, output: str) -> Self:
         """Fit ``step`` to the training values of a column.
 
+        By default nothing is learned, and each field gets the value of the step's key of that name.
+
         Raises:
             DataError: The step cannot be fitted to these values.
         """
-        return cls(column=column, output=output)
+        keys = {name: getattr(step, name, None) for name in cls.model_fields}
+        return cls.model_validate(keys | {"column": column, "output": output})
 
     def outputs(self, kind: Kind) -> dict[str, Kind]:
         """Return the names and types of the results for a column of type ``kind``."""

@@ -177,6 +177,6 @@ def _search(
     indices: tuple[int, ...], entries: Ragged
 ) -> tuple[np.typing.NDArray[np.bool_], np.typing.NDArray[np.intp]]:
     """Return which entries have one of the sorted ``indices``, and its position among them."""
-    table = np.array((*indices, 0), np.int64)
-    found = np.searchsorted(table[:-1], entries.indices)
-    return (found < len(indices)) & (table[found] == entries.indices), found
+    padded = np.array((*indices, 0), np.int64)
+    found = np.searchsorted(padded[:-1], entries.indices)
+    return (found < len(indices)) & (padded[found] == entries.indices), found

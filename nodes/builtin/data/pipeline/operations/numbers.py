@@ -100,11 +100,6 @@ class Log(_NumberOperation):
     type: Literal["log"] = "log"
     offset: float
 
-    @classmethod
-    @override
-    def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
-        return cls(column=column, output=output, offset=step.offset)
-
     @override
     def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         shifted = value + self.offset

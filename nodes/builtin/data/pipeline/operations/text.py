@@ -48,18 +48,6 @@ class Tokenize(Operation):
     lowercase: bool
     separator: Text | None
 
-    @classmethod
-    @override
-    def fit(cls, step: StepConfig, value: Strings, column: str, output: str) -> Self:
-        return cls(
-            column=column,
-            output=output,
-            unit=step.unit,
-            ngrams=step.ngrams,
-            lowercase=step.lowercase,
-            separator=step.separator,
-        )
-
     @override
     def apply(self, value: Strings, report: ValueCounts) -> list[Value]:
         rows, words = self._split(value.decode())

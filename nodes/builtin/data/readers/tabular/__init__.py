@@ -1,1 +1,1 @@
-"""Tables from files, data frames and SQL, as typed Arrow batches. Importing a module loads Arrow."""
+"""Tabular data from files, data frames and SQL, as Arrow batches. Importing a module loads Arrow."""

@@ -21,7 +21,7 @@ class UnsupportedType(Exception):
 
 
 def normalize(values: pa.Array, *, text: bool, any_type: bool) -> pa.Array:
-    """Return a batch of a column in one of the types of `TabularData`, with nulls for missing values.
+    """Return a batch of a column in one of the types of `ParsedRows`, with nulls for missing values.
 
     Args:
         values: The batch, as a reader yields it.

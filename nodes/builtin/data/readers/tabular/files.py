@@ -1,4 +1,4 @@
-"""A table made of one file, of the matches of a glob pattern, or of a folder of parts."""
+"""Tabular data that consists of one file, of the matches of a glob pattern, or of a folder of parts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 
 
 class Files:
-    """The `Origin` of a table in files, which are read in the natural order of their names.
+    """The `Origin` of tabular data in files, which are read in the natural order of their names.
 
     All files must have the same columns, in any order; in JSON Lines, absent keys are missing
     values. A folder named like ``year=2024`` adds a column, as in Spark and Hive.

@@ -1,4 +1,4 @@
-"""In-memory tables: pandas and Polars data frames, Arrow tables, and dicts of columns."""
+"""Tabular data in memory: pandas and Polars data frames, Arrow tables, and dicts of columns."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from nodes.errors import DataError
 
 
 class Frame:
-    """The `Origin` and only `PartReader` of an in-memory table. A pandas index is ignored.
+    """The `Origin` and only `PartReader` of a data frame. A pandas index is ignored.
 
     Args:
         data: A data frame, an object that exports an Arrow stream, or a mapping from names to
@@ -28,7 +28,7 @@ class Frame:
         arrow: The columns in Arrow's format.
 
     Raises:
-        DataError: ``data`` is not a table, or its columns differ in length.
+        DataError: ``data`` is not a data frame, or its columns differ in length.
     """
 
     named = True

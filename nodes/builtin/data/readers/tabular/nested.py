@@ -26,7 +26,7 @@ class Leaf:
     """A column, or a field inside one.
 
     Attributes:
-        keys: Its name at each level, from the table's down.
+        keys: Its name at each level, from the top down.
         indices: Its position at each level.
         type: Its type, in the terms of the file format.
     """
@@ -54,10 +54,10 @@ def find_leaves(
     flatten: bool,
     fields: Callable[[Any], Sequence[tuple[str, Any]]] = struct_fields,
 ) -> dict[str, Leaf]:
-    """Return a table's columns by name.
+    """Return the data's columns by name.
 
     Args:
-        location: What messages call the table.
+        location: What messages call the data.
         columns: Its top-level columns.
         flatten: Replace each object by its fields.
         fields: Returns the fields of a type, or none if it is not an object.

@@ -1,4 +1,4 @@
-"""Parses the parts of a table into a spool, and accounts for every row that is left out."""
+"""Parses the parts of tabular data into a spool, and accounts for every row that is left out."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from typing import Self
 
+import numpy as np
 import pyarrow as pa
 
 from nodes.builtin.data.config import drop_columns_option
@@ -22,13 +24,13 @@ SKIP_ADVICE = 'set data.on_error = "skip" to skip such rows'
 
 @dataclass(frozen=True)
 class Selection:
-    """The part of tabular data that is read; see `TabularData.select`."""
+    """The part of tabular data that is read; see `TabularData.parse`."""
 
-    columns: Sequence[str] | None = None
-    text: Collection[str] = ()
-    exact: Collection[str] = ()
-    any_type: bool = False
-    head: bool = False
+    columns: Sequence[str]
+    text: Collection[str]
+    exact: Collection[str]
+    any_type: bool
+    head: bool
 
 
 class MixedTypes(Exception):
@@ -36,15 +38,21 @@ class MixedTypes(Exception):
 
 
 class ParsedRows:
-    """The result of one pass over tabular data.
+    """Tabular data in a temporary file, as batches that can be read repeatedly. A context manager.
+
+    A column is either text or has a type that its source stored: int64, float64, bool, timestamp[us]
+    (UTC), binary, lists of numbers or strings, or sparse vectors (maps from index to value). Whether
+    text holds numbers or dates is left to the pipeline. Strings are stripped, and empty strings and
+    NaN are null.
 
     Args:
+        name: What messages call the data.
         parts: The parts in order. An error stands for a file that could not be opened.
-        names: The columns to read.
-        selection: How to read them.
+        selection: The columns, and how to read them.
         options: The error policy, the scratch directory and the progress callback.
 
     Attributes:
+        named: False for a file without a header.
         rows: The number of rows that `batches` yields.
 
     Raises:
@@ -54,13 +62,16 @@ class ParsedRows:
 
     def __init__(
         self,
+        name: str,
         parts: Sequence[PartReader | DataError],
-        names: Sequence[str],
         selection: Selection,
         options: ReadOptions,
     ) -> None:
-        self._selection, self._options = selection, options
-        self._types = {name: pa.string() if name in selection.text else pa.null() for name in names}
+        self.name, self._selection, self._options = name, selection, options
+        self.named = next(part.named for part in parts if not isinstance(part, DataError))
+        self._types = {
+            n: pa.string() if n in selection.text else pa.null() for n in selection.columns
+        }
         self._skip = options.config.on_error == "skip"
         self._spool = Spool(options.scratch)
         self._parts: list[PartReader] = []
@@ -78,13 +89,19 @@ class ParsedRows:
             except UnsupportedType as error:  # skipping a file would not help
                 raise DataError(*error.args) from None
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
     @property
     def schema(self) -> pa.Schema:
         """The types of the columns. One that has no value at all is float64."""
         return pa.schema({n: pa.float64() if t == pa.null() else t for n, t in self._types.items()})
 
-    def report(self, name: str) -> None:
-        """Print what was skipped in the data called ``name``.
+    def report(self) -> None:
+        """Print what was skipped.
 
         Raises:
             DataError: Files are bad and `data.on_error` is "error", or no row is left.
@@ -94,18 +111,30 @@ class ParsedRows:
             if not (self._skip and self.rows):
                 raise DataError(problems)
             files = pluralize(len(self._bad_files), "file")
-            echo(f"{name}: skipped what is unreadable in {files} (data.on_error): {problems}")
+            echo(f"{self.name}: skipped what is unreadable in {files} (data.on_error): {problems}")
         if self._malformed:
             share = f"{self._malformed:,} of {pluralize(self.rows + self._malformed, 'row')}"
-            echo(f"{name}: skipped {share} (data.on_error), such as {self._first_malformed}")
+            echo(f"{self.name}: skipped {share} (data.on_error), such as {self._first_malformed}")
         if not self.rows:
-            raise DataError(f"{name}: contains no {'valid ' if self._malformed else ''}rows")
+            raise DataError(f"{self.name}: contains no {'valid ' if self._malformed else ''}rows")
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Yield the rows, with the types of `schema`."""
         schema = self.schema
         for batch in filter(len, self._spool):
             yield batch if batch.schema == schema else batch.cast(schema, safe=False)
+
+    def sample(self, max_rows: int) -> pa.Table:
+        """Return all rows if they are few, and otherwise a uniform sample, always the same one."""
+        first = next(self.batches())
+        size = min(sample_size(len(first), first.nbytes, max_rows), self.rows)
+        chosen = np.sort(np.random.default_rng(0).choice(self.rows, size, replace=False))
+        batches, seen = [], 0
+        for batch in self.batches():
+            start, stop = np.searchsorted(chosen, [seen, seen + len(batch)])
+            batches.append(batch.take(chosen[start:stop] - seen))
+            seen += len(batch)
+        return pa.Table.from_batches(batches).combine_chunks()
 
     def locate(self, row: int) -> str:
         """Return "file: line N" for a row of `batches`."""
@@ -166,3 +195,14 @@ def join_problems(problems: Sequence[str]) -> str:
     """Join the first few messages to one line."""
     more = f"; and {len(problems) - MAX_LISTED:,} more" if len(problems) > MAX_LISTED else ""
     return "; ".join(problems[:MAX_LISTED]) + more
+
+
+SAMPLE_BYTES = 32 << 20
+
+MIN_SAMPLE_ROWS = 1000
+"""A sample is limited to `SAMPLE_BYTES`, unless it would then have fewer rows than this."""
+
+
+def sample_size(rows: int, nbytes: int, max_rows: int) -> int:
+    """Return how many rows a sample may have, if ``rows`` typical ones take ``nbytes``."""
+    return min(max(SAMPLE_BYTES * rows // max(nbytes, 1), MIN_SAMPLE_ROWS), max_rows)

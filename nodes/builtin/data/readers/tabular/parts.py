@@ -1,4 +1,4 @@
-"""The interface between a table and the readers of its files."""
+"""The interface between tabular data and the readers of its files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Reject = Callable[[str], None]
 
 @dataclass(frozen=True)
 class ReadOptions:
-    """How to read a table.
+    """How to read tabular data.
 
     Attributes:
         config: The format keys (`header`, `delimiter`, `decimal`, `encoding`) and `on_error`.
@@ -27,7 +27,7 @@ class ReadOptions:
         inference: The file is for a trained model, and may differ from ``config`` in its delimiter
             and encoding.
         keep_empty_rows: A CSV row such as ",," has missing values, unless only such rows follow.
-        scratch: The directory for temporary files, which can be as large as the table. By default
+        scratch: The directory for temporary files, which can be as large as the data. By default
             the system's.
         progress: Called with the number of rows parsed so far.
         flatten: Make a column of each field of an object. A query reads objects whole instead.
@@ -43,7 +43,7 @@ class ReadOptions:
 
 
 class PartReader(Protocol):
-    """Consecutive rows of a table: a file, a data frame or the result of a query."""
+    """Consecutive rows of tabular data: a file, a data frame or the result of a query."""
 
     @property
     def name(self) -> str:

@@ -1,4 +1,4 @@
-"""Tables that arrive as a stream of Arrow batches, and may not fit in memory."""
+"""Tabular data that arrives as a stream of Arrow batches, and may not fit in memory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from nodes.errors import DataError
 
 
 def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") -> Iterator[pa.Table]:
-    """Yield a stream's rows in order, as tables with one schema and of about `BATCH_BYTES`.
+    """Yield a stream's rows in order, as frames with one schema and of about `BATCH_BYTES`.
 
     A producer may infer types batch by batch, so that a column is all null in one, integer in the
     next and float in a third. The stream is therefore spooled to disk until its types are known.
@@ -25,7 +25,7 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
         name: What messages call the stream.
 
     Raises:
-        DataError: An item is not a table, the types of a column conflict, or there are no rows.
+        DataError: An item is not a data frame, the types of a column conflict, or there are no rows.
         NotReady: The disk is full.
     """
     spool, schema, rows, size = Spool(scratch), pa.schema([]), 0, 1
@@ -43,7 +43,7 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
                 spool.append(batch)
         if not rows:
             raise DataError(f"{name}: has no rows")
-        # A power of two, so that the tables do not depend on how the producer cut the stream.
+        # A power of two, so that the frames do not depend on how the producer cut the stream.
         group = 1 << (rows * BATCH_BYTES // size // 2).bit_length()
         try:
             yield from _regroup(spool, schema, group)

@@ -58,7 +58,7 @@ def test_memory_does_not_grow_with_a_stream_that_reuses_its_buffer(tmp_path: Pat
         ((X[0], 1), "both need one row per example"),
         ((X.reshape(4, 3, 2), Y), r"a row of x has shape \[3, 2\], but earlier ones \[2, 3\]"),
         ((X, Y.astype(str)), "y mixes strings and numbers"),
-        ((pd.DataFrame({"a": Y}), Y), "x is a table"),
+        ((pd.DataFrame({"a": Y}), Y), "x is a data frame"),
         (([None] * 4, Y), "x of minibatch 1 has dtype object"),
     ],
 )

@@ -88,9 +88,9 @@ def truncated(data: bytes) -> bytes:
         ("train-images-idx3-ubyte", lambda data: data + b"x", "corrupt: longer than the 240 bytes"),
         ("train-images-idx3-ubyte", lambda data: b"PNG!" + data[4:], "not an IDX file"),
         ("train-images-idx3-ubyte", lambda data: b"\0\0\x0d\x03" + data[4:], "not an IDX file"),
-        ("train-labels-idx1-ubyte", lambda _: idx(np.arange(19) % 10), "label file has 19 labels"),
-        ("train-labels-idx1-ubyte", lambda _: idx(np.full(20, 10)), "label 10 of image 0"),
-        ("t10k-images-idx3-ubyte", lambda _: idx(np.zeros((5, 3, 3))), "differ in size"),
+        ("train-labels-idx1-ubyte", lambda _: idx(np.arange(19) % 10), "but the features have 20"),
+        ("train-labels-idx1-ubyte", lambda _: idx(np.full(20, 10)), "row 0: label 10 is not"),
+        ("t10k-images-idx3-ubyte", lambda _: idx(np.zeros((5, 3, 3))), "image size differs"),
         (
             "train-images-idx3-ubyte",
             lambda _: struct.pack(">HBB3I", 0, 8, 3, 60000, 28, 28) + b"x",
@@ -307,9 +307,11 @@ def test_real_mnist_has_the_published_checksums(data_dir: Path) -> None:
     images = idx(data.test_x.reshape(-1, 28, 28))
     checksum = mnist_module.CHECKSUMS["t10k-images-idx3-ubyte"]
     assert hashlib.sha256(images).hexdigest() == checksum
-    source = mnist_module._read_split(data_dir / "mnist", "train")  # the blocks are shuffled
-    original = np.asarray(source.x)
+    original, classes = (  # the blocks are shuffled
+        read_idx(next((data_dir / "mnist").glob(f"train-{name}*")), dimensions)
+        for name, dimensions in (("images", 3), ("labels", 1))
+    )
     checksum = mnist_module.CHECKSUMS["train-images-idx3-ubyte"]
     assert hashlib.sha256(idx(original)).hexdigest() == checksum
     stored = sorted(zip(map(bytes, data.train_x), data.train_y, strict=True))
-    assert stored == sorted(zip(map(bytes, original), source.y, strict=True))
+    assert stored == sorted(zip(map(bytes, original), classes, strict=True))

@@ -34,7 +34,7 @@ def test_targets_are_standardized_with_training_statistics(tmp_path: Path) -> No
         (data.validation_y, plain.validation_y),
     ):
         np.testing.assert_allclose(data.schema.target.inverse(scaled), original, rtol=1e-6)
-    np.testing.assert_allclose(data.test_targets, plain.test_y, rtol=1e-6)
+    np.testing.assert_allclose(data.schema.target.inverse(data.test_y), plain.test_y, rtol=1e-6)
     assert plain.schema.target is None
     assert data.fingerprint() != plain.fingerprint()
 

@@ -206,7 +206,7 @@ def test_invalid_pipeline_is_rejected_on_load(model: TrainedModel) -> None:
     for edits, message in (
         ({"pipeline": "{}"}, "corrupt: invalid pipeline"),
         ({"pipeline": table["pipeline"].replace('"XL"', '"XL","XXL"')}, "its pipeline makes"),
-        ({"columns": table["columns"][1:]}, "does not read the table's columns"),
+        ({"columns": table["columns"][1:]}, "does not read the data's columns"),
         ({"label": "other"}, "must list the label"),
     ):
         edit_metadata(model.path, tabular=table | edits)

@@ -1,1 +1,1 @@
-"""One reader for each file format of tables."""
+"""One reader for each file format of tabular data."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import csv
 import glob
 import re
 import tempfile
@@ -19,9 +18,9 @@ import pyarrow.compute as pc
 from nodes.builtin.data.readers.tabular import cells, database
 from nodes.builtin.data.readers.tabular.formats.dialect import (
     DECIMAL_COMMA,
+    DELIMITERS,
     MAX_ROW_BYTES,
     THOUSANDS,
-    CsvOptions,
     read_rows,
     sniff_dialect,
 )
@@ -32,7 +31,7 @@ from nodes.builtin.data.readers.tabular.formats.records import (
 )
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.builtin.data.readers.tabular.spool import no_space_error
-from nodes.builtin.data.readers.text_files import encoding_error, is_plain_utf8, open_text
+from nodes.builtin.data.readers.text_files import is_plain_utf8, open_text
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
 
@@ -59,18 +58,21 @@ class CsvFile:
         self._path = path
         self._scratch = options.scratch
         self._keep_empty = options.keep_empty_rows
-        known = (CsvOptions.for_inference if options.inference else CsvOptions.for_training)(
-            options.config
-        )
-        self._encoding = _find_encoding(path, known.encodings)
-        with self._open() as chunks:
+        config = options.config
+        delimiters = [config.delimiter] if config.delimiter else []
+        if options.inference or not delimiters:  # a trained model's input may be in another dialect
+            delimiters += DELIMITERS
+        self._encoding = config.encoding or "utf-8"
+        if options.inference and config.encoding and _is_utf8(path):
+            self._encoding = "utf-8"
+        with open_text(self._path, self._encoding) as chunks:
             lines = _read_sample(split_lines(chunks))
-            dialect = sniff_dialect(lines, known, options.expected)
+            dialect = sniff_dialect(lines, config, delimiters, options.expected)
         if dialect is None:
             raise DataError(f"{path}: contains no rows")
         self._dialect = dialect
         self.decimal_comma = dialect.decimal == ","
-        self._may_use_decimal_comma = known.decimal is None and dialect.delimiter != ","
+        self._may_use_decimal_comma = config.decimal is None and dialect.delimiter != ","
         skipped = "".join(lines[: dialect.skip_lines])
         self._regular = (
             dialect.delimiter != " " and dialect.skip_lines <= 1 and not skipped.count('"') % 2
@@ -107,7 +109,7 @@ class CsvFile:
 
     def locate(self, row: int) -> str:
         """Return the line on which a row begins."""
-        with self._open() as chunks:
+        with open_text(self._path, self._encoding) as chunks:
             records = read_records(chunks, self._dialect)
             rows = (r for r in records if r.text or (self._keep_empty and not r.problem))
             record = next(islice(rows, row, None), None)
@@ -132,7 +134,7 @@ class CsvFile:
                             return
                     self._floats = set()
             self._regular = False
-        with self._open() as chunks:
+        with open_text(self._path, self._encoding) as chunks:
             rows = self._rewrite(read_records(chunks, self._dialect), reject)
             with self._copy(islice(rows, done, None)) as path:
                 try:
@@ -223,21 +225,11 @@ class CsvFile:
         return pc.if_else(grouped, pc.replace_substring(strings, ".", ""), strings)
 
     @contextlib.contextmanager
-    def _open(self) -> Iterator[Iterator[str]]:
-        try:
-            with open_text(self._path, self._encoding) as chunks:
-                yield chunks
-        except UnicodeError:
-            raise encoding_error(self._path, self._encoding) from None
-        except csv.Error as error:
-            raise DataError(f"{self.name}: invalid CSV: {error}") from None
-
-    @contextlib.contextmanager
     def _as_utf8(self) -> Iterator[Path]:
         if is_plain_utf8(self._path, self._encoding):
             yield self._path
         else:
-            with self._open() as chunks, self._copy(chunks) as path:
+            with open_text(self._path, self._encoding) as chunks, self._copy(chunks) as path:
                 yield path
 
     @contextlib.contextmanager
@@ -256,14 +248,11 @@ class CsvFile:
             yield Path(file.name)
 
 
-def _find_encoding(path: Path, encodings: Sequence[str]) -> str:
-    """Return the first encoding in which the whole file is valid, or else the last."""
-    for encoding in encodings[:-1]:
-        with contextlib.suppress(UnicodeError), open_text(path, encoding) as chunks:
-            for _ in chunks:
-                pass
-            return encoding
-    return encodings[-1]
+def _is_utf8(path: Path) -> bool:
+    """Return True if a whole file can be read as UTF-8."""
+    with contextlib.suppress(DataError), open_text(path, "utf-8") as chunks:
+        return all(chunks)  # no chunk is empty
+    return False
 
 
 def _read_sample(lines: Iterator[str]) -> list[str]:

@@ -6,9 +6,8 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.readers.tabular.cells import is_missing_token, parse_number
@@ -25,40 +24,6 @@ MAX_ROW_BYTES = 2 << 20
 
 DECIMAL_COMMA = re.compile(r"[+-]?\d*,\d+")
 THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}")
-
-
-@dataclass(frozen=True)
-class CsvOptions:
-    """What is known about a CSV file's format before reading it.
-
-    Attributes:
-        header: Whether the first line has the column names; "auto" detects it.
-        delimiters: The candidate delimiters.
-        encodings: The encodings to try, in order.
-        decimal: The decimal separator, or None to detect it.
-    """
-
-    header: bool | Literal["auto"] = "auto"
-    delimiters: Sequence[str] = DELIMITERS
-    encodings: Sequence[str] = ("utf-8",)
-    decimal: str | None = None
-
-    @classmethod
-    def for_training(cls, config: DataConfig) -> CsvOptions:
-        """Return the options for training files: only the configured delimiter and encoding."""
-        delimiters = (config.delimiter,) if config.delimiter is not None else DELIMITERS
-        return cls(config.header, delimiters, (config.encoding or "utf-8",), config.decimal)
-
-    @classmethod
-    def for_inference(cls, config: DataConfig) -> CsvOptions:
-        """Return the options for prediction inputs, whose delimiter and encoding may differ."""
-        delimiter, encoding = config.delimiter, config.encoding
-        return cls(
-            config.header,
-            (delimiter, *DELIMITERS) if delimiter is not None else DELIMITERS,
-            ("utf-8", encoding) if encoding is not None else ("utf-8",),
-            config.decimal,
-        )
 
 
 class CsvDialect(NamedTuple):
@@ -90,18 +55,22 @@ def read_rows(lines: Iterable[str], delimiter: str, *, strict: bool = True) -> R
 
 
 def sniff_dialect(
-    lines: Sequence[str], options: CsvOptions, names: Collection[str]
+    lines: Sequence[str], config: DataConfig, delimiters: Sequence[str], names: Collection[str]
 ) -> CsvDialect | None:
     """Detect the dialect from a file's first lines; return None if they contain no row.
 
-    ``names`` are the column names that a model expects, if any.
+    Args:
+        lines: The first lines.
+        config: The keys `header` and `decimal`, which override the detection.
+        delimiters: The candidate delimiters.
+        names: The column names that a model expects, if any.
     """
-    lines = _without_lone_quotes(lines, options.delimiters)
+    lines = _without_lone_quotes(lines, delimiters)
     skip_lines = 0
     if lines and lines[0].lower().startswith("sep=") and len(lines[0].rstrip()) == 5:
         delimiter, skip_lines = lines[0][4], 1  # Excel's delimiter declaration
     else:
-        delimiter = _find_delimiter(lines, options.delimiters)
+        delimiter = _find_delimiter(lines, delimiters)
     width, _ = _common_width(lines, delimiter)
     while lines[skip_lines:] and lines[skip_lines].startswith("#"):
         if len(next(read_rows(lines[skip_lines:], delimiter, strict=False))) == width:
@@ -111,22 +80,22 @@ def sniff_dialect(
     first = next(filter(has_content, reader), None)
     if first is None:
         return None
-    is_one_column = len(first) == 1 < width and (options.decimal == "," or first == list(names))
+    is_one_column = len(first) == 1 < width and (config.decimal == "," or first == list(names))
     if is_one_column and delimiter == "," and not skip_lines:
         # The commas belong to values such as 1,5; they do not follow unnamed row names.
-        return sniff_dialect(lines, replace(options, delimiters=(";",)), names)
+        return sniff_dialect(lines, config, (";",), names)
     after = skip_lines + reader.line_num
     below = [row for row in reader if len(row) == width and has_content(row)]
     trailing_delimiter = bool(below) and not any(row[-1].strip() for row in below)
     if len(first) == width - 1 and below:
         first = [*first, ""] if trailing_delimiter else ["", *first]  # else: R's row names
-    named, ambiguous_row = options.header is True, False
-    if options.header == "auto":
+    named, ambiguous_row = config.header is True, False
+    if config.header == "auto":
         named, ambiguous_row = detect_header(first, below, names)
     columns = len(first) - (trailing_delimiter and not first[-1].strip())
     return CsvDialect(
         delimiter,
-        options.decimal or _find_decimal(below or [first], delimiter),
+        config.decimal or _find_decimal(below or [first], delimiter),
         columns,
         after if named else skip_lines,
         [first[0].removeprefix("# "), *first[1:columns]] if named else None,

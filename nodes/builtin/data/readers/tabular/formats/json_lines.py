@@ -68,8 +68,8 @@ class JsonLinesFile:
             f"SELECT {', '.join(values)} FROM "
             f"(SELECT json_extract_string(line, [{', '.join(pointers)}]) AS v FROM objects)"
         )
-        tables = (table.rename_columns(names) for _, table in self._query(query, reject))
-        return database.coalesce(batch for table in tables for batch in table.to_batches())
+        results = (result.rename_columns(names) for _, result in self._query(query, reject))
+        return database.coalesce(batch for result in results for batch in result.to_batches())
 
     def locate(self, row: int) -> str:
         """Return a row's line."""

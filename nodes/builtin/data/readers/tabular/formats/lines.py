@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nodes.builtin.data.readers.text_files import encoding_error, open_text
+from nodes.builtin.data.readers.text_files import open_text
 
 LineNumbers = npt.NDArray[np.int64]
 
@@ -29,19 +29,16 @@ def read_lines(
         DataError: The file is missing, corrupt or not text.
     """
     first = 1
-    try:
-        with open_text(path, encoding) as chunks:
-            for chunk in chunks:
-                lines = pc.split_pattern(pa.array([chunk.removesuffix("\n")]), "\n").flatten()
-                if comment and comment in chunk:
-                    lines = pc.replace_substring_regex(lines, f"{comment}.*", "")
-                lines = pc.ascii_trim_whitespace(lines)
-                kept = np.flatnonzero(pc.binary_length(lines).to_numpy())
-                if len(kept):
-                    yield kept + first, lines.take(kept)
-                first += len(lines)
-    except UnicodeError:
-        raise encoding_error(path, encoding) from None
+    with open_text(path, encoding) as chunks:
+        for chunk in chunks:
+            lines = pc.split_pattern(pa.array([chunk.removesuffix("\n")]), "\n").flatten()
+            if comment and comment in chunk:
+                lines = pc.replace_substring_regex(lines, f"{comment}.*", "")
+            lines = pc.ascii_trim_whitespace(lines)
+            kept = np.flatnonzero(pc.binary_length(lines).to_numpy())
+            if len(kept):
+                yield kept + first, lines.take(kept)
+            first += len(lines)
 
 
 def find_line(numbers: Iterable[LineNumbers], row: int) -> str:

@@ -65,9 +65,9 @@ class ParquetFile:
         path = database.literal(glob.escape(str(self._path.absolute())))
         leaves = [self._leaves[name] for name in names]
         roots = {root: at for at, root in enumerate({leaf.indices[0] for leaf in leaves})}
-        table = f"read_parquet({path}, hive_partitioning = false)"
-        self._check_size(table, roots)
-        query = f"SELECT {', '.join(f'#{root + 1}' for root in roots)} FROM {table}"
+        scan = f"read_parquet({path}, hive_partitioning = false)"
+        self._check_size(scan, roots)
+        query = f"SELECT {', '.join(f'#{root + 1}' for root in roots)} FROM {scan}"
         decoded = 0
         with database.connect() as connection:
             try:
@@ -84,7 +84,7 @@ class ParquetFile:
         """Return the row's zero-based position."""
         return f"row {row}"
 
-    def _check_size(self, table: str, roots: Collection[int]) -> None:
+    def _check_size(self, scan: str, roots: Collection[int]) -> None:
         """Raise `DataError` if the columns would exceed the limit, without expanding them.
 
         The footer does not tell how often a dictionary's strings repeat. DuckDB can add up their
@@ -95,7 +95,7 @@ class ParquetFile:
         if new := [root for root in roots if root not in self._measured]:
             try:
                 with database.connect_limited(self._limit) as connection:
-                    relation = connection.sql(f"FROM {table}")
+                    relation = connection.sql(f"FROM {scan}")
                     names, types = relation.columns, relation.types
                     sizes = [_length(database.identifier(names[root]), types[root]) for root in new]
                     sums = ", ".join(f"coalesce(sum({size}), 0)" for size in sizes)

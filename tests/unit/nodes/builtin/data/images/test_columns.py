@@ -59,7 +59,7 @@ def test_paths_are_relative_to_each_table(tmp_path: Path) -> None:
 
 def test_steps_with_a_path_template(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert load(write_table(tmp_path, "{:03}.png")).features == 1
-    assert "that are not beside the table" in capsys.readouterr().err
+    assert "that are not beside the data" in capsys.readouterr().err
     steps = [Step("decode_image", "photo", path="images/{}.png"), Step("crop", size=[2, 3])]
     data = load(write_table(tmp_path, "{:03}"), pipeline=steps)
     assert data.schema.tabular is not None

@@ -9,6 +9,7 @@ import pytest
 from nodes.builtin.data import load_dataset
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.pipeline.inference import infer_formats, with_numbers
+from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.tabular.opening import open_files
@@ -26,14 +27,19 @@ def source(path: Path, **keys: Any) -> TabularData:
     return open_files(path, ReadOptions(config), kind=config.source, sql=config.sql)
 
 
-def stored(data: TabularData) -> dict[str, list[Any]]:
+def arrow(data: TabularData | ParsedRows) -> pa.Table:
+    rows = data.parse() if isinstance(data, TabularData) else data
+    return pa.Table.from_batches(rows.batches(), rows.schema)
+
+
+def stored(data: TabularData | ParsedRows) -> dict[str, list[Any]]:
     """Return the columns as the readers yield them."""
-    return pa.Table.from_batches(data.batches(), data.schema).to_pydict()
+    return arrow(data).to_pydict()
 
 
-def columns(data: TabularData) -> dict[str, list[Any]]:
+def columns(data: TabularData | ParsedRows) -> dict[str, list[Any]]:
     """Return the columns, with plain numbers parsed as the pipeline parses them."""
-    rows = pa.Table.from_batches(data.batches(), data.schema)
+    rows = arrow(data)
     formats = infer_formats(rows)
     return {n: with_numbers(rows[n], formats.get(n)).to_pylist() for n in rows.column_names}
 

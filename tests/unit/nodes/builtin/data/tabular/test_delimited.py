@@ -54,7 +54,7 @@ def test_long_fields(tmp_path: Path) -> None:
 
 def test_empty_rows_are_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     table = source(write(tmp_path / "t.csv", "a,b\n1,2\n,\n\n3,4\n"))
-    assert (table.rows, table.locate(1)) == (2, f"{table.name}: line 5")
+    assert (table.parse().rows, table.parse().locate(1)) == (2, f"{table.name}: line 5")
     assert "ignored 1 empty row" in capsys.readouterr().err
 
 
@@ -70,7 +70,7 @@ def test_ditto_marks_do_not_join_rows(
     text = "".join(delimiter.join(row) + "\n" for row in [["a", "b", "c"], *cells])
     table = source(write(tmp_path / "t.csv", text))
     assert [list(row) for row in zip(*columns(table).values(), strict=True)] == cells
-    assert table.locate(299).endswith("line 301")
+    assert table.parse().locate(299).endswith("line 301")
 
 
 @pytest.mark.parametrize("note", ['"fine" said the fitter', '"open', '5" pipe'])
@@ -86,7 +86,7 @@ def test_quoted_fields(tmp_path: Path, delimiter: str, newline: str) -> None:
     text = text.replace(",", delimiter).replace("\n", newline)
     table = source(write(tmp_path / "t.csv", text))
     assert columns(table)["note"] == ["two\nlines", 'say "hi"', f"a{delimiter}b"]
-    assert table.locate(2).endswith("line 5")
+    assert table.parse().locate(2).endswith("line 5")
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_skipped_rows_are_counted_and_the_others_keep_their_lines(
         [n for n in range(9000) if n not in (5000, 5001, 8000)],
     )
     for row in (0, 9, 10, 4999, 5000, 8996):
-        assert table.locate(row).endswith(f"line {kept[row] + 2}")
+        assert table.parse().locate(row).endswith(f"line {kept[row] + 2}")
 
 
 def test_late_irregularity_neither_repeats_nor_loses_rows(
@@ -162,4 +162,4 @@ def test_empty_rows_are_kept_across_batches(tmp_path: Path) -> None:
     path = write(tmp_path / "a.csv", "a,b\n1,x\n" + ",\n" * 5000 + "2,y\n" + ",\n" * 3000)
     table = open_files(path, ReadOptions(keep_empty_rows=True))
     assert columns(table)["a"] == [1, *[None] * 5000, 2]
-    assert table.locate(5001) == f"{path}: line 5003"
+    assert table.parse().locate(5001) == f"{path}: line 5003"

@@ -24,7 +24,7 @@ def test_glob_matches_are_joined_by_column_name_in_natural_order(tmp_path: Path)
     write(tmp_path / "p-4.csv", "x,y\n")
     table = source(tmp_path / "p-*.csv")
     assert columns(table) == {"x": [1, 2, 3.5], "y": ["a", "b", "c"]}
-    assert table.locate(2) == f"{tmp_path / 'p-10.csv'}: line 2"
+    assert table.parse().locate(2) == f"{tmp_path / 'p-10.csv'}: line 2"
     assert error(tmp_path / "q-*.csv") == "no file matches"
 
 
@@ -58,7 +58,7 @@ def test_all_bad_files_are_listed_or_skipped(
     assert "b.csv: line 3: expected 2 columns" in problems
     assert "c.csv: its columns differ from those of a.csv in 'y', 'z'" in problems
     assert "d.csv: not a text file" in problems
-    assert source(tmp_path, on_error="skip").rows == 53
+    assert source(tmp_path, on_error="skip").parse().rows == 53
     report = capsys.readouterr().err
     assert "unreadable in 2 files" in report
     assert "skipped 1 of 54 rows" in report
@@ -87,7 +87,7 @@ def test_change_while_reading_is_an_error(tmp_path: Path, name: str) -> None:
 
 
 def test_all_passes_see_the_same_rows(tmp_path: Path) -> None:
-    table = source(write(tmp_path / "a.csv", "x,y\n1,2\n"))
+    table = source(write(tmp_path / "a.csv", "x,y\n1,2\n")).parse()
     first = columns(table)
     write(tmp_path / "a.csv", "x,y\n3,4\n")
     assert columns(table) == first

@@ -32,7 +32,7 @@ def test_json_lines_have_the_keys_of_all_objects(tmp_path: Path) -> None:
         "A": (None, "x"),
         "b/c": (None, True),
     }
-    assert table.locate(1101).endswith("line 1103")
+    assert table.parse().locate(1101).endswith("line 1103")
 
 
 @pytest.mark.parametrize(
@@ -72,13 +72,13 @@ def test_malformed_lines_can_be_skipped(
     table = source(write(tmp_path / name, text), on_error="skip")
     assert columns(table)[table.names[-1]] == [1, 2]
     assert "skipped 2 of 4 rows" in capsys.readouterr().err
-    assert table.locate(1).endswith("line 4")
+    assert table.parse().locate(1).endswith("line 4")
 
 
 def test_parquet_keeps_names_that_differ_in_case(tmp_path: Path) -> None:
     data = {"a": [1], "A": [2.5], "h": np.array([0.5], np.float16), "u": [np.uint64(2**63 + 1)]}
     pq.write_table(pa.table(data), tmp_path / "t.pq")
-    table = source(tmp_path / "t.pq").select(text=["u"])
+    table = source(tmp_path / "t.pq").parse(text=["u"])
     assert stored(table) == {"a": [1], "A": [2.5], "h": [0.5], "u": [str(2**63 + 1)]}
 
 
@@ -97,7 +97,7 @@ def test_parquet_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_libsvm_rows_stay_sparse(tmp_path: Path) -> None:
     text = "+1 1:0.5 2000000000:2 # one\n\n# nothing\n-1 qid:7\t2:1\n-1\n+1 3:-4e1 1:+1 \n"
-    table = source(write(tmp_path / "t.svm", text)).select(text=["label"])
+    table = source(write(tmp_path / "t.svm", text)).parse(text=["label"])
     assert stored(table) == {
         "features": [[(1, 0.5), (2_000_000_000, 2)], [(2, 1)], [], [(3, -40), (1, 1)]],
         "label": ["1", "-1", "-1", "1"],

@@ -41,7 +41,7 @@ def test_fields_are_columns(tmp_path: Path, kind: str) -> None:
 
     assert columns(table()) == columns(table("FROM data")) == FLAT
     some = ["y.ok", "user.geo.tags", "user.age"]
-    assert columns(table().select(some)) == {name: FLAT[name] for name in some}
+    assert columns(table().parse(some)) == {name: FLAT[name] for name in some}
     assert columns(table("SELECT user.age FROM data")) == {"age": [30, None, 41]}
 
 

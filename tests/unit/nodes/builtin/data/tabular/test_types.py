@@ -47,7 +47,7 @@ def column(tmp_path: Path, cells: list[Any]) -> Path:
 
 def parsed(data: Any, name: str = "a") -> list[Any]:
     """Return a column as the pipeline reads it: as text, numbers or dates."""
-    rows = data.sample(100_000)
+    rows = data.parse().sample(100_000)
     inferred = infer_formats(rows).get(name)
     if inferred is None or inferred.input.kind == "category":
         return rows[name].to_pylist()
@@ -70,7 +70,7 @@ def test_all_origins_agree(tmp_path: Path) -> None:
         for name in ("width", "color", "round", "when"):
             assert parsed(table, name) == TABLE[name]
         text = ["width", "id", "round"]
-        assert stored(table.select(text, text=text)) == {
+        assert stored(table.parse(text, text=text)) == {
             "width": ["0.5", None, "2"],
             "id": ["1152921504606846976", "1152921504606846977", "3"],
             "round": ["True", "False", "True"],
@@ -102,9 +102,9 @@ def test_frames_with_mixed_objects_and_unequal_columns() -> None:
 
 def test_codes_are_exact_as_text(tmp_path: Path) -> None:
     codes = ["007", "7", "01", "1E2", "100", "NaN", "9007199254740993", "1_1"]
-    assert stored(source(column(tmp_path, codes)).select(text=["a"]))["a"] == codes
+    assert stored(source(column(tmp_path, codes)).parse(text=["a"]))["a"] == codes
     versions = ["1.10", "1.1"]
-    assert stored(source(column(tmp_path, versions)).select(text=["a"]))["a"] == versions
+    assert stored(source(column(tmp_path, versions)).parse(text=["a"]))["a"] == versions
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ def test_lists_and_unsupported_types(tmp_path: Path) -> None:
     path = tmp_path / "t.parquet"
     vectors = pa.array([[1, 2], [3, 4]], pa.list_(pa.float32(), 2))
     pq.write_table(pa.table({"v": vectors, "s": [[{"x": 1}]] * 2, "b": [[[1]]] * 2}), path)
-    assert columns(source(path).select(["v"])) == {"v": [[1, 2], [3, 4]]}
+    assert columns(source(path).parse(["v"])) == {"v": [[1, 2], [3, 4]]}
     assert error(path).endswith("drop them with --set data.drop=s,b")
     pq.write_table(pa.table({"v": [[1.0, 3.0], None, [2.0, float("inf")]], "y": [0, 1, 0]}), path)
     assert error(path).startswith("row 2: column 'v' contains inf, not a finite float32")
