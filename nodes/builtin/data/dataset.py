@@ -18,8 +18,8 @@ from nodes.builtin.data.blocks.split import Split
 from nodes.builtin.data.blocks.store import BlockStore, Fetch
 from nodes.builtin.data.config import Task
 from nodes.builtin.data.encoded import Features, IdBatch, Labels
+from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.transforms.scaling import Transform
 from paramserver.base.arrays import Floats
 from paramserver.base.wording import pluralize
 

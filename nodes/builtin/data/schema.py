@@ -8,8 +8,7 @@ from dataclasses import dataclass, field
 from nodes.builtin.data.config import Task
 from nodes.builtin.data.images.format import ImageFormat
 from nodes.builtin.data.label_encoding import LabelEncoder
-from nodes.builtin.data.transforms.scaling import Transform
-from nodes.builtin.data.transforms.target import TargetScale
+from nodes.builtin.data.pipeline.scaling import TargetScale, Transform
 
 
 @dataclass(frozen=True)
@@ -64,14 +63,15 @@ class IdSchema:
 class Schema:
     """The shape and preprocessing of a model's inputs, and the meaning of its outputs.
 
-    A dataset's manifest stores it as JSON, so pydantic must be able to serialize every field.
+    A dataset's manifest and a model file store it as JSON, so pydantic must be able to serialize
+    every field.
 
     Attributes:
         task: Classification or regression.
         shape: The shape of one example before flattening.
         outputs: The number of classes or regression targets.
         class_names: The class names; empty if the classes are integers from 0.
-        transform: The preprocessing of arrays and pixels.
+        transform: The preprocessing of arrays and pixels; the identity for tabular data.
         tabular: The columns and their preprocessing, if the data was tabular.
         target: The standardization of the regression targets, or None if they are unscaled.
         positions: The number of labels per example: 1, or the sequence length for text.

@@ -26,13 +26,13 @@ In a classification, apply softmax to get probabilities.
 
 Metadata (all values are strings):
 
-    format      paramserver-model/10
+    format      paramserver-model/11
     model       JSON with these keys:
         task         classification or regression
         shape        shape of one example; its product is the number of features
         outputs      number of classes or targets
         class_names  empty if the classes are integers from 0
-        scale        factor for raw features that are not standardized
+        transform    its key scale is the factor for raw features that are not standardized
         tabular      null, or the training data's columns and their fitted pipeline: see
                      nodes.builtin.data.schema.TabularSchema
         positions    targets per example: 1, or the sequence length
@@ -53,21 +53,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import xxhash
-from pydantic import Field, ValidationError, model_validator
+from pydantic import TypeAdapter, ValidationError
 from safetensors import SafetensorError, safe_open
 
 from nodes.builtin.data import Schema, Transform
-from nodes.builtin.data.config import Task
-from nodes.builtin.data.images.format import ImageFormat
-from nodes.builtin.data.schema import IdSchema, TabularSchema
-from nodes.builtin.data.transforms.target import TargetScale
+from nodes.builtin.data.schema import TabularSchema
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, ModelConfig
 from nodes.builtin.models.layers.interface import Weight
 from nodes.builtin.models.model import Model
@@ -79,7 +76,7 @@ from paramserver.checkpoint.tensors import MappedTensors, read_json_metadata, wr
 from paramserver.config.sections import PositiveInt, Section, field_error
 from paramserver.errors import BadCheckpoint
 
-FORMAT = "paramserver-model/10"
+FORMAT = "paramserver-model/11"
 MEAN, FACTOR = "input.mean", "input.factor"
 
 DATA_KEY = "data"
@@ -105,13 +102,6 @@ class SavedModel:
     data_fingerprint: str | None = None
 
 
-class _TargetScale(Section):
-    """The mean and standard deviation of each regression target."""
-
-    mean: tuple[float, ...]
-    std: tuple[Annotated[float, Field(gt=0)], ...]
-
-
 class _ExtraTensor(Section):
     """A tensor that belongs to no layer."""
 
@@ -120,25 +110,21 @@ class _ExtraTensor(Section):
     state: bool
 
 
-class _ModelInfo(Section):
-    """The schema of the metadata entry `model`."""
+@dataclass(frozen=True, kw_only=True)
+class _ModelInfo(Schema):
+    """The metadata entry `model`: the data's schema, as a manifest stores it, and the network.
 
-    task: Task
-    shape: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)]
-    outputs: PositiveInt
-    class_names: tuple[str, ...]
-    scale: float
-    tabular: TabularSchema | None
-    positions: PositiveInt
+    The vectors of `transform` can be large, so they are stored as tensors instead.
+    """
+
+    __pydantic_config__ = Section.model_config
+
     extras: tuple[_ExtraTensor, ...]
     network: ModelConfig
-    target: _TargetScale | None
-    text_labels: bool
-    image: ImageFormat | None
-    ids: IdSchema | None
 
-    @model_validator(mode="after")
-    def _check(self) -> _ModelInfo:
+    def __post_init__(self) -> None:
+        if not self.shape or min(self.shape) < 0 or min(self.outputs, self.positions) < 1:
+            raise field_error("shape", "shape, outputs and positions must be positive")
         if 0 in self.shape and (self.ids is None or len(self.shape) > 1):
             raise field_error("shape", "has no features")
         if self.class_names and len(self.class_names) != self.outputs:
@@ -154,7 +140,11 @@ class _ModelInfo(Section):
         target = self.target
         if target and not len(target.mean) == len(target.std) == self.outputs:
             raise field_error("target", f"mean and std must each have {self.outputs} values")
-        return self
+        if target and min(target.std) <= 0:
+            raise field_error("target", "std must be positive")
+
+
+_MODEL_INFO = TypeAdapter(_ModelInfo)
 
 
 def write_model(
@@ -182,22 +172,11 @@ def write_model(
     transform = schema.transform
     optional = {MEAN: transform.mean, FACTOR: transform.factor}
     tensors |= {name: value for name, value in optional.items() if value is not None}
-    network = model.resolved()
-    info = _ModelInfo(
-        task=schema.task,
-        shape=schema.shape,
-        outputs=schema.outputs,
-        class_names=schema.class_names,
-        scale=transform.scale,
-        tabular=schema.tabular,
-        positions=schema.positions,
-        extras=tuple(_ExtraTensor(name=e.name, shape=e.shape, state=e.state) for e in model.extras),
-        network=network,
-        target=_TargetScale(**asdict(schema.target)) if schema.target is not None else None,
-        text_labels=schema.text_labels,
-        image=schema.image,
-        ids=schema.ids,
-    ).model_dump_json()
+    extras = tuple(_ExtraTensor(name=e.name, shape=e.shape, state=e.state) for e in model.extras)
+    values = vars(replace(schema, transform=Transform(transform.scale)))
+    info = _MODEL_INFO.dump_json(
+        _ModelInfo(**values, extras=extras, network=model.resolved())
+    ).decode()
     metadata = {
         "format": FORMAT,
         "model": info,
@@ -265,19 +244,12 @@ def _parse(path: Path, file: Any) -> SavedModel:
             "model, or load it with the version of paramserver that wrote it"
         )
     try:
-        info = _ModelInfo.model_validate_json(metadata.get("model", ""))
+        info = _MODEL_INFO.validate_json(metadata.get("model", ""))
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         key = ".".join(str(part) for part in ("model", *first["loc"]))
         raise ModelError(f"{path}: corrupt: metadata {key}: {first['msg']}") from None
-    schema = Schema(
-        *(info.task, info.shape, info.outputs, info.class_names),
-        tabular=info.tabular,
-        positions=info.positions,
-        text_labels=info.text_labels,
-        image=info.image,
-        ids=info.ids,
-    )
+    schema = Schema(**{field.name: getattr(info, field.name) for field in fields(Schema)})
     if schema.tabular is not None:
         _check_pipeline(path, schema.tabular, schema)
     extras = [Weight(e.name, e.shape, state=e.state) for e in info.extras]
@@ -311,9 +283,8 @@ def _parse(path: Path, file: Any) -> SavedModel:
     weights = np.empty(model.size, np.float32)
     for tensor in model.layout:
         weights[tensor.span] = tensors[tensor.name].reshape(-1)
-    transform = Transform(info.scale, *(tensors.get(name) for name in (MEAN, FACTOR)))
-    target = TargetScale(**info.target.model_dump()) if info.target is not None else None
-    schema = replace(schema, transform=transform, target=target)
+    transform = Transform(info.transform.scale, *(tensors.get(name) for name in (MEAN, FACTOR)))
+    schema = replace(schema, transform=transform)
     return SavedModel(model, schema, weights, metadata.get("recipe", ""), metadata.get(DATA_KEY))
 
 

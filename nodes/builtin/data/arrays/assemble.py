@@ -13,10 +13,10 @@ from nodes.builtin.data.blocks.manifest import SPLITS, SplitName
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
 from nodes.builtin.data.encoded import Encoded, Labels, RawFeatures
+from nodes.builtin.data.pipeline.scaling import Transform, chunks
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.transforms.scaling import Transform, chunks
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 

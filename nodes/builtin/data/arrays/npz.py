@@ -17,8 +17,8 @@ from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import RawFeatures, fits_float32
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder, label_key
+from nodes.builtin.data.pipeline.scaling import chunks
 from nodes.builtin.data.readers.numpy_files import array_names, array_shape, read_npz
-from nodes.builtin.data.transforms.scaling import chunks
 from nodes.errors import DataError
 from paramserver.base.wording import echo
 

@@ -14,6 +14,7 @@ import numpy.typing as npt
 from numpy.lib import format as npy
 
 from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
+from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.readers.in_memory import (
     InMemoryData,
     is_frame,
@@ -22,7 +23,6 @@ from nodes.builtin.data.readers.in_memory import (
     to_array,
     writing,
 )
-from nodes.builtin.data.transforms.scaling import Transform
 from nodes.errors import DataError
 
 ARRAY_NAMES = ("x", "y", "x_test", "y_test")

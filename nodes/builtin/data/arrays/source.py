@@ -25,6 +25,7 @@ from nodes.builtin.data.readers.in_memory import infer_objects
 from nodes.builtin.data.readers.numpy_files import read_npy
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
+from paramserver.base.arrays import Floats
 
 PREFERRED_SPLITS = (npz.TEST, npz.TRAIN)
 """A file's test split is used if it has one, otherwise its only or training arrays."""
@@ -94,22 +95,26 @@ def read_arrays(data: Any, *, labeled: bool) -> tuple[npz.NamedArray, npz.NamedA
 def scaled_chunks(
     x: RawFeatures, y: Labels | None, schema: Schema
 ) -> Iterator[tuple[Encoded, Labels | None]]:
-    """Yield raw features [rows, features] as a model's inputs, with their labels.
-
-    Raises:
-        DataError: A value is not a finite float32 after scaling.
-    """
+    """Yield the result of `scale_rows` in chunks, each with its labels."""
     for start in range(0, len(x), CHUNK_ROWS):
         rows = slice(start, start + CHUNK_ROWS)
-        raw = np.asarray(x[rows])
-        with np.errstate(over="ignore", invalid="ignore"):
-            scaled = schema.transform.apply(raw)
-        if not np.isfinite(scaled).all():
-            row, column = (int(i) for i in np.argwhere(~np.isfinite(scaled))[0])
-            raise DataError(
-                f"row {start + row}, feature {column}: {raw[row, column]!s} is not a finite float32"
-            )
-        yield Encoded(scaled), None if y is None else y[rows]
+        yield Encoded(scale_rows(x[rows], schema, start)), None if y is None else y[rows]
+
+
+def scale_rows(raw: npt.NDArray[Any], schema: Schema, first_row: int = 0) -> Floats:
+    """Return raw features [rows, features] as a model's inputs.
+
+    Raises:
+        DataError: A result is not a finite float32. The message counts rows from ``first_row``.
+    """
+    with np.errstate(over="ignore", invalid="ignore"):
+        scaled = schema.transform.apply(raw)
+    if not np.isfinite(scaled).all():
+        row, column = (int(i) for i in np.argwhere(~np.isfinite(scaled))[0])
+        raise DataError(
+            f"row {first_row + row}, feature {column}: {raw[row, column]!s} is not a finite float32"
+        )
+    return scaled
 
 
 def _check_features(location: str, array: npt.NDArray[Any], schema: Schema) -> npt.NDArray[Any]:

@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.data.encoded import Encoded, IdBatch, Rows, Sparse, take
-from nodes.builtin.data.transforms.scaling import Transform
+from nodes.builtin.data.pipeline.scaling import Transform
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.tensors import Tensors
 

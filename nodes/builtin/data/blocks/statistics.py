@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data.blocks.manifest import TargetSummary
-from nodes.builtin.data.transforms.target import TargetScale
+from nodes.builtin.data.pipeline.scaling import TargetScale
 from paramserver.base.arrays import Doubles
 
 

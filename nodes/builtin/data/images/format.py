@@ -28,7 +28,7 @@ from nodes.builtin.data.pipeline.config import (
     Step,
     StepConfig,
 )
-from nodes.builtin.data.transforms.scaling import Transform
+from nodes.builtin.data.pipeline.scaling import Transform
 from paramserver.config.sections import Section
 
 MAX_THREADS = 8

@@ -137,13 +137,15 @@ class FittedPipeline(Section):
         notes: What the user should know about the inferred steps, such as columns left out.
         sparse: The model reads the dense features, and ids. Sparse features then become ids too: the
             hashes of their names.
+        dense_scale: The factor of the dense features, from `data.rescale_pixels`.
     """
 
-    version: Literal[1] = 1
+    version: Literal[2] = 2
     inputs: tuple[Input, ...]
     stages: tuple[FittedStep, ...]
     notes: tuple[str, ...] = ()
     sparse: bool = False
+    dense_scale: Annotated[float, Field(gt=0, le=1)] = 1.0
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -319,6 +321,8 @@ class FittedPipeline(Section):
                 for operation in stage.operations:
                     apply_operation(operation, values, report)
             dense = self._stack(values, len(batch))
+            if self.dense_scale != 1:
+                dense *= np.float32(self.dense_scale)
             return Encoded(dense, self._merge(values, report, known_ids))
 
     def _stack(self, values: dict[str, Value], rows: int) -> Floats:

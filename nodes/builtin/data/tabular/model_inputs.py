@@ -38,15 +38,13 @@ def load_pipeline(data: TabularSchema) -> FittedPipeline:
 
 
 def pipeline_encoder(
-    schema: Schema, pipeline: FittedPipeline, paths: ImagePaths, known_ids: KnownIds | None = None
+    pipeline: FittedPipeline, paths: ImagePaths, known_ids: KnownIds | None = None
 ) -> Encode:
-    """Return a function that applies a pipeline, and then `data.rescale_pixels`."""
-    scale = np.float32(schema.transform.scale)
+    """Return a function that finds the images that rows name, and applies a pipeline."""
     images = {source.name: source.path for source in pipeline.inputs if source.kind == "image"}
 
     def encode(batch: pa.RecordBatch, report: ValueCounts) -> Encoded:
-        encoded = pipeline.transform(paths.resolve(batch, images), report, known_ids)
-        return encoded if scale == 1 else Encoded(encoded.dense * scale, encoded.sparse)
+        return pipeline.transform(paths.resolve(batch, images), report, known_ids)
 
     return encode
 
@@ -83,7 +81,7 @@ def read_as_trained(
         inputs = [one.model_copy(update={"name": name}) for one, name in pairs]
         width, encode = (
             pipeline.dense_width,
-            pipeline_encoder(schema, pipeline, paths, options.known_ids),
+            pipeline_encoder(pipeline, paths, options.known_ids),
         )
     text = [one.name for one in inputs if one.path != "{}"] + (labels if schema.labels else [])
     exact = [one.name for one in inputs if not one.is_plain_number]

@@ -46,7 +46,6 @@ from nodes.builtin.data.tabular.model_inputs import (
 from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
 from nodes.builtin.data.tabular.selection import choose_features, find_column
-from nodes.builtin.data.transforms.scaling import Transform
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 from nodes.run.sampling import FIT_SAMPLE_STREAM, random_words
@@ -82,7 +81,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
         pipeline = rows.fit(paths, None if choose_sparse else config.sparse)
         schema = rows.describe(source, pipeline)
         writer = stack.enter_context(BlockWriter(name, config, schema))
-        rows.write(writer, schema, pipeline, paths)
+        rows.write(writer, pipeline, paths)
         data.close()
         held_out: dict[SplitName, Path | None] = {
             "validation": config.validation_path,
@@ -197,7 +196,9 @@ class _TrainingRows:
             pipeline, notes = inherit_pipeline(load_pipeline(base.tabular), pipeline, sample)
         for note in notes:
             echo(f"{self.data.name}: {note}")
-        return pipeline
+        return pipeline.model_copy(
+            update={"dense_scale": PIXEL_SCALE if config.rescale_pixels else 1.0}
+        )
 
     def describe(self, source: TabularData, pipeline: FittedPipeline) -> Schema:
         """Return the schema of the encoded rows; ``source`` is the data with all its columns."""
@@ -218,17 +219,14 @@ class _TrainingRows:
             (pipeline.width,),
             target.outputs,
             target.encoder.names if target.encoder is not None else (),
-            Transform(scale=PIXEL_SCALE if config.rescale_pixels else 1.0),
             tabular=tabular,
             text_labels=self._stores_text(source),
             ids=pipeline.ids,
         )
 
-    def write(
-        self, writer: BlockWriter, schema: Schema, pipeline: FittedPipeline, paths: ImagePaths
-    ) -> None:
+    def write(self, writer: BlockWriter, pipeline: FittedPipeline, paths: ImagePaths) -> None:
         """Encode every row into its split."""
-        reader, encode = self._reader(), pipeline_encoder(schema, pipeline, paths)
+        reader, encode = self._reader(), pipeline_encoder(pipeline, paths)
         with Progress(f"preparing {self.name}", int(self.counts.sum())) as progress:
             for chunk, y, splits in self._assigned(reader, pipeline.dense_width):
                 valid, x = reader.encode(chunk, encode)

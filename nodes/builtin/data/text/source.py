@@ -17,12 +17,12 @@ from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import Encoded
 from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation, Source
+from nodes.builtin.data.pipeline import scaling
 from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers.text_files import open_text
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.shakespeare import find_shakespeare
-from nodes.builtin.data.transforms import scaling
 from nodes.errors import DataError
 from nodes.run.progress_bar import Progress
 

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from nodes.builtin.data.arrays.source import scale_rows
 from nodes.builtin.data.encoded import IdBatch
 from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
@@ -111,11 +112,7 @@ class Predictor:
             x = np.array(rows)
             if x.dtype.kind not in "iuf" or x.shape[1:] not in (schema.shape, (schema.features,)):
                 raise ValueError("not an array of the model's shape")
-            with np.errstate(over="ignore", invalid="ignore"):
-                features = schema.transform.apply(x.reshape(len(x), -1))
-            if not np.isfinite(features).all():
-                raise ValueError("not finite")
-            return features, None
+            return scale_rows(x.reshape(len(x), -1), schema), None
         columns = {}
         for name, kinds in self._plain_types.items():
             values = [row[name] for row in rows]
@@ -124,11 +121,7 @@ class Predictor:
                 np.array(values, float) if kinds is _NUMBERS else pa.array(values, exact)
             )
         encoded = self._pipeline.transform(pa.record_batch(columns), ValueCounts())
-        features = encoded.to_dense()
-        if schema.transform.scale != 1:
-            features = features.copy()
-            features[:, : self._pipeline.dense_width] *= np.float32(schema.transform.scale)
-        return features, encoded.id_batch()
+        return encoded.to_dense(), encoded.id_batch()
 
     def _predict_alone(self, rows: Rows) -> Outcome:
         if not rows:

@@ -8,12 +8,13 @@ from typing import Any
 import numpy as np
 from onnx import helper
 
-from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor
 from nodes.builtin.interop.onnx.layers import add_network
-from nodes.builtin.interop.onnx.preprocessing import add_pipeline, unsupported_steps
+from nodes.builtin.interop.onnx.preprocessing import (
+    add_preprocessing,
+)
 from nodes.errors import ModelError
 from paramserver import __version__
 
@@ -40,19 +41,10 @@ def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
     g, schema, model = OnnxGraph(), trained.schema, trained.model
     metadata = {"class_names": json.dumps(schema.labels)} if schema.labels else {}
     shape = schema.shape
-    if not preprocessing:
-        x = g.input("features", np.float32, shape, "preprocessed features")
-    elif schema.tabular is None:
-        x = _add_array_input(g, schema)
+    if preprocessing:
+        x = add_preprocessing(g, schema)
     else:
-        pipeline = load_pipeline(schema.tabular)
-        if steps := unsupported_steps(pipeline):
-            named = "; ".join(f"{', '.join(steps[name])} of column {name!r}" for name in steps)
-            raise ModelError(
-                f"ONNX cannot express these preprocessing steps: {named}: train without them, or "
-                "export the network alone with --no-preprocessing"
-            )
-        x, shape = add_pipeline(g, pipeline, schema.transform.scale), (pipeline.width,)
+        x = g.input("features", np.float32, shape, "preprocessed features")
     if schema.tabular is not None and not preprocessing:
         metadata["feature_names"] = json.dumps(load_pipeline(schema.tabular).feature_names())
     if schema.image is not None:
@@ -64,18 +56,6 @@ def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
     result = g.build(name, producer_name="paramserver", producer_version=__version__)
     helper.set_model_props(result, metadata)
     return result
-
-
-def _add_array_input(g: OnnxGraph, schema: Schema) -> Tensor:
-    x, transform = g.input("input", np.float32, schema.shape, "raw values"), schema.transform
-    g.scope = "preprocessing"
-    if transform.mean is None or transform.factor is None:
-        return x if transform.scale == 1 else g("Mul", x, np.float32(transform.scale))
-    # Subtracting the mean in two parts is as exact as float64, which GPUs and phones lack.
-    high = transform.mean.astype(np.float32)
-    for part in (high, (transform.mean - high).astype(np.float32)):
-        x = g("Sub", x, part.reshape(schema.shape))
-    return g("Mul", x, transform.factor.astype(np.float32).reshape(schema.shape))
 
 
 def _add_classes(g: OnnxGraph, trained: TrainedModel, outputs: list[Tensor]) -> None:

@@ -1,4 +1,4 @@
-"""A fitted pipeline as ONNX operators. Like the pipeline, they compute in float64.
+"""A model's preprocessing as ONNX operators. Those of a pipeline compute in float64, as it does.
 
 Between steps a number is [batch, 1] with NaN for a missing value, and a category is [batch] with "".
 """
@@ -18,7 +18,10 @@ from nodes.builtin.data.pipeline.operations.categories import OneHot
 from nodes.builtin.data.pipeline.operations.dates import DAY, DateParts
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE, SelectSparse, Vector
+from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.interop.onnx.graph import OnnxGraph, Operand, Tensor, ints
+from nodes.errors import ModelError
 
 MAX_SPARSE_WIDTH = 1 << 20
 """Sparse rows become a dense input with a column per index, up to this many."""
@@ -29,7 +32,25 @@ _NUMERIC = (
 _NAN, _ZERO = np.float64(np.nan), np.float64(0)
 
 
-def unsupported_steps(pipeline: FittedPipeline) -> dict[str, list[str]]:
+def add_preprocessing(g: OnnxGraph, schema: Schema) -> Tensor:
+    """Add a model's raw inputs, and return its features, float32 [batch, *schema.shape].
+
+    Raises:
+        ModelError: ONNX cannot express a step.
+    """
+    if schema.tabular is None:
+        return _add_array_input(g, schema)
+    pipeline = load_pipeline(schema.tabular)
+    if steps := _unsupported_steps(pipeline):
+        named = "; ".join(f"{', '.join(steps[name])} of column {name!r}" for name in steps)
+        raise ModelError(
+            f"ONNX cannot express these preprocessing steps: {named}: train without them, or "
+            "export the network alone with --no-preprocessing"
+        )
+    return _add_pipeline(g, pipeline)
+
+
+def _unsupported_steps(pipeline: FittedPipeline) -> dict[str, list[str]]:
     """Return the steps that ONNX cannot express, by the input column that they apply to."""
     kinds = {source.name: source.kind for source in pipeline.inputs}
     found: dict[str, dict[str, None]] = {}
@@ -46,14 +67,8 @@ def unsupported_steps(pipeline: FittedPipeline) -> dict[str, list[str]]:
     return {name: list(steps) for name, steps in found.items()}
 
 
-def add_pipeline(g: OnnxGraph, pipeline: FittedPipeline, dense_scale: float) -> Tensor:
-    """Add an input per column, and return the features, float32 [batch, pipeline.width].
-
-    Args:
-        g: The graph.
-        pipeline: A pipeline without `unsupported_steps`.
-        dense_scale: The factor of the dense features, from `data.rescale_pixels`.
-    """
+def _add_pipeline(g: OnnxGraph, pipeline: FittedPipeline) -> Tensor:
+    """Add an input per column, and return the features, float32 [batch, pipeline.width]."""
     final = pipeline.schemas[-1]
     used = {column.source for column in final.values()}
     steps = {name: [c.steps for c in final.values() if c.source == name] for name in used}
@@ -70,8 +85,8 @@ def add_pipeline(g: OnnxGraph, pipeline: FittedPipeline, dense_scale: float) -> 
     g.scope = "preprocessing"
     kept = {name: column for name, column in final.items() if column.width}
     dense = [values[name] for name, column in kept.items() if column.kind != "sparse features"]
-    if dense and dense_scale != 1:
-        dense = [g("Mul", g("Concat", *dense, axis=1), np.float64(dense_scale))]
+    if dense and pipeline.dense_scale != 1:
+        dense = [g("Mul", g("Concat", *dense, axis=1), np.float64(pipeline.dense_scale))]
     sparse = [values[name] for name, column in kept.items() if column.kind == "sparse features"]
     return g.cast(g("Concat", *dense, *sparse, axis=1), np.float32)
 
@@ -126,7 +141,7 @@ def _apply(g: OnnxGraph, operation: Operation, x: Tensor, *, is_string: bool) ->
             return [_unless_missing(g, kept, scaled, _ZERO), *unpacked]
         case DateParts():
             return _date_parts(g, operation, x)
-    raise AssertionError(f"unsupported_steps lets {type(operation).__name__} pass")
+    raise AssertionError(f"_unsupported_steps lets {type(operation).__name__} pass")
 
 
 def _scale(g: OnnxGraph, x: Tensor, center: npt.ArrayLike, factor: npt.ArrayLike) -> Tensor:
@@ -216,3 +231,15 @@ def _date_parts(g: OnnxGraph, step: DateParts, x: Tensor) -> list[Tensor]:
         ),
     }
     return [parts[part]() for part in dict.fromkeys(step.parts)]
+
+
+def _add_array_input(g: OnnxGraph, schema: Schema) -> Tensor:
+    x, transform = g.input("input", np.float32, schema.shape, "raw values"), schema.transform
+    g.scope = "preprocessing"
+    if transform.mean is None or transform.factor is None:
+        return x if transform.scale == 1 else g("Mul", x, np.float32(transform.scale))
+    # Subtracting the mean in two parts is as exact as float64, which GPUs and phones lack.
+    high = transform.mean.astype(np.float32)
+    for part in (high, (transform.mean - high).astype(np.float32)):
+        x = g("Sub", x, part.reshape(schema.shape))
+    return g("Mul", x, transform.factor.astype(np.float32).reshape(schema.shape))

@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig
 from nodes.builtin.data.pipeline.operations.interface import Operation
-from nodes.builtin.data.pipeline.operations.numbers import is_constant
+from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.pipeline.values import Kind, Ragged, Value, ValueCounts
 from nodes.errors import DataError
 from paramserver.base.arrays import Doubles
@@ -24,7 +24,7 @@ Index = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
 
 
 class Vector(Operation):
-    """Standardizes each position of equally long lists. Missing lists and items become 0."""
+    """Standardizes equally long lists like the rows of an array. What is missing becomes 0."""
 
     accepts = ("list",)
     produces = "dense features"
@@ -45,13 +45,11 @@ class Vector(Operation):
         if not lengths.any():
             raise DataError(f"column {column!r} has no number in any training row")
         length = int(np.bincount(lengths[lengths > 0]).argmax())
-        centers, factors = [], []
-        for items in _matrix(value, length).T:
-            known = items[~np.isnan(items)]
-            varies = len(known) and not is_constant(known)
-            centers.append(float(known.mean()) if varies else 0.0)
-            factors.append(float(1 / known.std()) if varies else 0.0)
-        return cls(column=column, output=output, centers=tuple(centers), factors=tuple(factors))
+        scaling = Transform.fit(_matrix(value, length), constant_factor=0.0)
+        centers, factors = (
+            tuple(np.asarray(one).tolist()) for one in (scaling.mean, scaling.factor)
+        )
+        return cls(column=column, output=output, centers=centers, factors=factors)
 
     @override
     def feature_names(self) -> list[str]:
@@ -63,11 +61,13 @@ class Vector(Operation):
         if (bad := (lengths != length) & (lengths > 0)).any():
             problem = f"has a list of length {lengths[bad.argmax()]}, not {length}"
             report.reject(self.column, np.flatnonzero(bad), problem)
-        scores = (_matrix(value, length) - self.centers) * self.factors
+        scaling = Transform(mean=np.array(self.centers), factor=np.array(self.factors))
+        with np.errstate(over="ignore"):  # the scores are clipped
+            scores = scaling.apply(_matrix(value, length))
         missing = np.isnan(scores)
         report.count("imputed", self.column, int(missing.any(axis=1).sum()))
         scores[missing] = 0.0
-        return [np.clip(scores, -MAX_SCORE, MAX_SCORE).astype(np.float32)]
+        return [np.clip(scores, -MAX_SCORE, MAX_SCORE)]
 
 
 def _matrix(lists: Ragged, length: int) -> Doubles:

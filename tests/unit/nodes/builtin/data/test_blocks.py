@@ -16,10 +16,10 @@ from nodes.builtin.data import DataConfig, Dataset, IdBatch, IdSchema, Schema, l
 from nodes.builtin.data.arrays.assemble import from_arrays
 from nodes.builtin.data.blocks import order, store
 from nodes.builtin.data.encoded import Encoded, Sparse, offsets
+from nodes.builtin.data.pipeline import scaling
 from nodes.builtin.data.preparation import caching, writer
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers import decompression
-from nodes.builtin.data.transforms import scaling
 from nodes.errors import DataError
 from nodes.run.sampling import MAX_PHILOX_KEYS, shuffle
 

@@ -19,7 +19,7 @@ from sklearn.metrics import (
 )
 
 from nodes.builtin.data import Schema
-from nodes.builtin.data.transforms.target import TargetScale
+from nodes.builtin.data.pipeline.scaling import TargetScale
 from nodes.builtin.inference import metric_state
 from nodes.builtin.inference.exact_sums import FRACTION_BITS, exact_sum, exact_sum_of_squares
 from nodes.builtin.inference.metric_state import (

@@ -268,7 +268,10 @@ CONVNET = {
         (lambda path: rewrite(path, {"format": "paramserver-model/6"}), "unsupported model format"),
         (lambda path: rewrite(path, {"model": None}), "metadata model: "),
         (lambda path: rewrite(path, {"model": "{}"}), "metadata model.task: "),
-        (lambda path: edit_metadata(path, scale="1"), "metadata model.scale"),
+        (
+            lambda path: edit_metadata(path, transform={"scale": "1"}),
+            "metadata model.transform.scale",
+        ),
         (lambda path: edit_metadata(path, class_names=["a"]), "1 names for 3 classes"),
         (lambda path: edit_metadata(path, outputs=4), "but the data has 4 classes"),
         (lambda path: edit_metadata(path, task="regression"), "cannot use the loss cross_entropy"),

@@ -11,8 +11,7 @@ import pytest
 
 import paramserver
 from nodes.builtin.data import Schema, load_dataset
-from nodes.builtin.data.transforms.scaling import Transform
-from nodes.builtin.data.transforms.target import TargetScale
+from nodes.builtin.data.pipeline.scaling import TargetScale, Transform
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.file import write_model

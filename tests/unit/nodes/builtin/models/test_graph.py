@@ -11,8 +11,7 @@ from pydantic import ValidationError
 import nodes
 from nodes.builtin.data import Dataset, Schema
 from nodes.builtin.data.arrays.assemble import from_arrays
-from nodes.builtin.data.transforms.scaling import Transform
-from nodes.builtin.data.transforms.target import TargetScale
+from nodes.builtin.data.pipeline.scaling import TargetScale, Transform
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.forward import EngineForward, HostForward
 from nodes.builtin.models.layer_config import ALLOWED_KEYS, SPARSE_TYPES

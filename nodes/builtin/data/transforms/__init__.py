@@ -1,1 +1,0 @@
-"""Preprocessing and augmentation of features and targets."""
